@@ -116,6 +116,7 @@ class LiveFederation(Environment):
     def take(self, round: int) -> dict[int, Tensor] | None:
         """Wait for clients of this rank to train in a round; the models from which they start.
 
+        A client is named again until it has trained: who was told may have been a loader that Lightning has replaced.
         None when the round is over (an aggregated model of the next one exists), or the fit.
         """
         self.give_sign()
@@ -123,7 +124,7 @@ class LiveFederation(Environment):
         with self.events.changed:
             for old in [number for number in self._tasks if number < min(round, self.progress)]:
                 del self._tasks[old]
-            return self._tasks.pop(round, None) if self.progress <= round and not self._peers.is_stopped else None
+            return dict(self._tasks[round]) if self.progress <= round and not self._peers.is_stopped else None
 
     def give_sign(self) -> None:
         """Tell the others, from time to time, that this rank is at work: the round is not stuck."""
@@ -131,9 +132,12 @@ class LiveFederation(Environment):
             self._last_sign_given = time.monotonic()
             self._main_store.add("signs", 1)
 
-    def trained(self, client: int, round: int, model: Tensor) -> None:
-        """A client has done its work."""
-        self.events.call(lambda: self.nodes[client].trained(round, model))
+    def trained(self, client: int, round: int, model: Tensor | None) -> None:
+        """A client has done its work; None if its model is of no use to anybody."""
+        with self.events.changed:
+            self._tasks.get(round, {}).pop(client, None)
+        if model is not None:
+            self.events.call(lambda: self.nodes[client].trained(round, model))
 
     def counts_of_round(self) -> dict[str, float]:
         """What this rank has seen since it was asked last; nobody knows all of a round."""

@@ -141,6 +141,34 @@ def test_without_failures_it_is_the_simulated_federation() -> None:
         assert trained == sorted(plan.starts)
 
 
+def fit_again(num_clients: int, epochs: tuple[int, int], settings: dict[str, Any]) -> dict[str, Any]:
+    """One rank's two fits with one Trainer; the last model."""
+    pl.seed_everything(1, verbose=False)
+    strategy = MoDeSTStrategy(num_clients=num_clients, **settings)
+    trainer = silent_trainer(
+        strategy, devices=int(os.environ["WORLD_SIZE"]), max_epochs=epochs[0], precision="64-true"
+    )
+    module, (train, val) = Classifier(), loaders(clients(num_clients, 6, 0))
+    trainer.fit(module, train, val)
+    trainer.fit_loop.max_epochs = epochs[1]
+    trainer.fit(module, train, val)
+    assert strategy._live is not None
+    return {"model": strategy._live.newest[1].numpy(), "epochs": trainer.current_epoch}
+
+
+def test_a_second_fit_goes_on_where_the_first_has_ended() -> None:
+    settings = {**SETTINGS, "success_fraction": 1.0, "restart_timeout": 60.0, "aggregation_timeout": None}
+    with ElasticRanks(2, fit_again, 12, (3, 5), settings) as ranks:
+        results = ranks.results()
+    pl.seed_everything(1, verbose=False)
+    strategy = MoDeSTStrategy(num_clients=12, **{**settings, "on_peer_loss": "raise"})
+    silent_trainer(strategy, max_epochs=5, precision="64-true").fit(Classifier(), *loaders(clients(12, 6, 0)))
+    simulated = torch.cat([strategy.bank.consensus[0], strategy.bank.consensus[1]]).numpy()
+    for result in results.values():
+        assert result["epochs"] == 5
+        np.testing.assert_allclose(result["model"], simulated, rtol=0, atol=1e-11)
+
+
 def test_survivors_of_kills_finish_and_take_over_logs_validation_and_checkpoints(tmp_path: Path) -> None:
     with ElasticRanks(3, fit, 15, 100, SETTINGS, str(tmp_path)) as ranks:
         for victim in (0, 1):

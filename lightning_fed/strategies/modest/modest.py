@@ -303,12 +303,7 @@ class MoDeSTStrategy(FederatedStrategy):
     def make_sampler(self, loader: DataLoader[Any], **plan: Any) -> ClientBatchSampler:
         if self.peers is None:
             return super().make_sampler(loader, **plan)
-        if self._live is not None and self._live.network is not self.peers.network:
-            raise ValueError(
-                "MoDeSTStrategy(on_peer_loss='drop') trains once: its nodes do not take up a federation that has "
-                "ended. Fit again with a new Trainer and strategy."
-            )
-        if self._live is None:
+        if self._live is None or self._live.network is not self.peers.network:  # a fit has a network of its own
             assert self.lightning_module is not None
             epochs, survivors = self.lightning_module.trainer.max_epochs, self.peers.survivors
             self._live = LiveFederation(
@@ -356,9 +351,9 @@ class MoDeSTStrategy(FederatedStrategy):
             self.bank.bind_nothing()
         for client in done:
             model = torch.cat(self._parts_of(client)).cpu()
-            if bool(torch.isfinite(model).all()):
-                self._live.trained(client, joint.round + 1, model)
-            elif self.on_nonfinite == "raise":
+            is_finite = bool(torch.isfinite(model).all())
+            self._live.trained(client, joint.round + 1, model if is_finite else None)
+            if not is_finite and self.on_nonfinite == "raise":
                 raise RuntimeError(
                     f"the model of client {client} is not finite at the end of round {joint.round}: lower the learning "
                     "rate or clip gradients, or set on_nonfinite='drop' to go on without it."
