@@ -264,7 +264,6 @@ class FederatedStrategy(Algorithm, FederationHooks):
             take_over_loaded(federation, loaded, resume.edits(loaded), self._begin_algorithm)
             self._resume = resume
         self._resumed = resume
-        federation.buffers_before = self.bank.buffers.matrix.clone()
 
     def _begin(self, module: LightningModule) -> None:
         """Everything as it is before the first round."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
@@ -9,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 from federations import Classifier, clients, loaders, silent_trainer
+from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.plugins.precision import MixedPrecision
 from torch.utils.data import DataLoader
 
@@ -78,6 +80,25 @@ def test_an_overflow_is_left_out_by_all_and_lowers_the_one_scale() -> None:
     scales = [float(strategy.bank.state_of(client)["scaler"][0]) for client in range(2)]
     assert scales[0] == scales[1] < 65536
     assert strategy.round_facts(0).numbers["skipped_steps"] == strategy.round == 6
+
+
+def test_a_step_that_is_left_out_after_a_resume_undoes_what_came_before_it(tmp_path: Path) -> None:
+    def buffers(resume: Path | None) -> torch.Tensor:
+        dataset = clients(2, smallest=8, step=0)
+        dataset.dataset.tensors[0][4:8] = torch.nan  # the second of the two minibatches of client 0
+        strategy = EControlStrategy(TopK(0.2), num_clients=2)
+
+        def save(trainer: pl.Trainer, *_: Any) -> None:
+            if strategy.joint_index == 1:
+                trainer.save_checkpoint(tmp_path / "within.ckpt")
+
+        callbacks = [] if resume else [LambdaCallback(on_train_batch_end=save)]
+        trainer = silent_trainer(strategy, max_epochs=1, accumulate_grad_batches=2, callbacks=callbacks)
+        with pytest.warns(UserWarning, match="all clients leave this step out"):
+            trainer.fit(Classifier(), DataLoader(dataset, 4), ckpt_path=resume)
+        return strategy.bank.buffers.matrix
+
+    assert torch.equal(buffers(None), buffers(tmp_path / "within.ckpt"))
 
 
 class HooksCalled(pl.Callback):
