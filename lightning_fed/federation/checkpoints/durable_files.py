@@ -16,7 +16,7 @@ from lightning.fabric.utilities.cloud_io import get_filesystem
 
 from lightning_fed.federation.checkpoints.plain_values import plain_values
 
-CHUNK_BYTES = 2**24
+CHUNK_BYTES = 2**18  # hashed while they are in the processor's cache
 TEMPORARY = ".writing"
 
 
@@ -88,6 +88,18 @@ def path_of(place: str | Path) -> Path:
 def followed(path: Path) -> Path:
     """Where a link points, such as ``last.ckpt``, beside which the clients' directory is."""
     return path.resolve() if path.is_symlink() else path
+
+
+def read_mapped(path: Path) -> dict[str, Any]:
+    """A file of plain values. On a local disk its tensors stay there, and only the parts that are used are read.
+
+    Raises:
+        ValueError: if it holds other objects, or is damaged.
+    """
+    if isinstance(path, UrlPath):
+        return DurableCheckpointIO().load_checkpoint(path, "cpu")
+    with plain_values(path):
+        return torch.load(path, map_location="cpu", weights_only=True, mmap=True)
 
 
 class StagedFile:

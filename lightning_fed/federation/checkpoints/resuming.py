@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import wraps
+from itertools import groupby
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -19,7 +21,7 @@ from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import Tensor
 
 from lightning_fed.compression import Layer
-from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, path_of
+from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, path_of, read_mapped
 from lightning_fed.federation.checkpoints.manifest import MANIFEST, Manifest, examine, newest_complete_checkpoint
 from lightning_fed.federation.checkpoints.saving import KEY, block_name
 from lightning_fed.federation.checkpoints.settings import require_equal
@@ -96,7 +98,6 @@ class FederationCheckpoint:
         header: what the ordinary file says about the federation.
         path: of the ordinary file.
         directory: of the clients; None if they are in the ordinary file, as a plugin of the user's has it.
-        io: of the Trainer.
         weights: of the consensus model, as the file has them, whatever user code makes of what was read; none if no fit
             is resumed.
         states: what clients of this rank need to go on training, from :meth:`restore` until it is theirs: each client's
@@ -107,7 +108,6 @@ class FederationCheckpoint:
     header: dict[str, Any]
     path: Path
     directory: Path | None
-    io: CheckpointIO
     weights: dict[str, Tensor]
     states: list[tuple[dict[int, int], dict[str, Any]]] = field(default_factory=list)
     logged: list[dict[str, Any]] = field(default_factory=list)
@@ -139,7 +139,7 @@ class FederationCheckpoint:
                         f"{directory.name}/{MANIFEST} tells of. Restore it from a copy, or resume from another one."
                     )
             weights = {name: copied(value) for name, value in checkpoint["state_dict"].items()} if required else {}
-            return cls(header, path, directory, io, weights)
+            return cls(header, path, directory, weights)
         if required:
             raise ValueError(
                 f"ckpt_path={str(path)!r} was not saved by a federated strategy (or with save_weights_only=True), so "
@@ -176,7 +176,7 @@ class FederationCheckpoint:
             self._restore_clock(federation.clock)
         for (name, _), parameter in zip(self.header["layers"]["rows"], bank.parameters):  # names may have changed
             parameter.requires_grad_(name not in self.header["frozen"])  # a callback does not unfreeze some again
-        federation.state.load_of_all(self._load("algorithm.pt"))  # first: a secret names the cohort
+        federation.state.load_of_all(copy.deepcopy(self._load("algorithm.pt")))  # first: a secret names the cohort
         federation.participation.load_state(self.header["participation"])
         chosen = self.header["cohorts"]
         federation.set_cohorts(None if chosen is None else [np.array(cohort, dtype=np.int64) for cohort in chosen])
@@ -189,21 +189,21 @@ class FederationCheckpoint:
         own_state = federation.state.of_clients()
         for start, stop, content in self._blocks(federation):
             if self.weights and start in exchange.clients and content["running"] is not None:
-                self.logged.append(content["running"])
+                self.logged.append(copy.deepcopy(content["running"]))
             positions = dict(clients_of_block(federation, start, stop, content))
             for clients, state in content["clients"] if self.weights else ():
                 if rows := {client: row for row, client in enumerate(clients) if client in positions}:
                     self.states.append((rows, state))
-            for client, position in positions.items():
-                if position is not None:
-                    bank.set_counters(client, content["counters"][position])
-                    for name, matrix in own_state.items():
-                        matrix[client - bank.clients.start] = content["own"][name][position].to(matrix)
-                if not bank.has_row(client):
-                    continue
-                slot, saved = bank.slot(client), self._saved_row(client, content["present"])
-                for matrix, name in matrices:
-                    matrix[slot] = content[name][saved].to(matrix)
+            at_home = {client: position for client, position in positions.items() if position is not None}
+            for client, position in at_home.items() if bank.counters.width else ():
+                bank.set_counters(client, content["counters"][position])
+            places = {client - bank.clients.start: position for client, position in at_home.items()}
+            for name, matrix in own_state.items():
+                copy_rows(content["own"][name], matrix, places)
+            with_rows = filter(bank.has_row, positions)
+            slots = {bank.slot(client): self._saved_row(client, content["present"]) for client in with_rows}
+            for matrix, name in matrices:
+                copy_rows(content[name], matrix, slots)
         federation.state.hold(stores=False)
         if federation.joint_index:
             federation.state.follow_training(begins=True)
@@ -283,10 +283,17 @@ class FederationCheckpoint:
                 yield start, stop, self._load(block_name(start, stop))
 
     def _load(self, name: str) -> dict[str, Any]:
-        if self.directory is None:
-            return self.header["files"][name]
-        path = str(self.directory / name)
-        return self.io.load_checkpoint(path, map_location=torch.device("cpu"), weights_only=True)
+        """What is kept of it must be copied: the run goes on to delete the file."""
+        return self.header["files"][name] if self.directory is None else read_mapped(self.directory / name)
+
+
+def copy_rows(saved: Tensor, matrix: Tensor, rows: Mapping[int, int]) -> None:
+    """``matrix[row] = saved[rows[row]]``, neighbours at once, and without a second matrix on its device."""
+    pairs = sorted(rows.items())[-1 if matrix.stride(0) == 0 else 0 :]  # replicas of one model have one row together
+    for _, run in groupby(range(len(pairs)), key=lambda i: (pairs[i][0] - i, pairs[i][1] - i)):
+        first, *others = run
+        (row, saved_row), length = pairs[first], 1 + len(others)
+        matrix.narrow(0, row, length).copy_(saved.narrow(0, saved_row, length))
 
 
 def clients_of_block(

@@ -59,15 +59,29 @@ def together(values: Sequence[Any]) -> Any:
 def parts_of(value: Any, rows: Collection[int]) -> list[Any]:
     """What some clients have of a stacked value, each in memory of its own."""
     if is_plain_tensor(value) and value.dim():
-        every = value.unbind()
-        return [every[row].clone() for row in rows]
+        return [*torch.unbind_copy(rows_at(value, [*rows]))]
     if type(value) in MAPPINGS:
-        inner = [parts_of(part, rows) for part in value.values()]
-        return [type(value)(zip(value, parts)) for _, *parts in zip(rows, *inner)]
+        mappings = [type(value)() for _ in rows]
+        for key, inner in value.items():
+            for mapping, part in zip(mappings, parts_of(inner, rows)):
+                mapping[key] = part
+        return mappings
     if type(value) in (list, tuple):
         inner = [parts_of(part, rows) for part in value]
         return [type(value)(parts) for _, *parts in zip(rows, *inner)]
+    if type(value) in CONSTANTS:
+        return [value] * len(rows)
     return [copy.deepcopy(value) for _ in rows]  # also a number of which an optimizer has made a tensor
+
+
+def rows_at(matrix: Tensor, rows: list[int]) -> Tensor:
+    """Some rows, without a copy if they are neighbours.
+
+    Raises:
+        IndexError: if there are no such rows.
+    """
+    neighbours = range(len(matrix))[rows[0] : rows[-1] + 1] if rows else range(0)
+    return matrix[neighbours.start : neighbours.stop] if rows == [*neighbours] else matrix[rows]
 
 
 def is_plain_tensor(value: Any) -> bool:
