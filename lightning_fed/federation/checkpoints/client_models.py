@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import starmap
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +11,10 @@ import torch
 from torch import Tensor
 from torch._utils import _unflatten_dense_tensors
 
-from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, UrlPath, followed, path_of
+from lightning_fed.federation.checkpoints.durable_files import followed, path_of, read_mapped
 from lightning_fed.federation.checkpoints.manifest import examine
 from lightning_fed.federation.checkpoints.saving import KEY, block_name
+from lightning_fed.federation.clients.stacked_states import parts_of
 
 
 class SavedModel(dict[str, Tensor]):
@@ -32,43 +34,57 @@ class SavedModel(dict[str, Tensor]):
 class ClientModels(Mapping[int, SavedModel]):
     """The state dictionary of each client that has a row, for ``module.load_state_dict``.
 
-    Files are read when one of their clients is asked for. What clients do not have of their own (frozen parameters)
-    is the consensus model's.
+    On a local disk a client's numbers are read when it is asked for. What no client's training has changed is the
+    consensus model's.
 
     Args:
         checkpoint: path of the ordinary file.
 
     Raises:
-        ValueError: if it was not saved by a federation.
+        ValueError: if it was not saved by a federation, or is damaged.
     """
 
     def __init__(self, checkpoint: str | Path) -> None:
         path = followed(path_of(checkpoint))
-        content = read(path)
+        content = read_mapped(path)
         if KEY not in content:
             raise ValueError(f"{str(path)!r} was not saved by a federated strategy, so it has no clients' models.")
         self._header, self._consensus = content[KEY], SavedModel(content["state_dict"], content)
         # A plugin of the user's has written one file.
-        self._files = self._header.get("files")
-        self._directory = None if self._files else examine(path)[0] or path.with_name(self._header["directory"])
+        files = self._header.get("files") or self._files_beside(path)
+        blocks = {start: files[block_name(start, stop)] for start, stop in self._header["blocks"]}
         self._clients = {
-            client: (start, stop, slot)
-            for start, stop in self._header["blocks"]
-            for slot, client in enumerate(self._read(start, stop)["present"])
+            client: (block, start, slot)
+            for start, block in blocks.items()
+            for slot, client in enumerate(block["present"])
+        }
+        self._own = {
+            client: (state["own"], row)
+            for block in blocks.values()
+            for clients, state in block["clients"]
+            for row, client in enumerate(clients)
         }
 
-    def _read(self, start: int, stop: int) -> dict[str, Any]:
-        name = block_name(start, stop)
-        return self._files[name] if self._directory is None else read(self._directory / name)
+    def _files_beside(self, path: Path) -> dict[str, dict[str, Any]]:
+        directory, wrong = examine(path)
+        if wrong or directory is None:
+            what = "; ".join(wrong) or f"no directory beside it is its own, as {self._header['directory']} was"
+            raise ValueError(
+                f"the checkpoint {str(path)!r} is damaged ({what}): restore the file and its clients' directory from a "
+                "copy, or take another one."
+            )
+        return {name: read_mapped(directory / name) for name in starmap(block_name, self._header["blocks"])}
 
     def __getitem__(self, client: int) -> SavedModel:
-        start, stop, slot = self._clients[client]
-        content, model = self._read(start, stop), SavedModel(self._consensus, self._consensus.checkpoint)
+        content, start, slot = self._clients[client]
+        model = SavedModel(self._consensus, self._consensus.checkpoint)
         for kind, layers in self._header["layers"].items():
             templates = [torch.empty(shape, device="meta") for _, shape in layers]
             place = client - start if kind == "counters" else slot  # which clients have without a row, too
             tensors = _unflatten_dense_tensors(content[kind][place].clone(), templates)
             model.update(zip((name for name, _ in layers), tensors))
+        own, row = self._own.get(client, ({}, 0))
+        model.update(parts_of({name: values for name, values in own.items() if name in model}, [row])[0])
         # Buffers that are not saved are in no state dictionary.
         model.update(
             {name: model[first] for name, first in self._header["tied"].items() if {name, first} <= set(model)}
@@ -82,13 +98,6 @@ class ClientModels(Mapping[int, SavedModel]):
         return len(self._clients)
 
 
-def read(path: Path) -> dict[str, Any]:
-    """A file of plain values; of one on a local disk only the parts that are used."""
-    if isinstance(path, UrlPath):
-        return DurableCheckpointIO().load_checkpoint(path, "cpu", weights_only=True)
-    return torch.load(path, map_location="cpu", weights_only=True, mmap=True)
-
-
 def client_models(checkpoint: str | Path) -> ClientModels:
     """The models of a federation's clients: ``module.load_state_dict(client_models("last.ckpt")[3])``.
 
@@ -98,5 +107,8 @@ def client_models(checkpoint: str | Path) -> ClientModels:
     Returns:
         by client; only of those that have a row (algorithms with a server keep none of idle clients, unless
         ``evaluate="clients"``).
+
+    Raises:
+        ValueError: if the checkpoint was not saved by a federation, or is damaged.
     """
     return ClientModels(checkpoint)
