@@ -32,13 +32,13 @@ from lightning_fed.callbacks.generators.sample_grid import write_grid
 from lightning_fed.checks import first_line
 from lightning_fed.modules.diffusion.denoisers.denoiser import NO_CLASS_KEY
 from lightning_fed.modules.diffusion.diffusion_module import CLASS_KEY, DiffusionModule
-from lightning_fed.modules.diffusion.pipelines import saved_calls
+from lightning_fed.modules.diffusion.pipelines import PipelineCalls, saved_calls
 from lightning_fed.modules.diffusion.pretrained import read_checkpoint
 
 # Of Euler's method, for a pipeline that does not say: as many steps as EDM's own sampler takes for CIFAR-10.
 EULER_STEPS = 18
 # Schedulers that modules are exported with in a DDPMPipeline.
-FOR_DDPM = "FlowMatchEulerDiscreteScheduler", "DPMSolverMultistepScheduler"
+FOR_DDPM = "FlowMatchEulerDiscreteScheduler", "DPMSolverMultistepScheduler", "LCMScheduler"
 Choice = TypeVar("Choice")
 
 
@@ -192,7 +192,7 @@ def from_folder(
     if steps is None:
         is_consistency = type(pipeline.scheduler).__name__ == "CMStochasticIterativeScheduler"
         steps = next(iter(calls), 1 if is_consistency else EULER_STEPS)
-    call = dict(calls.get(steps, {"num_inference_steps": steps}))
+    call = _call(pipeline, calls, steps)
     classes = pipeline.unet.config.num_class_embeds
     if classes is None and class_labels is not None:
         raise ValueError("class_labels were given, but the network knows no classes.")
@@ -237,15 +237,24 @@ def with_base(
     calls, denoiser = module.pipeline_calls(), module.generator
     steps = next(iter(calls)) if steps is None else steps
     # Flux is told a guidance. Others are guided by a second evaluation, which the module does not make.
-    call = calls.get(steps, {"num_inference_steps": steps}) | ({} if denoiser.is_flux else {"guidance_scale": 1.0})
+    call = _call(pipeline, calls, steps) | ({} if denoiser.is_flux else {"guidance_scale": 1.0})
     if denoiser.text_shapes:
         if not prompts:
             raise ValueError("the network reads text: say what to draw, --prompts ...")
         call["prompt"] = _turns(prompts, num)
     else:
         call["class_labels"] = class_labels or _turns(range(denoiser.num_classes or 1), num)
-    source = torch.Generator().manual_seed(seed)
-    return pipeline(generator=source, output_type="pt", **call).images.float().cpu() * 2 - 1
+    # Some pipelines draw the noise of further steps from the default generator, whichever they are given.
+    with torch.random.fork_rng([module.device] if module.device.type == "cuda" else []):
+        return pipeline(generator=torch.manual_seed(seed), output_type="pt", **call).images.float().cpu() * 2 - 1
+
+
+def _call(pipeline: Any, calls: PipelineCalls, steps: int) -> dict[str, Any]:
+    """The arguments for so many steps; a student of several knows no other noise levels than its own."""
+    config = pipeline.scheduler.config
+    if calls and steps not in calls and (config.get("stochastic_sampling") or "original_inference_steps" in config):
+        raise ValueError(f"steps={steps}: this student's pipeline takes {' or '.join(map(str, sorted(calls)))} steps.")
+    return dict(calls.get(steps, {"num_inference_steps": steps}))
 
 
 def _pipeline(folder: str | Path, device: torch.device | str) -> Any:

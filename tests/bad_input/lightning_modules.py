@@ -362,6 +362,7 @@ CATALOGUE: Catalogue = {
             "gan": GROUP,
             "optimizers": GROUP,
             "student_every": (1, *COUNT),
+            "sampling_steps": COUNT,
             "sampling_sigmas": SIGMAS,
             "ema_decay": EMA,
         },

@@ -89,6 +89,7 @@ class DiffusionModule(LightningModule):
     Attributes:
         is_one_step_generator: whether the denoiser makes images in one step, and so cannot be a teacher.
         can_be_compiled: whether ``torch.compile(module)`` can take the whole training step, not its network alone.
+        sampling_sigmas: levels of the new noise that further steps begin with, decreasing; solvers have none.
         denoiser: the trained denoiser.
         average: its moving average, or None.
         last_step: what monitors draw of the last training step, detached: ``sigma`` and ``loss``, ``[B]`` each, and
@@ -100,6 +101,7 @@ class DiffusionModule(LightningModule):
 
     is_one_step_generator: ClassVar[bool] = False
     can_be_compiled: ClassVar[bool] = True
+    sampling_sigmas: tuple[float, ...] = ()
 
     def __init__(self, denoiser: EDMDenoiser, ema_decay: float | None) -> None:
         super().__init__()
@@ -233,7 +235,7 @@ class DiffusionModule(LightningModule):
         Raises:
             ValueError: if diffusers has no pipeline for this denoiser; the message names the setting.
         """
-        return pipeline_of(self.to_export(average), base)
+        return pipeline_of(self.to_export(average), base, len(self.sampling_sigmas))
 
     def to_export(self, average: bool) -> EDMDenoiser:
         """The denoiser of the pipeline.
@@ -258,7 +260,8 @@ class DiffusionModule(LightningModule):
         Raises:
             ValueError: before anything is written, if diffusers has no pipeline for this denoiser.
         """
-        save_pipeline(self.to_export(average), folder, self.pipeline_calls(), type(self).__name__, base)
+        denoiser, calls = self.to_export(average), self.pipeline_calls()
+        save_pipeline(denoiser, folder, calls, type(self).__name__, base, len(self.sampling_sigmas))
 
     def save_lora_adapter(self, folder: str | Path, average: bool = True) -> None:
         """Write the adapter alone, in the file that diffusers' models read with ``load_lora_adapter``.

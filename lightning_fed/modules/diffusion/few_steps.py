@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed.checks import check_kinds, check_numbers
+from lightning_fed.checks import check_counts, check_kinds, check_numbers, given
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser
+from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, ddpm_step
 from lightning_fed.modules.diffusion.denoisers.sampling import consistency_steps
 from lightning_fed.modules.diffusion.diffusion_module import DiffusionModule
 from lightning_fed.modules.diffusion.pipelines import (
@@ -20,18 +23,17 @@ from lightning_fed.modules.diffusion.pipelines import (
     grid_sigma,
     grid_timestep,
 )
+from lightning_fed.modules.diffusion.schedulers import counts_steps_only
 
 
 class FewStepGenerator(DiffusionModule):
     """A module whose denoiser makes images in ``1 + len(sampling_sigmas)`` steps at most.
 
     Attributes:
-        sampling_sigmas: noise levels of the second and further steps, decreasing; those of the exported pipeline.
         default_steps: how many are taken unless more or fewer are asked for.
     """
 
     is_one_step_generator = True
-    sampling_sigmas: tuple[float, ...] = ()
     default_steps: int = 1
 
     def draw(
@@ -52,14 +54,54 @@ class FewStepGenerator(DiffusionModule):
 
     def pipeline_calls(self) -> PipelineCalls:
         """Of each number of steps, the default first."""
-        # Diffusers knows further steps of these only.
-        most = 1 + len(self.sampling_sigmas) * (self.denoiser.parametrisation == "consistency")
-        counts = sorted(range(1, most + 1), key=lambda steps: steps != self.default_steps)
-        return {steps: consistency_call(self.denoiser, self.sampling_sigmas[: steps - 1]) for steps in counts}
+        denoiser, sigmas = self.denoiser, self.sampling_sigmas if has_further_steps(self.denoiser) else ()
+        if counts_steps_only(denoiser):  # fewer steps would be at other levels
+            return {1 + len(sigmas): {"num_inference_steps": 1 + len(sigmas)}}
+        counts = sorted(range(1, len(sigmas) + 2), key=lambda steps: steps != self.default_steps)
+        return {steps: call_of(denoiser, sigmas[: steps - 1]) for steps in counts}
+
+
+def has_further_steps(denoiser: EDMDenoiser) -> bool:
+    """Whether diffusers has a scheduler that gives this denoiser its own images with new noise."""
+    return denoiser.parametrisation in (("consistency",) if denoiser.boundary else ("flow", *DDPM))
+
+
+def call_of(denoiser: EDMDenoiser, sigmas: Sequence[float]) -> dict[str, Any]:
+    """The arguments of a pipeline that takes further steps at these levels."""
+    if denoiser.boundary or not sigmas:
+        return consistency_call(denoiser, sigmas)
+    if denoiser.parametrisation == "flow":  # whose times diffusers calls sigmas
+        return {"sigmas": [1.0, *(sigma / (1 + sigma) for sigma in sigmas)]}
+    return {"timesteps": [999, *(nearest_step(denoiser, sigma) for sigma in sigmas)]}
+
+
+def nearest_step(denoiser: EDMDenoiser, sigma: float) -> int:
+    """Of DDPM's schedule, 0 to 999."""
+    return round(float(ddpm_step(torch.tensor(sigma, dtype=torch.float64, device="cpu"), denoiser.betas)))
+
+
+def nearest_level(denoiser: EDMDenoiser, sigma: float) -> float:
+    """Of those at which the exported pipeline can take a step."""
+    if denoiser.boundary or not has_further_steps(denoiser):
+        return grid_sigma(denoiser, grid_timestep(denoiser, sigma))
+    if denoiser.parametrisation == "flow":
+        return float(sigma)
+    return float(denoiser.betas.sigmas()[nearest_step(denoiser, sigma)])
+
+
+def even_levels(denoiser: EDMDenoiser, steps: int) -> tuple[float, ...]:
+    """Of the second and further steps, evenly spaced in the network's time: 749, 499 and 249 of DDPM's, as in DMD2."""
+    if denoiser.parametrisation == "flow":
+        return tuple((steps - done) / done for done in range(1, steps))
+    if denoiser.parametrisation in DDPM:
+        # Rounded as diffusers does it.
+        behind = np.linspace(0, 1000, steps, endpoint=False).astype(int)[1:]
+        return tuple(denoiser.betas.sigmas().numpy()[999 - behind].tolist())
+    return tuple(grid_sigma(denoiser, (GRID - 1) * done // steps) for done in range(1, steps))
 
 
 def levels_of_export(denoiser: EDMDenoiser, sigmas: Sequence[float]) -> tuple[float, ...]:
-    """The nearest noise levels of the exported pipeline, 2 % apart or less.
+    """The nearest noise levels of the exported pipeline.
 
     Raises:
         ValueError: if they do not decrease, or lie outside of the denoiser's.
@@ -69,10 +111,34 @@ def levels_of_export(denoiser: EDMDenoiser, sigmas: Sequence[float]) -> tuple[fl
         check_numbers("(0, inf)", sampling_sigmas=sigma)
     low, high = denoiser.sigma_min, denoiser.sigma_max
     inside = all(low < sigma < high for sigma in sigmas)
-    timesteps = [grid_timestep(denoiser, sigma) for sigma in sigmas] if inside else []
-    if not inside or any(left >= right for left, right in pairwise([0, *timesteps, GRID - 1])):
+    levels = [nearest_level(denoiser, sigma) for sigma in (high, *sigmas, low)] if sigmas and inside else []
+    if not inside or any(left <= right for left, right in pairwise(levels)):
         raise ValueError(
             f"sampling_sigmas={tuple(sigmas)} must decrease, by 2 % or more, between sigma_max={high} and "
             f"sigma_min={low}; () for one-step sampling only."
         )
-    return tuple(grid_sigma(denoiser, timestep) for timestep in timesteps)
+    return tuple(levels[1:-1])
+
+
+def levels_of_student(student: EDMDenoiser, steps: int | None, sigmas: Sequence[float]) -> tuple[float, ...]:
+    """The noise levels of its further steps: those that are given, or else even ones.
+
+    Raises:
+        ValueError: if steps and levels contradict each other, or no pipeline could take these steps.
+    """
+    check_counts(**given(sampling_steps=steps))
+    levels = levels_of_export(student, sigmas) or levels_of_export(student, even_levels(student, steps or 1))
+    asked = f"sampling_sigmas={tuple(sigmas)}" if sigmas else f"sampling_steps={steps}"
+    if steps not in (None, 1 + len(levels)):
+        raise ValueError(f"sampling_steps={steps}, but {asked} are for {1 + len(levels)} steps: give one of the two.")
+    if levels and not has_further_steps(student):
+        raise ValueError(
+            f"{asked} with parametrisation={student.parametrisation!r}: diffusers knows students of several steps with "
+            "'consistency', 'flow' and those of DDPM only. Train the teacher with one of them."
+        )
+    if counts_steps_only(student) and levels != even_levels(student, 1 + len(levels)):
+        raise ValueError(
+            f"{asked}: the pipeline of a {type(student.network).__name__} with parametrisation="
+            f"{student.parametrisation!r} takes evenly spaced steps only. Ask for sampling_steps={1 + len(levels)}."
+        )
+    return levels

@@ -36,7 +36,7 @@ CALLS_KEY = "pipeline_calls"
 PipelineCalls = dict[int, dict[str, Any]]
 
 
-def pipeline_of(denoiser: EDMDenoiser, base: Base | None = None) -> diffusers.DiffusionPipeline:
+def pipeline_of(denoiser: EDMDenoiser, base: Base | None = None, renoisings: int = 0) -> diffusers.DiffusionPipeline:
     """The pipeline that draws what this denoiser draws, with a copy of its weights, in evaluation mode.
 
     Its scheduler is that of :func:`.schedulers.scheduler_of`. Weights in float64 become float32, in which modules draw
@@ -46,6 +46,7 @@ def pipeline_of(denoiser: EDMDenoiser, base: Base | None = None) -> diffusers.Di
         denoiser: to export.
         base: a pipeline, its folder or its name on the hub, for networks of latents or texts: the new one has its
             autoencoder and text encoders.
+        renoisings: see :func:`.schedulers.scheduler_of`.
 
     Raises:
         ValueError: if there is no scheduler for the denoiser, or no pipeline for its network: diffusers would draw
@@ -59,7 +60,7 @@ def pipeline_of(denoiser: EDMDenoiser, base: Base | None = None) -> diffusers.Di
             f"the network is a {name}: without other parts, pipelines of diffusers take a UNet2DModel only. {way_out}"
             "ample from the module itself."
         )
-    scheduler = scheduler_of(denoiser)
+    scheduler = scheduler_of(denoiser, renoisings)
     if base is not None:
         return _with_parts_of(base, denoiser, scheduler)
     # Diffusers makes its classes when they are first used, unseen by type checkers.
@@ -133,7 +134,8 @@ def consistency_call(denoiser: EDMDenoiser, sigmas: Sequence[float]) -> dict[str
 
 def model_card(denoiser: EDMDenoiser, calls: PipelineCalls, trained_by: str) -> str:
     """What the README of an exported folder says: how to draw images, and what was trained."""
-    arguments = ["batch_size=16", "generator=torch.Generator().manual_seed(0)"]
+    # torch's default generator: some pipelines draw the noise of further steps from it, whichever they are given.
+    arguments = ["batch_size=16", "generator=torch.manual_seed(0)"]
     if type(denoiser.network).__name__ in PIPELINES:
         what = 'prompt="..."' if denoiser.text_shapes else "class_labels=[0, 1]"
         # Flux is told a guidance. Others are guided by a second evaluation, which the module does not make.
@@ -183,7 +185,12 @@ comes first: `timesteps=[{timestep}, 0]` is a step at {denoiser.sigma_max:g} and
 
 
 def save_pipeline(
-    denoiser: EDMDenoiser, folder: str | Path, calls: PipelineCalls, trained_by: str, base: Base | None = None
+    denoiser: EDMDenoiser,
+    folder: str | Path,
+    calls: PipelineCalls,
+    trained_by: str,
+    base: Base | None = None,
+    renoisings: int = 0,
 ) -> None:
     """Write the folder that ``diffusers.DiffusionPipeline.from_pretrained`` loads, with a model card.
 
@@ -192,7 +199,7 @@ def save_pipeline(
     """
     if Path(folder).is_file():
         raise ValueError(f"folder={str(folder)!r} is a file: name a folder.")
-    pipeline: Any = pipeline_of(denoiser, base)
+    pipeline: Any = pipeline_of(denoiser, base, renoisings)
     pipeline.save_pretrained(folder)
     Path(folder, MODEL_CARD).write_text(model_card(denoiser, calls, trained_by), encoding="utf-8")
 

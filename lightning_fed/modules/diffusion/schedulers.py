@@ -57,7 +57,13 @@ def noise_of(scheduler: Any) -> dict[str, Any]:
     return {"parametrisation": SCHEDULERS[name], **levels}
 
 
-def scheduler_of(denoiser: EDMDenoiser) -> Any:
+def counts_steps_only(denoiser: EDMDenoiser) -> bool:
+    """Whether its pipeline, DDPM's or DiT's, can be told a number of steps, but not their noise levels."""
+    networks = "UNet2DModel", "DiTTransformer2DModel"
+    return denoiser.parametrisation in ("flow", *DDPM) and type(denoiser.network).__name__ in networks
+
+
+def scheduler_of(denoiser: EDMDenoiser, renoisings: int = 0) -> Any:
     """The scheduler with which diffusers draws what this denoiser draws.
 
     ================================== ====================================== ======================================
@@ -69,6 +75,11 @@ def scheduler_of(denoiser: EDMDenoiser) -> Any:
     ``"epsilon"``, ``"v_prediction"``, ``DPMSolverMultistepScheduler`` of     1, or DDIM
     ``"sample"``, False                first order
     ================================== ====================================== ======================================
+
+    Args:
+        denoiser: to export.
+        renoisings: further steps of a student, each from its image with new noise. DDPM's parametrisations then have an
+            ``LCMScheduler``, as DMD2's students have, and flows ``stochastic_sampling``.
 
     Raises:
         ValueError: if there is none.
@@ -83,16 +94,13 @@ def scheduler_of(denoiser: EDMDenoiser) -> Any:
     if name == "edm" and not denoiser.boundary:
         return schedulers.EDMEulerScheduler(**noise)
     if name == "flow" and not denoiser.boundary:
-        return schedulers.FlowMatchEulerDiscreteScheduler()
+        last_time = 1 / (1 + renoisings) if renoisings and counts_steps_only(denoiser) else None
+        return schedulers.FlowMatchEulerDiscreteScheduler(stochastic_sampling=renoisings > 0, shift_terminal=last_time)
     if name in DDPM and not denoiser.boundary:
-        return schedulers.DPMSolverMultistepScheduler(
-            beta_schedule=betas.kind,
-            beta_start=betas.start,
-            beta_end=betas.end,
-            prediction_type=name,
-            solver_order=1,
-            timestep_spacing="linspace",
-        )
+        ddpm = {"beta_schedule": betas.kind, "beta_start": betas.start, "beta_end": betas.end, "prediction_type": name}
+        if renoisings:  # with so large a scaling it mixes nothing of the noisy image into the estimate
+            return schedulers.LCMScheduler(**ddpm, original_inference_steps=1000, timestep_scaling=1e6)
+        return schedulers.DPMSolverMultistepScheduler(**ddpm, solver_order=1, timestep_spacing="linspace")
     raise ValueError(
         f"parametrisation={name!r} with boundary={denoiser.boundary}: diffusers has no scheduler for it. Consistency "
         "models need parametrisation='consistency', other denoisers any but that and 'trigflow', from the start."

@@ -22,6 +22,7 @@ from lightning_fed.modules.diffusion import (
     decode_latents,
     encode_images,
 )
+from lightning_fed.modules.diffusion.pipelines import saved_calls
 
 NUM, SEED = 3, 7
 
@@ -63,7 +64,7 @@ def trained(module: Any, data: Dataset[Any], steps: int = 2) -> Any:
 
 def drawn(pipeline: Any, **call: Any) -> Tensor:
     pipeline.set_progress_bar_config(disable=True)
-    source = torch.Generator().manual_seed(SEED)
+    source = torch.manual_seed(SEED)  # as the model card says
     return pipeline(generator=source, output_type="pt", **{"guidance_scale": 1.0, **call}).images
 
 
@@ -145,17 +146,23 @@ def test_a_teachers_folder_is_trained_and_drawn_with_by_its_own_pipeline(
     ],
     ids=["dit", "stable_diffusion", "sdxl", "sd3", "flux"],
 )
-def test_a_one_step_student_is_drawn_with_by_its_teachers_pipeline(
-    make: Any, data: Any, layer: str, asked: Any, called: Any, tmp_path: Path
+@pytest.mark.parametrize("steps", [1, 4])
+def test_a_student_is_drawn_with_by_its_teachers_pipeline(
+    steps: int, make: Any, data: Any, layer: str, asked: Any, called: Any, tmp_path: Path
 ) -> None:
     made = make()
     made.save_pretrained(tmp_path)
     discriminator = {"layers": [layer], "shape": (CHANNELS, SIDE, SIDE)}
-    student = FDistill(str(tmp_path), student_every=2, optimizers={"lr": 1e-2}, discriminator=discriminator)
+    student = FDistill(
+        str(tmp_path), student_every=2, optimizers={"lr": 1e-2}, discriminator=discriminator, sampling_steps=steps
+    )
     loaded = exported(trained(student, data, steps=4), made, tmp_path)
-    expected = shown(made, student.sample(NUM, seed=SEED, **asked))
-    assert (drawn(loaded, num_inference_steps=1, **called) - expected).abs().max() <= 1e-5
-    assert (drawn(made, num_inference_steps=1, **called) - expected).abs().max() > 1e-3
+    calls = saved_calls(tmp_path / "trained")
+    assert next(iter(calls)) == steps
+    for taken, call in calls.items():
+        expected = shown(made, student.sample(NUM, steps=taken, seed=SEED, **asked))
+        assert (drawn(loaded, **call, **called) - expected).abs().max() <= 1e-5
+    assert (drawn(made, num_inference_steps=taken, **called) - expected).abs().max() > 1e-3
 
 
 def test_texts_are_guided_as_in_their_pipeline(tmp_path: Path) -> None:

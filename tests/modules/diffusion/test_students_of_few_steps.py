@@ -8,11 +8,13 @@ from typing import Any
 
 import diffusers
 import pytest
+import small_pipelines
 import torch
 from small_denoisers import unet_config
 from small_distillations import fit, images, teacher
 
 from lightning_fed.modules.diffusion import DiffusionTraining, FDistill, load_denoiser
+from lightning_fed.sample import from_folder
 
 SIGMAS = (5.0, 0.8)
 
@@ -84,11 +86,38 @@ def test_a_folder_draws_the_same_images_in_each_number_of_steps(tmp_path: Path) 
     [
         ({"sampling_sigmas": (0.8, 5.0)}, r"sampling_sigmas=\(0.8, 5.0\) must decrease"),
         ({"sampling_sigmas": (80.0,)}, "must decrease, by 2 % or more, between sigma_max=20.0"),
+        ({"sampling_steps": 2}, r"sampling_steps=2, but sampling_sigmas=\(5.0, 0.8\) are for 3 steps"),
     ],
 )
 def test_levels_that_are_no_steps(settings: dict[str, Any], says: str) -> None:
     with pytest.raises(ValueError, match=says):
         student(**settings)
+
+
+@pytest.mark.parametrize("steps", [3, 8])
+@pytest.mark.parametrize("parametrisation", ["flow", "consistency", "v_prediction", "sample"])
+def test_evenly_spaced_steps_are_those_of_the_folder(parametrisation: Any, steps: int, tmp_path: Path) -> None:
+    torch.manual_seed(0)
+    module = FDistill(load_denoiser(unet_config(), parametrisation=parametrisation), sampling_steps=steps)
+    fit(module, images(8)).save_checkpoint(tmp_path / "student.ckpt")
+    FDistill.load_from_checkpoint(tmp_path / "student.ckpt").save_pretrained(tmp_path / "folder")
+    expected = module.sample(3, steps=steps, seed=1).clamp(-1, 1)
+    assert (from_folder(tmp_path / "folder", 3, seed=1) - expected).abs().max() / 2 <= 1e-5
+    assert (expected.abs() < 1).float().mean() > 0.3
+
+
+def test_four_steps_of_stable_diffusion_are_those_of_dmd2() -> None:
+    module = FDistill(small_pipelines.stable_diffusion().unet, parametrisation="epsilon", sampling_steps=4)
+    assert module.pipeline_calls()[4] == {"timesteps": [999, 749, 499, 249]}
+
+
+def test_a_pipeline_that_counts_its_steps_takes_no_others(tmp_path: Path) -> None:
+    flow = load_denoiser(unet_config(), parametrisation="flow")
+    with pytest.raises(ValueError, match=r"takes evenly spaced steps only\. Ask for sampling_steps=3"):
+        FDistill(flow, sampling_sigmas=SIGMAS)
+    FDistill(flow, sampling_steps=3).save_pretrained(tmp_path)
+    with pytest.raises(ValueError, match="steps=2: this student's pipeline takes 3 steps"):
+        from_folder(tmp_path, 1, steps=2)
 
 
 def test_edms_parametrisation_has_no_pipeline_of_several_steps() -> None:

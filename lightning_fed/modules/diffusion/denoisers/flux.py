@@ -40,4 +40,10 @@ def flux_on_images(
         img_ids=torch.cartesian_prod(rows.new_zeros(1), rows, columns).to(images.dtype),
         txt_ids=images.new_zeros(encoder_hidden_states.shape[1], 3),
     )[0]
-    return pixel_shuffle(tokens.transpose(1, 2).reshape(squares.shape), SIDE)
+    return images_of(tokens, images.shape)
+
+
+def images_of(tokens: Tensor, shape: torch.Size) -> Tensor:
+    """Images of the shape ``[B, C, H, W]``, from as many numbers in the order of tokens."""
+    num, _, height, width = shape
+    return pixel_shuffle(tokens.reshape(num, height // SIDE, width // SIDE, -1).permute(0, 3, 1, 2), SIDE).contiguous()

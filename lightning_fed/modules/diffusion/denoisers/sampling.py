@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser, like_images
+from lightning_fed.modules.diffusion.denoisers.flux import images_of
 from lightning_fed.modules.diffusion.denoisers.gaussian_start import GaussianStart
 from lightning_fed.modules.diffusion.denoisers.noise import karras_sigmas
 from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Betas
@@ -188,13 +189,16 @@ def consistency_steps(
     x = denoiser(deviation * noise, first, condition)
     for sigma in sigmas:
         z = torch.randn(noise.shape, generator=source).to(noise)
+        if denoiser.is_flux:  # whose pipeline draws it for tokens
+            z = images_of(z, z.shape)
         x = denoiser(renoised(denoiser, x, sigma, z), sigma, condition)
     return x
 
 
 def renoised(denoiser: EDMDenoiser, images: Tensor, sigma: float, z: Tensor) -> Tensor:
-    """What a further step of a consistency model starts from: images with noise ``sqrt(sigma^2 - sigma_min^2) z``."""
-    return images + (sigma**2 - denoiser.sigma_min**2) ** 0.5 * z
+    """What a further step starts from: images with noise of sigma, of which a consistency model's hold sigma_min."""
+    held = denoiser.sigma_min if denoiser.boundary else 0.0
+    return images + (sigma**2 - held**2) ** 0.5 * z
 
 
 def _like(sigma: Tensor | float, x: Tensor) -> Tensor:

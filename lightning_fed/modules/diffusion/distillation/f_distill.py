@@ -45,7 +45,7 @@ from lightning_fed.modules.diffusion.distillation.distillation_settings import (
 )
 from lightning_fed.modules.diffusion.distillation.divergences import Divergence, ReverseKL
 from lightning_fed.modules.diffusion.distillation.objectives import Objective, StudentBatch, gan_losses, pixel_mean
-from lightning_fed.modules.diffusion.few_steps import FewStepGenerator, levels_of_export
+from lightning_fed.modules.diffusion.few_steps import FewStepGenerator, levels_of_student
 from lightning_fed.modules.diffusion.pretrained import DEFAULTS, network_setting
 
 
@@ -115,9 +115,10 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         gan: the adversarial losses: :class:`GANSettings`, or a mapping.
         optimizers: learning rates and all else of both optimizers: :class:`OptimizerSettings`, or a mapping.
         student_every: batches for one of the student, at least 2; 5 in the papers, 10 for text.
-        sampling_sigmas: noise levels of the student's second and further steps, decreasing; () for one step. DMD2 has
-            four steps for text; ``(17.5, 2.5, 0.17)`` are evenly spaced on the way from 80. Needs
-            ``parametrisation="consistency"``. The nearest levels of the exported pipeline are taken.
+        sampling_steps: of the student, evenly spaced in its network's time; DMD2 has 4 for text. None: one, or as
+            ``sampling_sigmas`` say. Several need another parametrisation than ``"edm"`` and ``"trigflow"``.
+        sampling_sigmas: noise levels of the second and further steps, decreasing, if they are not to be evenly spaced.
+            The nearest levels of the exported pipeline are taken.
         ema_decay: see :class:`DiffusionModule`; one update a step of the student. 0.9999 on every batch in the papers.
 
     Attributes:
@@ -161,6 +162,7 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         gan: GANSettings | Mapping[str, Any] | None = None,
         optimizers: OptimizerSettings | Mapping[str, Any] | None = None,
         student_every: int = 5,
+        sampling_steps: int | None = None,
         sampling_sigmas: Sequence[float] = (),
         ema_decay: float | None = 0.999,
     ) -> None:
@@ -180,14 +182,8 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
             begin_at(student_sigma, generator)
         super().__init__(generator, ema_decay, student_every, rates.accumulate, rates.gradient_clip)
         self.fake_score = fake
-        self.sampling_sigmas = levels_of_export(generator, sampling_sigmas)
+        self.sampling_sigmas = levels_of_student(generator, sampling_steps, sampling_sigmas)
         self.default_steps = 1 + len(self.sampling_sigmas)
-        if self.sampling_sigmas and generator.parametrisation != "consistency":
-            raise ValueError(
-                f"sampling_sigmas={tuple(sampling_sigmas)} with parametrisation="
-                f"{generator.parametrisation!r}: diffusers knows students of "
-                "several steps with 'consistency' only. Train the teacher with it."
-            )
         self.guidance = None if guidance is None else Guidance.of(guidance, "guidance")
         self.hold_frozen("teacher", guided_teacher(loaded, self.guidance))
         self.sigma_min, self.sigma_max = loaded.sigma_min, loaded.sigma_max
