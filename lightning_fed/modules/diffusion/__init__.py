@@ -16,6 +16,7 @@ from lightning_fed.modules.diffusion.denoisers.noise import (
     UniformWeighting,
     Weighting,
 )
+from lightning_fed.modules.diffusion.denoisers.rarity import rarity
 from lightning_fed.modules.diffusion.denoisers.restoration import restore
 from lightning_fed.modules.diffusion.diffusion_module import DiffusionModule
 from lightning_fed.modules.diffusion.diffusion_training import DiffusionTraining
@@ -96,5 +97,6 @@ __all__ = [
     "decode_latents",
     "encode_images",
     "load_denoiser",
+    "rarity",
     "restore",
 ]
