@@ -61,6 +61,7 @@ class LiveFederation(Environment):
 
     Attributes:
         progress: the newest round that has an aggregated model, as far as this rank has heard.
+        first_model: with which the nodes have begun.
         newest: that of the newest round which this rank holds, and its round.
         sent_bytes: int64 ``[N]``, of this rank's clients.
         ping_timeouts: candidates that did not answer this rank's nodes.
@@ -85,6 +86,7 @@ class LiveFederation(Environment):
         self.last_round = last_round
         self.host = self.network.rank
         self._first_round = self.progress = round
+        self.first_model = model
         self.newest: tuple[int, Tensor] = round, model
         self.sent_bytes = sent_bytes.copy()
         self.ping_timeouts = self.models_received = self.restarts = 0

@@ -13,7 +13,15 @@ from lightning.pytorch.callbacks import LambdaCallback
 from ranks import run_ranks
 from torch import Tensor, nn
 
-from lightning_fed import ChocoStrategy, EControlStrategy, FedAvgStrategy, GossipStrategy, MoDeSTStrategy
+from lightning_fed import (
+    ChocoStrategy,
+    EControlStrategy,
+    FedAsyncStrategy,
+    FedAvgStrategy,
+    GossipStrategy,
+    MoDeSTStrategy,
+    VirtualClock,
+)
 from lightning_fed.compression import TopK
 
 N = 4
@@ -252,3 +260,22 @@ class Stages(Plain):
 def test_integer_buffers_that_hooks_write_are_every_clients(strategy: Any) -> None:
     module = fit(strategy, Stages(), epochs=3)
     assert list(dict.fromkeys(module.seen)) == [5, 6, 7] and int(module.stage) == 8
+
+
+def fill_once(trainer: pl.Trainer, module: Any) -> None:
+    if trainer.current_epoch == 0:
+        nn.init.ones_(module.net[0].weight)
+
+
+def test_all_aggregators_of_modest_have_what_is_written() -> None:
+    settings = {"sample_size": 8, "num_aggregators": 3, "success_fraction": 0.6, "clock": VirtualClock()}
+    callbacks = [LambdaCallback(on_train_epoch_end=fill_once)]
+    trainer = silent_trainer(MoDeSTStrategy(num_clients=12, **settings), callbacks=callbacks)
+    trainer.fit(module := Classifier(lr=0.0), *loaders(clients(12, 8, 0)))
+    torch.testing.assert_close(module.net[0].weight, torch.ones_like(module.net[0].weight))
+
+
+def test_a_server_whose_clients_are_under_way_refuses_what_is_written() -> None:
+    strategy = FedAsyncStrategy(num_clients=N, clock=VirtualClock())
+    with pytest.raises(ValueError, match="FedAsyncStrategy cannot take over"):
+        fit(strategy, Plain(), callbacks=[LambdaCallback(on_train_epoch_end=fill_once)])

@@ -30,7 +30,8 @@ def refresh_consensus(federation: Federation) -> None:
     if is_new:
         with torch.inference_mode(False), torch.no_grad():
             vectors = *consensus_of_rows(federation), counters_of_first(federation)
-            bank.consensus = [vector.to(ranks.device) for vector in vectors]
+            # Copies: what hooks write into the module is found by comparing it with the algorithm's model.
+            bank.consensus = [vector.to(ranks.device, copy=True) for vector in vectors]
         federation.consensus_is_stale = False
     bank.bind_consensus()
     federation.consensus_is_shown = True

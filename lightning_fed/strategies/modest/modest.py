@@ -35,6 +35,11 @@ from lightning_fed.modest.rules import SIMULATION, Rules
 from lightning_fed.modest.simulation import SEED_MODEL, FederationDied, Model, RoundPlan, Simulation
 from lightning_fed.robust import RobustMix
 
+UNDER_WAY = (
+    "weights were written into the module while the nodes of MoDeSTStrategy(on_peer_loss='drop') are under way with "
+    "other models: write them before the fit, or in training_step or optimizer_step."
+)
+
 
 class MoDeSTStrategy(FederatedStrategy):
     """No server, no graph: a hash-chosen sample trains in each round, and hash-chosen nodes average its models.
@@ -195,6 +200,8 @@ class MoDeSTStrategy(FederatedStrategy):
     # ------------------------------------------------------------------------------------------------------ numbers
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
+        if self._live and self._is_under_way() and not torch.equal(self._live.first_model, self._model_of_module()):
+            raise ValueError(UNDER_WAY)
         self._simulation = None
         model, buffers, _ = self.bank.consensus
         self.models = Models([model[: rows.shape[1]].clone(), buffers.clone()])
@@ -254,6 +261,12 @@ class MoDeSTStrategy(FederatedStrategy):
             if self._live is None and model != SEED_MODEL:
                 vectors.append(self._average(buffers, model, exchange))
 
+    def overwrite(self, changed: Tensor, model: Tensor) -> None:
+        if self._live is not None:
+            raise ValueError(UNDER_WAY)
+        for known, *_ in self.models.vectors.values():
+            known.copy_(torch.where(changed, model.to(known), known))
+
     def overwrite_buffers(self, changed: Tensor, buffers: Tensor) -> None:
         for vectors in self.models.vectors.values():
             for known in vectors[1:]:  # of models that have met; not with float_buffers="local"
@@ -303,7 +316,7 @@ class MoDeSTStrategy(FederatedStrategy):
     def make_sampler(self, loader: DataLoader[Any], **plan: Any) -> ClientBatchSampler:
         if self.peers is None:
             return super().make_sampler(loader, **plan)
-        if self._live is None or self._live.network is not self.peers.network:  # a fit has a network of its own
+        if not self._is_under_way():
             assert self.lightning_module is not None
             epochs, survivors = self.lightning_module.trainer.max_epochs, self.peers.survivors
             self._live = LiveFederation(
@@ -312,13 +325,20 @@ class MoDeSTStrategy(FederatedStrategy):
                 self.rules,
                 self.seed,
                 round=self.round + 1,
-                model=torch.cat(self.models.vectors[self.models.newest][: len(self._widths())]).cpu(),
+                model=self._model_of_module(),
                 sent_bytes=self.exchange.sent_bytes,
                 last_round=epochs + 1 if epochs is not None and epochs >= 0 else math.inf,
                 leader=lambda: survivors.leader,
             )
         lookahead = 1 + loader.num_workers * (loader.prefetch_factor or 0)
         return TaskSampler(self._take, lookahead, **plan)
+
+    def _is_under_way(self) -> bool:
+        """Whether nodes run already in this fit, which has a network of its own."""
+        return self._live is not None and self.peers is not None and self._live.network is self.peers.network
+
+    def _model_of_module(self) -> Tensor:
+        return torch.cat(self.bank.consensus[: len(self._widths())]).cpu()
 
     def _take(self, round: int) -> list[int] | None:
         """Wait for clients of this rank to train in a round, and give them the models from which they start."""
