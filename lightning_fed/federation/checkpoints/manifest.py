@@ -58,8 +58,12 @@ class Manifest:
         StagedFile(content + b"\n" + hash_of(content) + b"\n", directory / MANIFEST).commit()
 
     @classmethod
-    def read(cls, directory: Path) -> Manifest | None:
-        """The manifest of a directory; None if there is none that can be read."""
+    def read(cls, directory: Path, insists: bool = False) -> Manifest | None:
+        """The manifest of a directory; None if there is none that can be read.
+
+        Raises:
+            OSError: if the disk does not give it now, and the caller insists: it would give the directory up.
+        """
         path = str(directory / MANIFEST)
         filesystem = get_filesystem(path)
         try:
@@ -73,12 +77,17 @@ class Manifest:
             if any(Path(name).name != name for name in files) or any(type(count) is not int for count in counts):
                 return None
             return cls(digest_from(content["ordinary"]), files, (round, joint_index), depth)
-        except (AttributeError, KeyError, OSError, RecursionError, TypeError, ValueError):
+        except (AttributeError, FileNotFoundError, KeyError, RecursionError, TypeError, ValueError):
+            return None
+        except OSError:
+            if insists:
+                raise
             return None
 
     def damage(self, directory: Path) -> list[str]:
         """What is wrong with the directory's files, a few words each."""
-        found = {path.name for path in entries(directory) if path.suffix != TEMPORARY} - {MANIFEST, UNFINISHED}
+        # Others are never read, and file managers leave some: .DS_Store, ._algorithm.pt, Thumbs.db.
+        found = {path.name for path in entries(directory) if path.match("[!.]*.pt")}
         wrong = [f"{directory.name}/{name} is not in its manifest" for name in sorted(found - self.files.keys())]
         for name, digest in self.files.items():
             wrong += [f"{directory.name}/{name} {words}" for words in difference(directory / name, digest)]
@@ -174,7 +183,11 @@ def newest_complete_checkpoint(folder: str | Path) -> Path | None:
         folder: where a ModelCheckpoint has saved.
 
     Returns:
-        what to pass as ``ckpt_path``; None if no federation's checkpoint in the folder is complete.
+        what to pass as ``ckpt_path``; None if no federation's checkpoint in the folder is complete, with a warning if
+        there are damaged ones.
+
+    Raises:
+        OSError: if the disk does not give a manifest.
     """
     place = path_of(folder)
     filesystem = get_filesystem(place)
@@ -185,12 +198,19 @@ def newest_complete_checkpoint(folder: str | Path) -> Path | None:
         reverse=True,
     )
     for directory in by_progress:
-        if not manifests[directory].damage(directory) and (files := files_of(manifests[directory], directory.parent)):
-            return files[0]
-    have_clients = any(DIRECTORY in path.name for path in directories_in(place))
-    if of_plugins := [path.name for path in files_in(place) if path.suffix == ".ckpt" and not have_clients]:
+        if files := files_of(manifests[directory], directory.parent):
+            if not (wrong := manifests[directory].damage(directory)):
+                return files[0]
+            rank_zero_warn(f"the checkpoint {str(files[0])!r} is passed over: {'; '.join(wrong)}.")
+    found = [path.name for path in files_in(place) if path.suffix == ".ckpt"]
+    if found and any(DIRECTORY in path.name for path in directories_in(place)):
         rank_zero_warn(
-            f"{str(place)!r} has checkpoints without a manifest, as plugins write them ({of_plugins[0]}), and nobody "
+            f"no checkpoint in {str(place)!r} is complete, and a fit without one begins anew: to hear what is wrong "
+            f"with {found[0]}, pass its path as ckpt_path."
+        )
+    elif found:
+        rank_zero_warn(
+            f"{str(place)!r} has checkpoints without a manifest, as plugins write them ({found[0]}), and nobody "
             "can tell whether they are complete: to go on from one, pass its path as ckpt_path."
         )
     return None
@@ -199,7 +219,7 @@ def newest_complete_checkpoint(folder: str | Path) -> Path | None:
 def manifests_below(folder: Path, depth: int = 0) -> Iterator[tuple[Path, Manifest]]:
     """Yields the clients' directories of the run that saves in a folder; those of runs in folders below are not its."""
     for path in directories_in(folder):
-        if manifest := Manifest.read(path):
+        if manifest := Manifest.read(path, insists=DIRECTORY in path.name):
             if manifest.depth == depth:
                 yield path, manifest
         elif DIRECTORY not in path.name and depth < DEEPEST:
@@ -230,7 +250,7 @@ def begin_change(directory: Path, replaced: Iterable[Path] = ()) -> None:
 def remove_unused(directories: Iterable[Path]) -> None:
     """Delete clients' directories that no ordinary file beside them needs, also none that was renamed or copied."""
     for directory in directories:
-        manifest = Manifest.read(directory)
+        manifest = Manifest.read(directory, insists=True)
         if manifest is None or not files_of(manifest, directory.parent):
             delete(directory)
 
@@ -238,15 +258,16 @@ def remove_unused(directories: Iterable[Path]) -> None:
 def tidy(folder: Path) -> None:
     """Delete what was half written or half removed when a run was killed; of a folder that no other run uses."""
     filesystem = get_filesystem(folder)
+    for path in files_in(folder):
+        meant = path.with_suffix("")
+        if path.suffix == TEMPORARY and (meant.suffix == ".ckpt" or directories_for(meant)):
+            delete(path)
     for directory in directories_in(folder):
         mark = directory / UNFINISHED
-        if not filesystem.exists(str(mark)):
+        if DIRECTORY not in directory.name or not filesystem.exists(str(mark)):
             continue
         replaced = filesystem.cat_file(str(mark)).decode().splitlines()
         remove_unused([directory])
         if filesystem.exists(str(directory)):  # the kill came when the checkpoint was complete
             remove_unused(path for path in directories_in(folder) if path.name in replaced)
             delete(mark)
-    for path in files_in(folder):
-        if path.suffix == TEMPORARY:
-            delete(path)
