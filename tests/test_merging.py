@@ -214,39 +214,6 @@ def place(tmp_path_factory: Any) -> Path:
     return place
 
 
-class CountsFeatures(Classifier):
-    """Keeps the sum of all samples that it has seen in a frozen parameter."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.seen = nn.Parameter(torch.zeros(()), requires_grad=False)
-
-    def training_step(self, batch: Any, batch_idx: int) -> Any:
-        self.seen += batch[0].sum()
-        return super().training_step(batch, batch_idx)
-
-
-def test_models_of_clients_have_the_frozen_parameters_that_they_have_changed(tmp_path: Path) -> None:
-    data = clients(3, smallest=8, step=0)
-    trainer = silent_trainer(GossipStrategy(num_clients=3), max_epochs=1)
-    trainer.fit(CountsFeatures(), *loaders(data))
-    trainer.save_checkpoint(tmp_path / "last.ckpt")
-    seen = torch.stack([model["seen"] for model in lightning_fed.client_models(tmp_path / "last.ckpt").values()])
-    torch.testing.assert_close(seen, data.dataset.tensors[0].reshape(3, -1).sum(dim=1))
-
-
-@pytest.mark.every_case
-@pytest.mark.parametrize("file", ["*/clients-*.pt", "last.ckpt"])
-def test_no_models_are_read_from_a_damaged_checkpoint(file: str, tmp_path: Path) -> None:
-    trainer = silent_trainer(GossipStrategy("complete", num_clients=1), max_epochs=1)
-    trainer.fit(module := Classifier(), *loaders(clients(1)))
-    trainer.save_checkpoint(tmp_path / "last.ckpt")
-    (path,), weights = tmp_path.glob(file), module.net[0].weight.detach().numpy().tobytes()
-    path.write_bytes(path.read_bytes().replace(weights, bytes(len(weights))))
-    with pytest.raises(ValueError, match=f"{path.name} has other bytes than were written"):
-        lightning_fed.client_models(tmp_path / "last.ckpt")
-
-
 def test_the_uniform_soup_of_gossiping_clients_is_their_consensus_model(tmp_path: Path) -> None:
     module = Classifier()
     trainer = silent_trainer(GossipStrategy(num_clients=4, topology="ring"), max_epochs=2)

@@ -218,7 +218,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         self.model_to_device()
         fitting = trainer.state.fn == TrainerFn.FITTING
         if self.peers is not None:
-            self.peers.require_equal_start(self.lightning_module)
+            if not (self.peers.has_returned and self._resume):  # which may have found a newer checkpoint
+                self.peers.require_equal_start(self.lightning_module)
         elif self.world_size > 1 and not self.is_elastic:
             _sync_module_states(self.lightning_module)
         self._setup_clients(trainer, fitting)
@@ -261,9 +262,10 @@ class FederatedStrategy(Algorithm, FederationHooks):
         if resume is not None:
             loaded = [vector.clone() for vector in self.bank.consensus]
             resume.restore(federation)
+            if not fitting:
+                resume.restore_own_values(self.bank)
             take_over_loaded(federation, loaded, resume.edits(loaded), self._begin_algorithm)
-            self._resume = resume
-        self._resumed = resume
+        self._resume = self._resumed = resume if fitting else None
 
     def _begin(self, module: LightningModule) -> None:
         """Everything as it is before the first round."""

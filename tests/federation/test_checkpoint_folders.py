@@ -8,15 +8,17 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
 from federations import Classifier, all_rows, clients, loaders, silent_trainer
+from fsspec.implementations.local import LocalFileSystem
 from lightning.pytorch.callbacks import ModelCheckpoint
 
-from lightning_fed import GossipStrategy, newest_complete_checkpoint
+from lightning_fed import GossipStrategy, client_models, newest_complete_checkpoint
 from lightning_fed.federation.checkpoints import durable_files
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
 from lightning_fed.federation.checkpoints.manifest import UNFINISHED, begin_change, damage
@@ -101,6 +103,50 @@ def test_what_a_kill_has_left_goes_and_nothing_else(saved: Path, tmp_path: Path)
     fit(tmp_path, epochs=1, name="new")
     assert names(tmp_path) == ["epoch=2", "epoch=2.ckpt", "new", "new.ckpt"]
     assert not (complete / UNFINISHED).exists() and damage(tmp_path / "epoch=2.ckpt") == []
+
+
+def test_files_of_users_and_their_file_managers_are_left_alone(saved: Path, tmp_path: Path) -> None:
+    shutil.copytree(saved, tmp_path, dirs_exist_ok=True)
+    (directory,) = tmp_path.glob("epoch=2.federation-*")
+    theirs = [directory / ".DS_Store", directory / "._algorithm.pt", tmp_path / "notes" / UNFINISHED]
+    for path in (theirs := [*theirs, tmp_path / "paper.writing"]):
+        path.parent.mkdir(exist_ok=True)
+        path.touch()
+    fit(tmp_path, epochs=1, name="new")
+    assert all(map(Path.exists, theirs)) and newest_complete_checkpoint(tmp_path) == tmp_path / "epoch=2.ckpt"
+
+
+def test_a_run_does_not_go_back_in_silence(saved: Path, tmp_path: Path) -> None:
+    shutil.copytree(saved, tmp_path, dirs_exist_ok=True)
+    next(tmp_path.glob("epoch=2.*/algorithm.pt")).unlink()
+    with pytest.warns(UserWarning, match="epoch=2.ckpt' is passed over: .*algorithm.pt is missing"):
+        assert newest_complete_checkpoint(tmp_path) == tmp_path / "epoch=1.ckpt"
+    (tmp_path / "last.ckpt").symlink_to("epoch=2.ckpt")
+    with pytest.warns(UserWarning, match="goes on from .*epoch=1.ckpt"):
+        fit(tmp_path / "more", tmp_path / "last.ckpt", epochs=3)
+    for path in tmp_path.glob("*.ckpt"):
+        path.write_bytes(b"")
+    with pytest.warns(UserWarning, match="a fit without one begins anew"):
+        assert newest_complete_checkpoint(tmp_path) is None
+
+
+def test_a_manifest_that_the_disk_does_not_give_now_is_not_absent(saved: Path, tmp_path: Path) -> None:
+    shutil.copytree(saved, tmp_path, dirs_exist_ok=True)
+    best = (tmp_path / "epoch=0.ckpt").rename(tmp_path / "best.ckpt")
+    with patch.object(LocalFileSystem, "cat_file", side_effect=OSError("Input/output error")):
+        with pytest.raises(OSError, match="Input/output error"):
+            newest_complete_checkpoint(tmp_path)
+        with pytest.warns(UserWarning, match="could not be deleted, and stays"):
+            fit(tmp_path, epochs=1)
+    assert len(client_models(best)) == 4
+
+
+def test_weights_alone_may_take_the_place_of_a_checkpoint(tmp_path: Path) -> None:
+    trainer = silent_trainer(GossipStrategy(num_clients=3), max_epochs=1)
+    trainer.fit(Classifier(), *loaders(clients(3)))
+    for weights_only in (False, True):
+        trainer.save_checkpoint(tmp_path / "model.ckpt", weights_only=weights_only)
+    assert names(tmp_path) == ["model.ckpt"]
 
 
 HOLD = """

@@ -23,19 +23,21 @@ class OwnFolders:
     """Folders on local disks that this process has for itself; elsewhere nobody can be kept out."""
 
     def __init__(self) -> None:
-        self._locks: list[FileLock] = []
+        self._locks: dict[str, FileLock] = {}
         self._claimed: list[Path] = []
 
-    def claim(self, folders: Iterable[str | Path]) -> str:
+    def claim(self, folders: Iterable[str | Path], saves: bool = True) -> str:
         """Take folders until :meth:`release`, and delete what was half written there when a run was killed.
+
+        Args:
+            folders: of the run.
+            saves: whether this rank does now; another one only notes them, for :meth:`take_over`.
 
         Returns:
             what is wrong with the first that cannot be had; empty if nothing is.
         """
         self._claimed = [path_of(folder) for folder in folders]
-        for folder in {*map(str, self._claimed)}:
-            if not isinstance(get_filesystem(folder), LocalFileSystem):
-                continue
+        for folder in self._unlocked() if saves else ():
             try:
                 Path(folder).mkdir(parents=True, exist_ok=True)
             except OSError as error:
@@ -43,14 +45,27 @@ class OwnFolders:
             if not os.access(folder, os.W_OK):
                 return f"no checkpoints can be saved in {folder!r}, where this user may not write"
             with suppress(OSError):  # some disks know no locks
-                lock = FileLock(Path(folder) / LOCK)
                 try:
-                    lock.acquire(timeout=SECONDS_TO_WAIT)
+                    self._lock(folder, SECONDS_TO_WAIT)
                 except Timeout:
                     return f"another run saves its checkpoints in {folder!r}"
-                self._locks.append(lock)
                 tidy(Path(folder))
         return ""
+
+    def take_over(self) -> None:
+        """Keep other runs out in the place of a dead leader; one that lives does so itself."""
+        for folder in self._unlocked():
+            with suppress(OSError):
+                self._lock(folder, 0.0)
+
+    def _unlocked(self) -> list[str]:
+        folders = {*map(str, self._claimed)} - self._locks.keys()
+        return [folder for folder in folders if isinstance(get_filesystem(folder), LocalFileSystem)]
+
+    def _lock(self, folder: str, seconds: float) -> None:
+        lock = FileLock(Path(folder) / LOCK)
+        lock.acquire(timeout=seconds)
+        self._locks[folder] = lock
 
     def depth_of(self, path: Path) -> int:
         """How many folders are between the nearest of these and a file; 0 for a file elsewhere."""
@@ -60,6 +75,6 @@ class OwnFolders:
     def release(self) -> None:
         """Leave them to others."""
         while self._locks:
-            lock = self._locks.pop()
+            _, lock = self._locks.popitem()
             Path(lock.lock_file).unlink(missing_ok=True)
             lock.release()

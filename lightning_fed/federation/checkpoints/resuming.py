@@ -44,7 +44,7 @@ def choose_checkpoint(ranks: Ranks, io: CheckpointIO, path: Path) -> tuple[Path,
     Raises:
         ValueError: if the checkpoint is damaged, naming its damaged files and the newest complete one beside it.
     """
-    path = followed(path)
+    path, is_last = followed(path), path.stem.startswith(ModelCheckpoint.CHECKPOINT_NAME_LAST)
     wrong: list[str] = []
     directory = complete = None
     if (ranks.global_rank == 0 or ranks.is_elastic) and isinstance(io, DurableCheckpointIO):
@@ -54,7 +54,7 @@ def choose_checkpoint(ranks: Ranks, io: CheckpointIO, path: Path) -> tuple[Path,
     if not wrong:
         return path, path_of(found) if found else None
     what = f"the checkpoint {str(path)!r} is damaged ({'; '.join(wrong)})"
-    if instead and path.stem.startswith(ModelCheckpoint.CHECKPOINT_NAME_LAST):
+    if instead and is_last:
         rank_zero_warn(f"{what}: the run goes on from {instead!r}, the newest complete one beside it.")
         return choose_checkpoint(ranks, io, path_of(instead))
     way_out = (
@@ -191,7 +191,7 @@ class FederationCheckpoint:
             if self.weights and start in exchange.clients and content["running"] is not None:
                 self.logged.append(copy.deepcopy(content["running"]))
             positions = dict(clients_of_block(federation, start, stop, content))
-            for clients, state in content["clients"] if self.weights else ():
+            for clients, state in content["clients"]:
                 if rows := {client: row for row, client in enumerate(clients) if client in positions}:
                     self.states.append((rows, state))
             at_home = {client: position for client, position in positions.items() if position is not None}
@@ -274,6 +274,12 @@ class FederationCheckpoint:
             rows, state = self.states.pop()
             bank.load_states(rows, state if keeps_states else {**state, "optimizers": []})
         bank.training.detach()  # from what Lightning's file has of the client that was bound
+
+    @refusing_by_name
+    def restore_own_values(self, bank: ClientBank) -> None:
+        """Instead, to evaluate: what clients have changed in the module beside their rows."""
+        for rows, state in self.states:
+            bank.load_own_values(rows, state)
 
     def _blocks(self, federation: Federation) -> Iterator[tuple[int, int, dict[str, Any]]]:
         """Yields (start, stop, content) for each file that may tell of this rank's clients."""

@@ -118,8 +118,13 @@ def write_by_plugin(
         if ranks.is_global_zero:
             io.save_checkpoint(checkpoint, str(path), storage_options)
     if ranks.is_global_zero:  # an earlier run may have had no plugin
-        with going_on(f"what {str(path)!r} has replaced"):
-            remove_unused(directories_for(path))
+        remove_replaced(path)
+
+
+def remove_replaced(path: Path) -> None:
+    """Delete the clients of the checkpoint in whose place a file without a directory was written."""
+    with going_on(f"what {str(path)!r} has replaced"):
+        remove_unused(directories_for(path))
 
 
 def remove_checkpoint(path: Path, io: CheckpointIO) -> None:

@@ -342,6 +342,10 @@ class ClientBank:
             rows: by client, its row in each tensor of the state.
             state: what they have together.
         """
+        self.load_own_values(rows, state)
+        self.training.load(rows, state, self.rows.matrix.device)
+
+    def load_own_values(self, rows: Mapping[int, int], state: dict[str, Any]) -> None:
+        """The same without what only training needs."""
         for client, own in zip(rows, parts_of(state["own"], rows.values())):
             self.own.load_state_of(client, own)
-        self.training.load(rows, state, self.rows.matrix.device)

@@ -160,7 +160,7 @@ class ElasticExchange(Exchange):
         while True:
             with self.events.changed:
                 messages = dict(self.mail.messages.get(("rows", step), {}))
-                given_up = self.mail.suspects | self.mail.lost | absent
+                given_up = self.mail.suspects | self.mail.lost | absent | self.mail.beyond("rows", step)
             for peer in messages.keys() - looked_at:
                 looked_at.add(peer)
                 if not self._are_rows(messages[peer], plan, rows_CP):

@@ -69,6 +69,10 @@ class PeerMail:
             raise ValueError(f"{MOST_STEPS} steps before {step} wait already")
         self.messages.setdefault((kind, step), {})[message.sender] = message
 
+    def beyond(self, kind: str, step: Step) -> set[int]:
+        """The ranks that have sent something for a later step; one that was resumed there sends nothing for this."""
+        return {rank for key, senders in self.messages.items() if key[0] == kind and key[1] > step for rank in senders}
+
     def forget_before(self, kind: str, step: Step) -> None:
         """Drop the messages of earlier steps."""
         for old in [key for key in self.messages if key[0] == kind and key[1] < step]:

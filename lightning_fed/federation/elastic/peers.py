@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import time
 import warnings
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from lightning.pytorch.utilities.rank_zero import rank_zero_warn
@@ -16,7 +16,7 @@ from lightning_fed.federation.clients.values import strided_parts
 from lightning_fed.federation.elastic.events import PeerEvents
 from lightning_fed.federation.elastic.leaders_model import LeadersModel
 from lightning_fed.federation.elastic.network import PeerNetwork, Received
-from lightning_fed.federation.elastic.secret import SECRET_VARIABLE, secret_of_run
+from lightning_fed.federation.elastic.secret import MOST_COUNT, SECRET_VARIABLE, integer, secret_of_run
 from lightning_fed.federation.elastic.store import STORE_VARIABLE, is_loopback, next_fit_name, store_address
 from lightning_fed.federation.elastic.survivors import Survivors
 from lightning_fed.federation.exchange.ranks import Ranks
@@ -65,6 +65,7 @@ class Peers:
         self.events = PeerEvents(self.network)
         self.survivors = Survivors(self.network, ping_timeout)
         self.model = LeadersModel(self.network, self.events, self.survivors)
+        self._refusal = self.network.store.value("refusal", str.strip)  # empty once ranks train
         self._was_stopped = False
         self.events.on("stop", lambda message: self._stop())
         self._logs: list[Logs] = []
@@ -99,16 +100,40 @@ class Peers:
                 "from a common one: call seed_everything(...) before the module is made."
             )
 
+    def require_equal_round(self, round: int) -> None:
+        """Refuse to begin in another round than the others, who would wait for each other.
+
+        Raises:
+            ValueError: naming the way out.
+        """
+        first = self.network.store.value("first round", integer(0, MOST_COUNT)).compare_set(None, round)
+        if first != round:
+            self.refuse(
+                f"rank {self.network.rank} would begin in round {round}, another one in round {first}, as after a fit "
+                "that was stopped early: go on with a new Trainer and strategy, and the same ckpt_path on all ranks."
+            )
+
+    def refuse(self, why: str) -> NoReturn:
+        """Raise a ValueError here and, unless they train already, on all others: else they would go on alone."""
+        self._refusal.compare_set(None, why)
+        raise ValueError(why)
+
     def start(self) -> None:
-        """Listen, and give slower ranks time to start; once a fit."""
-        if self.events.is_alive():
-            return
+        """Listen, and give slower ranks time to start; once a fit.
+
+        Raises:
+            ValueError: if one of them has refused the fit.
+        """
         self.events.start()
-        if self.has_returned:
-            return
+        if not self.has_returned:
+            self._await_others()
+        if why := self._refusal.compare_set(None, ""):
+            raise ValueError(why)
+
+    def _await_others(self) -> None:
         store, deadline = self.network.store, time.monotonic() + START_TIMEOUT
         store.add("started", 1)
-        while (started := store.add("started", 0)) < self.network.num_ranks:
+        while (started := store.add("started", 0)) < self.network.num_ranks and not self._refusal.get():
             if time.monotonic() > deadline:
                 # Said by each of them: rank 0 may be the one that is missing.
                 warnings.warn(

@@ -120,6 +120,11 @@ class Exchange(ABC):
         self.sent_bytes[:] = 0
         self.server_bytes = self.wire_bytes = 0
 
+    def count_on(self, earlier: Exchange) -> None:
+        """Go on with the counts of the fit before."""
+        self.sent_bytes[:] = earlier.sent_bytes
+        self.server_bytes, self.wire_bytes = earlier.server_bytes, earlier.wire_bytes
+
     def takes_part(self, round: int) -> bool:
         """Whether this rank's clients should train in a round; not if the others have finished it already."""
         return True

@@ -14,19 +14,28 @@ SMALL = 2**20  # bytes of what travels beside a model, such as the views of MoDe
 
 def meet_peers(federation: Federation, peers: Peers) -> None:
     """Begin to listen; a rank that takes the place of a dead one lets its clients begin with what the others have."""
+    if peers.events.is_alive():  # the loader was made anew
+        return
     bank = federation.bank
     peers.model.mine = lambda: bank.consensus
     # The most that ranks send each other: the rows of all clients of one, and no number has more than 8 bytes.
     width = sum(rows.width for rows in bank.matrices)
     peers.network.most_bytes = 8 * width * (len(bank.clients) + 1) + SMALL
+    if not peers.has_returned:
+        peers.require_equal_round(federation.round)
     peers.start()
-    if peers.has_returned and is_mean_of_rows(federation) and federation.round == federation.joint_index == 0:
-        show(federation, peers.model.newest())  # as if a hook had loaded it: see `rounds/written.py`
+    if peers.has_returned and is_mean_of_rows(federation) and (newest := peers.model.newest()):
+        show(federation, newest)  # before the first round as if a hook had loaded it: see `rounds/written.py`
+        if federation.round or federation.joint_index:  # own parameters stay those of the checkpoint
+            bank.rows.overwrite(newest[0], torch.arange(bank.rows.width) < bank.num_shared)
+            bank.buffers.overwrite(newest[1])
+            bank.seal()
 
 
 def end_as_leader(federation: Federation, peers: Peers) -> None:
     """The fit is over: let the module be the same on all ranks, integer buffers included."""
     show(federation, peers.model.last())
+    federation.bank.seal()  # or a further fit would take it for what the user has written, and give it to all clients
 
 
 def is_mean_of_rows(federation: Federation) -> bool:

@@ -74,12 +74,15 @@ class Companion(EngineCallback):
         ranks, callbacks = self.federation.ranks, trainer.checkpoint_callbacks
         saving = [callback for callback in callbacks if isinstance(callback, ModelCheckpoint)]
         folders = [callback.dirpath for callback in saving if callback.save_top_k or callback.save_last]
-        wrong = self.fit.folders.claim(filter(None, folders)) if ranks.is_global_zero else ""
+        wrong = self.fit.folders.claim(filter(None, folders), saves=ranks.is_global_zero)
         if wrong := ranks.gather_plain(wrong)[0]:
-            raise ValueError(
+            why = (
                 f"{wrong}: give this one a folder of its own (the `dirpath` of ModelCheckpoint, or the Trainer's "
                 "`default_root_dir`)."
             )
+            if self.fit.peers is not None:
+                self.fit.peers.refuse(why)
+            raise ValueError(why)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         if self._preemption is not None:

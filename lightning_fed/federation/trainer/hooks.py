@@ -20,7 +20,7 @@ from typing_extensions import override
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint, choose_checkpoint
-from lightning_fed.federation.checkpoints.saving import remove_checkpoint, write_checkpoint
+from lightning_fed.federation.checkpoints.saving import remove_checkpoint, remove_replaced, write_checkpoint
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
 from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY, finish_epoch
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
@@ -295,6 +295,8 @@ class FederationHooks(FederationFacts):
             )
         if "optimizer_states" not in checkpoint or not self.federation.has_bank:
             super().save_checkpoint(checkpoint, filepath, storage_options)
+            if self.is_global_zero:
+                remove_replaced(path_of(filepath))
             return
         if self.is_elastic and not self.is_global_zero:
             return
@@ -310,6 +312,8 @@ class FederationHooks(FederationFacts):
         published = self.lightning_module.trainer.callback_metrics
         checkpoint["callbacks"] = {**checkpoint.get("callbacks", {}), LEFT_OUT: {}}
         checkpoint[METRICS_KEY] = {name: value.detach().cpu() for name, value in published.items()}
+        if self.peers is not None:
+            self.fit.folders.take_over()
         depth = self.fit.folders.depth_of(path := path_of(filepath))
         write_checkpoint(self.federation, settings, running, io, checkpoint, path, depth, storage_options)
 

@@ -189,7 +189,9 @@ class FederationProcesses(DDPStrategy):
             return
         message_timeout = self._timeout.total_seconds()
         peers = Peers(self.global_rank, self.world_size, self.ping_timeout, message_timeout)
-        federation.ranks.peers, federation.exchange = peers, ElasticExchange(layout, peers)
+        exchange = ElasticExchange(layout, peers)
+        exchange.count_on(federation.exchange)
+        federation.ranks.peers, federation.exchange = peers, exchange
 
     @override
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
