@@ -59,7 +59,7 @@ def together(values: Sequence[Any]) -> Any:
 def parts_of(value: Any, rows: Collection[int]) -> list[Any]:
     """What some clients have of a stacked value, each in memory of its own."""
     if is_plain_tensor(value) and value.dim():
-        return [*torch.unbind_copy(rows_at(value, [*rows]))]
+        return [*torch.unbind_copy(rows_at(value, [*rows]))]  # type: ignore[misc,func-returns-value]
     if type(value) in MAPPINGS:
         mappings = [type(value)() for _ in rows]
         for key, inner in value.items():
