@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_fed.merging.average import Models, average, check_settings, equal, named, read
+from lightning_fed.merging.average import Models, average, check_common_start, check_settings, equal, named, read
 from lightning_fed.modules.diffusion.pretrained import settings_of_weights
 
 # As peft names them, of embeddings too; neither DoRA's magnitudes nor biases.
@@ -46,6 +46,7 @@ def merge_adapters(models: Models, weights: Mapping[Any, float] | None = None) -
         if not FACTOR.search(key) or any(key not in state for state in states.values()):
             raise ValueError(f"{key!r} is no factor of a plain LoRA that all models have: only those can be summed.")
     rest = {name: {key: value for key, value in state.items() if "lora_" not in key} for name, state in states.items()}
+    check_common_start(rest)
     merged = average(rest, weights)
     for key in factors:
         if FACTOR.search(key)[1] == "A":  # type: ignore[index]

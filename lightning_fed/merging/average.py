@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.federation.checkpoints.client_models import SavedModel
-from lightning_fed.modules.diffusion.pretrained import read_checkpoint, settings_of_weights, with_average
+from lightning_fed.modules.diffusion.pretrained import TRAINED, read_checkpoint, settings_of_weights, with_average
 
 State = Mapping[str, Tensor]
 Model = State | str | Path
@@ -25,6 +25,7 @@ Weights = dict[Any, float]
 
 # Classifiers of digits have 0.69 and more after one start, and 0.04 and less after two (docs/merging.md).
 LEAST_SIMILARITY = 0.1
+FACTORS = ("lora_", "hada_w", "lokr_w")  # in the names of peft's adapters that are products
 
 
 def average(models: Models, weights: Mapping[Any, float] | None = None) -> SavedModel:
@@ -114,7 +115,7 @@ def check_alike(one: State, other: State) -> None:
     Raises:
         ValueError: naming a tensor that only one of them has in this shape, or that is an adapter's.
     """
-    if adapter := next((key for key in one if "lora_" in key), None):
+    if adapter := next((key for key in one if any(factor in key for factor in FACTORS)), None):
         raise ValueError(
             f"models hold adapters ({adapter!r}), and a mean of factors is no mean of their products: merge them by "
             "merge_adapters, or put each into its network's weights before."
@@ -133,10 +134,12 @@ def check_alike(one: State, other: State) -> None:
 def similarity(one: State, other: State) -> float:
     """The cosine between the weight matrices of two models, all as one vector; 1 if they have none.
 
-    Biases and scales of normalization are left out: they begin alike everywhere.
+    Biases and scales of normalization are left out: they begin alike everywhere. Of a diffusion module the generator
+    counts, not the networks that have helped to train it.
     """
     check_alike(one, other)
-    matrices = [key for key, value in one.items() if is_matrix(value) and not is_mask(value, other[key])]
+    matrices = [key for key, value in one.items() if is_matrix(value) and not is_constant(key, value, other[key])]
+    matrices = [key for key in matrices if key.startswith(TRAINED)] or matrices
     if not matrices:
         return 1.0
     a, b = (torch.cat([model[key].flatten().double() for key in matrices]) for model in (one, other))
@@ -148,9 +151,9 @@ def is_matrix(value: Any) -> bool:
     return isinstance(value, Tensor) and value.is_floating_point() and value.ndim > 1
 
 
-def is_mask(one: Tensor, other: Tensor) -> bool:
-    """Whether it is a constant with infinities, as the masks of attention are, and no weight."""
-    return bool(one.isinf().any()) and torch.equal(one, other)
+def is_constant(name: str, one: Tensor, other: Tensor) -> bool:
+    """Whether it is no weight, and equal after any start: a mask of attention, with infinities, or fixed positions."""
+    return (name.endswith("pos_embed") or bool(one.isinf().any())) and torch.equal(one, other)
 
 
 def check_common_start(models: Models) -> None:
