@@ -264,7 +264,7 @@ class DiffusionModule(LightningModule):
         save_pipeline(denoiser, folder, calls, type(self).__name__, base, len(self.sampling_sigmas))
 
     def save_lora_adapter(self, folder: str | Path, average: bool = True) -> None:
-        """Write the adapter alone, in the file that diffusers' models read with ``load_lora_adapter``.
+        """Write the adapter alone, in the file that diffusers' pipelines read with ``load_lora_weights``.
 
         :meth:`save_pretrained` writes plain weights, with the adapter merged into them.
 

@@ -287,6 +287,8 @@ class DiffusionTraining(DiffusionModule):
                 f"augmented_dimensions={dimensions}: pipelines begin with normal noise, which this network does not "
                 "know. Draw images with module.sample()."
             )
+        if self.start is not None:
+            raise ValueError("module.start is no part of a pipeline, which begins with noise: set module.start = None.")
         return super().to_export(average)
 
     def pipeline_calls(self) -> PipelineCalls:

@@ -12,7 +12,7 @@ import diffusers
 import torch
 
 from lightning_fed.modules.diffusion.denoisers.adapters import merged_copy
-from lightning_fed.modules.diffusion.denoisers.conditions import network_config
+from lightning_fed.modules.diffusion.denoisers.conditions import network_config, text_shapes
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser
 from lightning_fed.modules.diffusion.denoisers.noise import karras_positions, karras_sigmas
 from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Parametrisation
@@ -103,6 +103,12 @@ def _with_parts_of(base: Base, denoiser: EDMDenoiser, scheduler: Any) -> Any:
     slots = [slot for slot in ("unet", "transformer") if type(getattr(loaded, slot, None)).__name__ == name]
     if not slots:
         raise ValueError(f"base={_short(base)} is a {type(loaded).__name__}, which has no {name}: take one that has.")
+    theirs, ours = (
+        {"in_channels": network_config(network)["in_channels"], **text_shapes(network)}
+        for network in (getattr(loaded, slots[0]), denoiser.network)
+    )
+    if theirs != ours:
+        raise ValueError(f"base={_short(base)} is for networks that read {theirs}, not {ours}: take the teacher's.")
     pipeline = copy.copy(loaded)
     pipeline.register_modules(**{slots[0]: _exported_network(denoiser), "scheduler": scheduler})
     return pipeline

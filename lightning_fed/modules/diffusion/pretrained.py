@@ -11,6 +11,7 @@ from typing import Any
 
 import diffusers
 import torch
+from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import nn
 
 from lightning_fed.checks import first_line
@@ -27,18 +28,20 @@ from lightning_fed.modules.diffusion.denoisers.denoiser import (
     BETAS_KEY,
     NO_CLASS_KEY,
     ONE_STEP_KEY,
+    SHIFT_KEY,
     EDMDenoiser,
     betas_of,
     remember_in,
 )
 from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Betas, Parametrisation
 from lightning_fed.modules.diffusion.diffusion_module import CLASS_KEY, MEANING_KEY, DiffusionModule
+from lightning_fed.modules.diffusion.pipelines import PIPELINES
 from lightning_fed.modules.diffusion.schedulers import noise_of
 
 # Of Karras et al. 2022, where nothing else is said.
 DEFAULTS: dict[str, Any] = {"sigma_data": 0.5, "sigma_min": 0.002, "sigma_max": 80.0, "parametrisation": "edm"}
 # What a configuration holds that is not the network's, but of its training.
-OURS = (NO_CLASS_KEY, ONE_STEP_KEY, BETAS_KEY, AUGMENTED_KEY)
+OURS = (NO_CLASS_KEY, ONE_STEP_KEY, BETAS_KEY, SHIFT_KEY, AUGMENTED_KEY)
 # The networks of a pipeline, and of a module's checkpoint: its average before what was trained last.
 NETWORKS = ("unet", "transformer")
 AVERAGE, TRAINED = "average.module.network.", "denoiser.network."
@@ -86,6 +89,8 @@ def load_denoiser(
         "parametrisation": parametrisation,
     }
     network, known = _network_and_settings(source, setting)
+    if parametrisation is None and not known:
+        _check_bare(network, setting)
     settings: dict[str, Any] = {}
     defaults = DEFAULTS
     if (parametrisation or known.get("parametrisation")) in DDPM:
@@ -102,6 +107,18 @@ def load_denoiser(
             )
         settings[name] = known.get(name, defaults[name]) if value is None else value
     return kind(network, **settings, boundary=boundary)
+
+
+def _check_bare(network: nn.Module, setting: str) -> None:
+    """Do not take a trained network for one of EDM in silence; those of latents hardly ever are, and are refused."""
+    if origin := network_config(network).get("_name_or_path"):
+        what = (
+            f"{setting} is the bare {type(network).__name__} of {str(origin)!r}, which does not tell what it predicts: "
+            "name its whole pipeline, or set parametrisation=..."
+        )
+        if type(network).__name__ in PIPELINES:
+            raise ValueError(what)
+        rank_zero_warn(f"{what} It is taken for {DEFAULTS['parametrisation']!r}.")
 
 
 def _follow_schedule(network: nn.Module, betas: Betas, setting: str, is_bare: bool) -> None:
@@ -318,9 +335,11 @@ def _from_checkpoint(path: Path, setting: str) -> tuple[nn.Module, dict[str, Any
 
 def settings_of_weights(checkpoint: Mapping[str, Any]) -> dict[str, Any]:
     """Of a diffusion module's checkpoint, the settings by which its weights mean what they do; empty for others."""
-    known = {name: value for name, value in checkpoint.get(MEANING_KEY, {}).items() if name in ("adapter", *DEFAULTS)}
-    if adapter := known.pop("adapter", None):  # whose rank may be another
+    known = dict(checkpoint.get(MEANING_KEY, {}))
+    if "lora_alpha" in (adapter := known.pop("adapter", None) or {}):  # whose rank may be another
         known["the adapter's scale"] = adapter["lora_alpha"] / adapter["r"] ** (0.5 if "use_rslora" in adapter else 1.0)
+        patterns = {name: adapter[name] for name in ("alpha_pattern", "rank_pattern") if name in adapter}
+        known["scales of single layers"] = patterns and {"r": adapter["r"], **patterns}
     return known
 
 

@@ -6,15 +6,19 @@ from typing import Any
 
 import diffusers
 
-from lightning_fed.modules.diffusion.denoisers.denoiser import BETAS_KEY, EDMDenoiser
+from lightning_fed.modules.diffusion.denoisers.conditions import network_config
+from lightning_fed.modules.diffusion.denoisers.denoiser import BETAS_KEY, SHIFT_KEY, EDMDenoiser
 from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Betas, Parametrisation
 
 # What each scheduler tells a network of the noise level; those of DDPM's kind have a beta_schedule instead.
 SCHEDULERS: dict[str, Parametrisation] = {
     "EDMEulerScheduler": "edm",
+    "EDMDPMSolverMultistepScheduler": "edm",
     "CMStochasticIterativeScheduler": "consistency",
     "FlowMatchEulerDiscreteScheduler": "flow",
+    "FlowMatchHeunDiscreteScheduler": "flow",
 }
+SHIFTS = ("shift", "use_dynamic_shifting", "base_shift", "max_shift", "base_image_seq_len", "max_image_seq_len")
 
 # Levels of an exported consistency model: those of improved consistency training at the end of its curriculum, of which
 # neighbours differ by less than 2 %.
@@ -24,7 +28,8 @@ GRID = 1281
 def noise_of(scheduler: Any) -> dict[str, Any]:
     """The settings of :class:`EDMDenoiser` for networks of a pipeline with this scheduler, as far as it tells them.
 
-    With ``BETAS_KEY``, if the network was trained with another schedule of DDPM than the default.
+    With ``BETAS_KEY``, if the network was trained with another schedule of DDPM than the default, and with
+    ``SHIFT_KEY``, if it is a flow whose steps are shifted.
 
     Raises:
         ValueError: if it is for networks that see, are told or predict something that none of our parametrisations is.
@@ -53,6 +58,10 @@ def noise_of(scheduler: Any) -> dict[str, Any]:
         raise ValueError(f"{name} has prediction_type={prediction!r}: only 'epsilon' can be used with it.")
     if SCHEDULERS[name] == "flow" and config["num_train_timesteps"] != 1000:
         raise ValueError(f"{name} has num_train_timesteps={config['num_train_timesteps']}: it must be 1,000.")
+    if config.get("invert_sigmas"):
+        raise ValueError(f"{name} has invert_sigmas=True: a flow's time must go from 1, which is noise, to 0.")
+    if config.get("shift", 1.0) != 1.0 or config.get("use_dynamic_shifting"):
+        return {"parametrisation": "flow", SHIFT_KEY: {key: config[key] for key in SHIFTS if key in config}}
     levels = {key: config[key] for key in ("sigma_data", "sigma_min", "sigma_max") if key in config}
     return {"parametrisation": SCHEDULERS[name], **levels}
 
@@ -70,7 +79,7 @@ def scheduler_of(denoiser: EDMDenoiser, renoisings: int = 0) -> Any:
     parametrisation, boundary          scheduler                              steps
     ================================== ====================================== ======================================
     ``"consistency"``, True            ``CMStochasticIterativeScheduler``     1, or several by ``timesteps``
-    ``"flow"``, False                  ``FlowMatchEulerDiscreteScheduler``    Euler's method in equal steps of time
+    ``"flow"``, False                  ``FlowMatchEulerDiscreteScheduler``    Euler's method, shifted as it was read
     ``"edm"``, False                   ``EDMEulerScheduler``                  1, or Euler's method
     ``"epsilon"``, ``"v_prediction"``, ``DPMSolverMultistepScheduler`` of     1, or DDIM
     ``"sample"``, False                first order
@@ -94,8 +103,10 @@ def scheduler_of(denoiser: EDMDenoiser, renoisings: int = 0) -> Any:
     if name == "edm" and not denoiser.boundary:
         return schedulers.EDMEulerScheduler(**noise)
     if name == "flow" and not denoiser.boundary:
-        last_time = 1 / (1 + renoisings) if renoisings and counts_steps_only(denoiser) else None
-        return schedulers.FlowMatchEulerDiscreteScheduler(stochastic_sampling=renoisings > 0, shift_terminal=last_time)
+        if renoisings:
+            last_time = 1 / (1 + renoisings) if counts_steps_only(denoiser) else None
+            return schedulers.FlowMatchEulerDiscreteScheduler(stochastic_sampling=True, shift_terminal=last_time)
+        return schedulers.FlowMatchEulerDiscreteScheduler(**network_config(denoiser.network).get(SHIFT_KEY, {}))
     if name in DDPM and not denoiser.boundary:
         ddpm = {"beta_schedule": betas.kind, "beta_start": betas.start, "beta_end": betas.end, "prediction_type": name}
         if renoisings:  # with so large a scaling it mixes nothing of the noisy image into the estimate

@@ -11,8 +11,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from diffusers.loaders.lora_base import LORA_ADAPTER_METADATA_KEY, LORA_WEIGHT_NAME_SAFE
 from diffusers.loaders.peft import PeftAdapterMixin
 from diffusers.utils import recurse_remove_peft_layers
+from safetensors import safe_open
+from safetensors.torch import load, save_file
 from torch import nn
 from torch._dynamo import OptimizedModule
 
@@ -101,6 +104,19 @@ def save_adapter(network: nn.Module, folder: str | Path) -> None:
     if Path(folder).is_file():
         raise ValueError(f"folder={str(folder)!r} is a file: name a folder.")
     PeftAdapterMixin.save_lora_adapter(network, folder, adapter_name=names[0])
+    if isinstance(network, PeftAdapterMixin):
+        name_part(Path(folder, LORA_WEIGHT_NAME_SAFE), "unet" if "UNet" in type(network).__name__ else "transformer")
+
+
+def name_part(file: Path, part: str) -> None:
+    """Say in an adapter's file which part of a pipeline it is for: ``load_lora_weights`` passes over all else."""
+    with safe_open(file, "pt") as opened:
+        metadata = opened.metadata()
+    settings, weights = (
+        {f"{part}.{name}": value for name, value in named.items()}
+        for named in (json.loads(metadata[LORA_ADAPTER_METADATA_KEY]), load(file.read_bytes()))
+    )
+    save_file(weights, file, {**metadata, LORA_ADAPTER_METADATA_KEY: json.dumps(settings)})
 
 
 def merged_copy(network: nn.Module) -> nn.Module:

@@ -42,6 +42,7 @@ NO_CLASS_KEY = "_no_class"  # the label that means no class, of a U-Net
 AUGMENTED_KEY = "_augmented_dimensions"  # of PFGM++, whose noise is not normal
 ONE_STEP_KEY = "_one_step_generator"  # whether it makes images in one step, and so cannot teach others
 BETAS_KEY = "_betas"  # DDPM's schedule, if it was another than the default
+SHIFT_KEY = "_shift"  # settings by which a flow's scheduler moves its steps towards noise
 
 
 class EDMDenoiser(nn.Module):

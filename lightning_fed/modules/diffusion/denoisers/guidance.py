@@ -204,6 +204,8 @@ class GuidedDenoiser(EDMDenoiser):
                 ) from error
             # Sizes are no text: they stay those of the images.
             shapes = {name: shape for name, shape in self.text_shapes.items() if name != SIZES}
+            if isinstance(found, dict):
+                found.pop(SIZES, None)
             self._no_text = check_text(found, shapes, 1, f"the embeddings in no_text={path!r}")
         return self._no_text
 

@@ -5,6 +5,7 @@ Shapes: B = samples, C, H, W = channels, height and width of an image.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from itertools import pairwise
 
@@ -12,9 +13,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed.modules.diffusion.denoisers.conditions import Condition
-from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser, like_images
-from lightning_fed.modules.diffusion.denoisers.flux import images_of
+from lightning_fed.modules.diffusion.denoisers.conditions import Condition, network_config
+from lightning_fed.modules.diffusion.denoisers.denoiser import SHIFT_KEY, EDMDenoiser, like_images
+from lightning_fed.modules.diffusion.denoisers.flux import SIDE, images_of
 from lightning_fed.modules.diffusion.denoisers.gaussian_start import GaussianStart
 from lightning_fed.modules.diffusion.denoisers.noise import karras_sigmas
 from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Betas
@@ -40,13 +41,21 @@ def sampling_sigmas(denoiser: EDMDenoiser, steps: int) -> list[float]:
     return [*karras_sigmas(positions, denoiser.sigma_min, denoiser.sigma_max).tolist(), 0.0]
 
 
-def flow_sigmas(steps: int, last: float = 0.001) -> list[float]:
-    """The same in equal steps of a rectified flow's time t, from 1 to the last, as diffusers' scheduler has them.
+def flow_sigmas(denoiser: EDMDenoiser, steps: int, shape: Sequence[int]) -> list[float]:
+    """The same of a rectified flow, ``sigma = t / (1 - t)``, as diffusers has them for images of a shape.
 
-    ``sigma = t / (1 - t)``.
+    Times t are evenly spaced from 1 on. A shift multiplies sigma; a dynamic one grows with the image's tokens.
     """
-    times = torch.linspace(1, last, steps, dtype=torch.float64)
-    return [*(times / (1 - times)).clamp(max=INFINITE).tolist(), 0.0]
+    config = network_config(denoiser.network)
+    shifts = config.get(SHIFT_KEY, {})
+    shift = shifts.get("shift", 1.0)
+    last = shift / (999 + shift)  # 0.001, which diffusers shifts twice
+    if shifts.get("use_dynamic_shifting"):
+        tokens = math.prod(shape[-2:]) / (SIDE if denoiser.is_flux else config.get("patch_size", 1)) ** 2
+        share = (tokens - shifts["base_image_seq_len"]) / (shifts["max_image_seq_len"] - shifts["base_image_seq_len"])
+        shift, last = math.exp((1 - share) * shifts["base_shift"] + share * shifts["max_shift"]), 0.001
+    times = torch.linspace(1, 1 / steps if denoiser.is_flux else last, steps, dtype=torch.float64)
+    return [*(shift * times / (1 - times)).clamp(max=INFINITE).tolist(), 0.0]
 
 
 def ddpm_sigmas(betas: Betas, steps: int) -> list[float]:
@@ -100,8 +109,7 @@ def euler_start(denoiser: EDMDenoiser, noise: Tensor, steps: int) -> tuple[Tenso
     """
     check_steps(steps)
     if denoiser.parametrisation == "flow":
-        # The pipeline of Flux asks its scheduler for these.
-        sigmas = flow_sigmas(steps, 1 / steps) if denoiser.is_flux else flow_sigmas(steps)
+        sigmas = flow_sigmas(denoiser, steps, noise.shape)
         return sigmas[0] * noise, sigmas
     if denoiser.parametrisation in DDPM:
         sigmas = ddpm_sigmas(denoiser.betas, steps)

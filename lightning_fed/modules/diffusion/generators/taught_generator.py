@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 
 from torch import nn
 
+from lightning_fed.modules.diffusion.denoisers.adapters import adapted_network
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser
 from lightning_fed.modules.diffusion.denoisers.guidance import Guidance, GuidedDenoiser, guided_teacher
 from lightning_fed.modules.diffusion.denoisers.parametrisations import NAMES, Parametrisation
@@ -69,6 +70,13 @@ class TaughtGenerator(HoldsFrozen, FewStepGenerator):
                 f"the teacher was trained with parametrisation={loaded.parametrisation!r}, so a copy of it cannot be "
                 "the start here: pass a network too, such as the configuration of a new one."
             )
+        if loaded is not None and isinstance(network, nn.Module) and has_weights_of(loaded, network):
+            if parametrisation not in (None, loaded.parametrisation):
+                raise ValueError(
+                    f"parametrisation={parametrisation!r}, but the network has the weights of the teacher, which was "
+                    f"trained with {loaded.parametrisation!r}: set it so, or start from another network."
+                )
+            parametrisation = loaded.parametrisation
         start = loaded.copy(boundary) if network is None and loaded is not None else network
         betas = None if loaded is None else loaded.schedule
         denoiser = load_denoiser(
@@ -124,6 +132,13 @@ class TaughtGenerator(HoldsFrozen, FewStepGenerator):
     def _hold_teacher(self, teacher: EDMDenoiser) -> None:
         check_like_teacher("network", self.denoiser, teacher)
         self.hold_frozen("teacher", guided_teacher(teacher, self.guidance))
+
+
+def has_weights_of(teacher: EDMDenoiser, network: nn.Module) -> bool:
+    """Whether a bare network, which does not tell what it predicts, is the teacher's, with or without an adapter."""
+    own = {name.replace(".base_layer", ""): value for name, value in adapted_network(network).named_parameters()}
+    pairs = [(own[name], value) for name, value in teacher.network.named_parameters() if name in own]
+    return bool(pairs) and all(not mine.is_meta and mine.equal(theirs.to(mine)) for mine, theirs in pairs)
 
 
 def load_teacher(source: Source, levels: Mapping[str, float | None]) -> EDMDenoiser:
