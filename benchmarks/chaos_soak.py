@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import mmap
+import sys
 import tempfile
 import threading
 import time
@@ -27,6 +29,8 @@ ELASTIC_RANKS = 2
 MEMORY, SECONDS_A_ROUND = "resident memory, bytes", "time of a round, s"
 SMALLEST = {
     MEMORY: mmap.PAGESIZE,
+    "allocated by C, bytes": mmap.PAGESIZE,
+    "blocks allocated by Python": 50.0,
     "live objects": 50.0,
     "open files": 1.0,
     "child processes": 1.0,
@@ -40,12 +44,32 @@ RUNS = {name: {"strategy": name} for name in STRATEGIES} | {
 }
 
 
+class Heap(ctypes.Structure):
+    """glibc's ``struct mallinfo2``."""
+
+    _fields_ = [("counts", ctypes.c_size_t * 10)]
+
+
+LIBC, MAPPED, IN_USE = ctypes.CDLL(None), 4, 7
+
+
+def allocated() -> float:
+    """Bytes that malloc has given out, NaN without glibc. Resident memory also counts the gaps between them."""
+    if not hasattr(LIBC, "mallinfo2"):
+        return np.nan
+    LIBC.mallinfo2.restype = Heap
+    counts = LIBC.mallinfo2().counts
+    return counts[MAPPED] + counts[IN_USE]
+
+
 def held() -> dict[str, float]:
     """What this process has of the system's things."""
     gc.collect()
     process = psutil.Process()
     return {
         MEMORY: process.memory_info().rss,
+        "allocated by C, bytes": allocated(),
+        "blocks allocated by Python": sys.getallocatedblocks(),
         "live objects": len(gc.get_objects()),
         "open files": process.num_fds(),
         "child processes": len(process.children(recursive=True)),

@@ -7,8 +7,8 @@ pixels in [-1, 1], precision and recall with 3 neighbours, and the share of the 
 the samples. Times are CPU seconds of training.
 
 conditional: the same of networks that are told the digit, and under guidance (``--scale``); the last column is the
-share of samples that the classifier takes for the digit that was asked for. It draws a picture,
-docs/images/conditional_digits.png.
+share of samples that the classifier takes for the digit that was asked for. Teachers of f-distill are guided at small
+noise levels only (``--guided-below``). It draws a picture, docs/images/conditional_digits.png.
 
 coverage: everything learned but the teacher, the exact score of two modes on a line; the student is b + a z and starts
 near one of them. It draws docs/images/distillation.png.
@@ -21,6 +21,7 @@ import itertools
 import sys
 from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from time import process_time
 from typing import Any, NamedTuple
 
@@ -43,6 +44,8 @@ from lightning_fed.modules import (
     GuidanceDistillation,
     MeanFlow,
 )
+from lightning_fed.modules.diffusion import Guidance
+from lightning_fed.modules.diffusion.denoisers.sampling import sampling_sigmas
 
 NETWORK = {
     "_class_name": "UNet2DModel",
@@ -61,8 +64,6 @@ STUDENT: dict[str, Any] = {"optimizers": {"lr": 3e-4}, "ema_decay": 0.98}
 PAIRS = {"name": "doubling", "smallest": 10, "largest": 160}
 MODELS = ("teacher", "iCT", "f-distill", "LoRA", "AGD", "sCM", "flow", "mean flow")
 DIVERGENCES = ("reverse_kl", "jensen_shannon", "forward_kl")
-# Of a student's second and further steps, by their number.
-FURTHER = {1: (), 2: (2.5,), 4: (17.5, 2.5, 0.17)}
 
 
 class Quality(NamedTuple):
@@ -109,9 +110,21 @@ def fit(module: LightningModule, data: Dataset[Any], steps: int, batch_size: int
         max_epochs=1,
         **QUIET,
     )
+    if isinstance(module, FDistill):
+        module.to(memory_format=torch.channels_last)  # its convolutions take a third less time
     start = process_time()
     trainer.fit(module, DataLoader(data, batch_size, sampler=sampler))
     return process_time() - start
+
+
+def fit_once(teacher: DiffusionTraining, data: Dataset[Any], file: Path) -> float:
+    """Train a teacher, unless an earlier run has left it in the file; the CPU seconds that its training took."""
+    if not file.exists():
+        file.parent.mkdir(parents=True, exist_ok=True)
+        torch.save((fit(teacher, data, 2500), teacher.state_dict()), file)
+    seconds, weights = torch.load(file)
+    teacher.load_state_dict(weights)
+    return seconds
 
 
 def training_images(seed: int) -> tuple[Tensor, Tensor]:
@@ -139,6 +152,7 @@ def digits(seed: int, options: argparse.Namespace) -> dict[str, Tensor]:
     network = {**plain, "num_class_embeds": 11} if told else plain  # ten digits, and none
     dropped: dict[str, Any] = {"label_dropout": 0.1} if told else {}
     guided: dict[str, Any] = {"guidance": {"name": "cfg", "scale": options.scale}} if told else {}
+    below = {"guidance": {**guided["guidance"], "interval": (0.0, options.guided_below)}} if told else {}
     usual: dict[str, Any] = {"lr": 1e-3, "ema_decay": 0.999}
     drawn = {"training images": torch.stack([real[labels == digit][:2] for digit in range(10)], dim=1).flatten(0, 1)}
 
@@ -150,22 +164,30 @@ def digits(seed: int, options: argparse.Namespace) -> dict[str, Tensor]:
         last = found.accuracy if told else found.coverage
         print(f"| {name} | {seed} | {evaluations} | {seconds:.0f} | {numbers} | {last:.0%} |", flush=True)
 
-    def rows(name: str, module: DiffusionModule, steps_of_training: int, *steps_of_sampling: int) -> None:
-        seconds = fit(module, data, steps_of_training)
+    def rows(name: str, module: DiffusionModule, seconds: float, *steps_of_sampling: int) -> None:
         for steps in steps_of_sampling:
             evaluations = 2 * steps - 1 if isinstance(module, DiffusionTraining) else steps
             if isinstance(module, DiffusionTraining) and told:
                 row(f"{name}, guided", module, steps, seconds, 2 * evaluations)
+                module.guidance = Guidance.of(below["guidance"], "guidance")
+                levels = sampling_sigmas(module.generator, steps)[:-1]
+                twice = sum(sigma <= options.guided_below for sigma in [*levels, *levels[1:]])
+                row(f"{name}, guided below {options.guided_below:g}", module, steps, seconds, evaluations + twice)
                 module.guidance = None
             row(name, module, steps, seconds, evaluations)
         seed_everything(seed, verbose=False)
+
+    def train(name: str, module: DiffusionModule, batches: int, *steps_of_sampling: int, size: int = BATCH) -> None:
+        rows(name, module, fit(module, data, batches, size), *steps_of_sampling)
 
     @cache
     def teacher(parametrisation: Any) -> DiffusionTraining:
         module = DiffusionTraining(
             network, sigma_data=0.75, parametrisation=parametrisation, **dropped, **guided, **usual
         )
-        rows(f"teacher ({parametrisation})", module, 2500, *([18] if told else [18, 5, 1]))
+        seconds = fit_once(module, data, options.teachers / f"{options.part}-{parametrisation}-{seed}.pt")
+        steps = ([18] if told else [18, 5, 1]) if "teacher" in options.models else []
+        rows(f"teacher ({parametrisation})", module, seconds, *steps)
         return module
 
     seed_everything(seed, verbose=False)
@@ -173,34 +195,34 @@ def digits(seed: int, options: argparse.Namespace) -> dict[str, Tensor]:
         teacher("consistency")
     for steps, divergence in itertools.product(options.steps, options.divergences):
         if "f-distill" in options.models:
-            further = {"sampling_sigmas": FURTHER[steps], "divergence": divergence}
-            student = FDistill(teacher("consistency").generator, **further, **guided, **STUDENT)
-            rows(f"f-distill, {divergence}", student, 400 * student.student_every, steps)
+            further = {"sampling_steps": steps, "divergence": divergence}
+            student = FDistill(teacher("consistency").generator, **further, **below, **STUDENT)
+            train(f"f-distill, {divergence}", student, 400 * student.student_every, steps)
     if "LoRA" in options.models:
         adapter = peft.LoraConfig(r=8, target_modules=["conv1", "conv2"])
         adapted = peft.get_peft_model(teacher("consistency").generator.copy(boundary=True).network, adapter)  # type: ignore[arg-type]
         settings = {**STUDENT, "optimizers": {"lr": 3e-3, "fake_lr": 3e-4, "discriminator_lr": 3e-4}}
-        student = FDistill(teacher("consistency").generator, adapted, divergence="jensen_shannon", **guided, **settings)
-        rows("f-distill, jensen_shannon, adapter alone", student, 400 * student.student_every, 1)
+        student = FDistill(teacher("consistency").generator, adapted, divergence="jensen_shannon", **below, **settings)
+        train("f-distill, jensen_shannon, adapter alone", student, 400 * student.student_every, 1)
     if "AGD" in options.models and told:
         one_evaluation = GuidanceDistillation(teacher("consistency").generator, **guided, lr=3e-4, ema_decay=0.99)
-        rows("teacher, guidance distilled", one_evaluation, 500, 18)
+        train("teacher, guidance distilled", one_evaluation, 500, 18, size=4)  # with 18 points of each
     if "sCM" in options.models:
         # Its derivatives need the time of EDM, and its start is the teacher.
         student = ContinuousConsistencyTraining(
             teacher=teacher("edm").generator, warmup_steps=1000, lr=3e-4, ema_decay=0.99, **guided
         )
-        rows("sCM", student, 2000, 1, 2)
+        train("sCM", student, 2000, 1, 2)
     if "iCT" in options.models:
         own = {**plain, "num_class_embeds": 10} if told else plain
         # Images of 64 numbers are gone in less noise than the papers' 80.
-        rows("iCT", ConsistencyTraining(own, sigma_data=0.75, sigma_max=10.0, pairs=PAIRS, **usual), 3000, 1, 2)
+        train("iCT", ConsistencyTraining(own, sigma_data=0.75, sigma_max=10.0, pairs=PAIRS, **usual), 3000, 1, 2)
     if "flow" in options.models:
         flow = DiffusionTraining(network, parametrisation="flow", **dropped, **guided, **usual)
-        rows("rectified flow", flow, 2500, 18)
+        train("rectified flow", flow, 2500, 18)
     if "mean flow" in options.models:
         scale = {"guidance_scale": options.scale} if told else {}
-        rows("mean flow", MeanFlow(network, **dropped, **scale, **usual), 3000, 1, 2)
+        train("mean flow", MeanFlow(network, **dropped, **scale, **usual), 3000, 1, 2)
     return drawn
 
 
@@ -287,8 +309,10 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=[0], help="of weights, noise and training images")
     parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
     parser.add_argument("--divergences", nargs="*", choices=DIVERGENCES, default=list(DIVERGENCES))
-    parser.add_argument("--steps", type=int, nargs="+", choices=FURTHER, default=[1], help="of students of f-distill")
+    parser.add_argument("--steps", type=int, nargs="+", default=[1], help="of students of f-distill")
     parser.add_argument("--scale", type=float, default=2.0, help="of guidance, where the digit is told; 1 is none")
+    parser.add_argument("--guided-below", type=float, default=1.0, help="noise levels with guidance in f-distill")
+    parser.add_argument("--teachers", type=Path, help="a folder in which teachers are kept for later runs")
     parser.add_argument("--channels", type=int, nargs=2, default=[32, 64], help="of both levels of the U-Net")
     parser.add_argument("--images", type=Path, default=Path("docs/images"), help="the folder of the pictures")
     options = parser.parse_args()
@@ -301,7 +325,9 @@ def main() -> None:
     last = "right digit" if options.part == "conditional" else "digits covered"
     print(f"| model | seed | evaluations | CPU s | Frechet distance | precision | recall | {last} |")
     print("|---|---|---|---|---|---|---|---|")
-    drawn = [digits(seed, options) for seed in options.seeds]
+    with TemporaryDirectory() as folder:
+        options.teachers = options.teachers or Path(folder)
+        drawn = [digits(seed, options) for seed in options.seeds]
     if options.part == "conditional":
         draw(drawn[0], options.images / "conditional_digits.png")
 
