@@ -264,6 +264,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             resume.restore(federation)
             if not fitting:
                 resume.restore_own_values(self.bank)
+            resume.restore_written(federation)
             take_over_loaded(federation, loaded, resume.edits(loaded), self._begin_algorithm)
         self._resume = self._resumed = resume if fitting else None
 

@@ -59,7 +59,8 @@ def await_file(folder: Path, pattern: str) -> None:
 
 
 def fit_until(name: str, *ends: int) -> tuple[np.ndarray, int]:
-    trainer, module = trainer_of(name, 1), Classifier()
+    shrink = LambdaCallback(on_train_epoch_end=lambda _, module: module.net[0].weight.data.mul_(0.5))
+    trainer, module = trainer_of(name, 1, shrink if name == "fedavg" else pl.Callback()), Classifier()
     for end in ends:
         trainer.fit_loop.max_epochs = end
         trainer.fit(module, *data())

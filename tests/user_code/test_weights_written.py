@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import lightning.pytorch as pl
 import pytest
 import torch
 from federations import Classifier, clients, loaders, silent_trainer
-from lightning.pytorch.callbacks import LambdaCallback
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from ranks import run_ranks
 from torch import Tensor, nn
 
@@ -279,3 +281,27 @@ def test_a_server_whose_clients_are_under_way_refuses_what_is_written() -> None:
     strategy = FedAsyncStrategy(num_clients=N, clock=VirtualClock())
     with pytest.raises(ValueError, match="FedAsyncStrategy cannot take over"):
         fit(strategy, Plain(), callbacks=[LambdaCallback(on_train_epoch_end=fill_once)])
+
+
+class Shrinks(Plain):
+    def on_train_epoch_end(self) -> None:
+        self.net[0].weight.data *= 0.5
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("precision", ["32-true", "64-true"])
+@pytest.mark.parametrize("algorithm", [FedAvgStrategy, GossipStrategy, partial(MoDeSTStrategy, sample_size=3)])
+def test_what_was_written_last_counts_when_a_run_goes_on(algorithm: Any, precision: str, tmp_path: Path) -> None:
+    def trainer_of(epochs: int, **settings: Any) -> pl.Trainer:
+        strategy = algorithm(num_clients=N, seed=0)
+        return silent_trainer(strategy, max_epochs=epochs, precision=precision, num_sanity_val_steps=1, **settings)
+
+    data, (whole, twice, resumed) = loaders(clients(N)), (seeded(Shrinks) for _ in range(3))
+    trainer_of(2).fit(whole, *data)
+    save = ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1, save_on_train_epoch_end=True)
+    trainer = trainer_of(1, callbacks=[save], enable_checkpointing=True)
+    for epochs in (1, 2):
+        trainer.fit_loop.max_epochs = epochs
+        trainer.fit(twice, *data)
+    trainer_of(2).fit(resumed, *data, ckpt_path=tmp_path / "epoch=0.ckpt")
+    assert torch.equal(vector(twice), vector(whole)) and torch.equal(vector(resumed), vector(whole))

@@ -30,6 +30,7 @@ from lightning_fed.federation.clients.values import copied
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
+from lightning_fed.federation.rounds.consensus import refresh_consensus
 from lightning_fed.federation.rounds.ends import hold_rows
 
 
@@ -208,6 +209,18 @@ class FederationCheckpoint:
         if federation.joint_index:
             federation.state.follow_training(begins=True)
         federation.consensus_is_stale = True
+
+    @refusing_by_name
+    def restore_written(self, federation: Federation) -> None:
+        """What hooks had written into the consensus model, and no client had yet; a collective call."""
+        if not self.header["written"]:
+            return
+        refresh_consensus(federation)
+        # Other ranks round a mean otherwise, and that is nothing that was written.
+        rounding = 0.0 if len(self.header["blocks"]) == federation.layout.num_hosts else 1e-6
+        for vector, written in zip(federation.bank.consensus, self.header["written"]):
+            changed = ~torch.isclose(vector, written.to(vector), rtol=rounding, atol=rounding)
+            vector[changed] = written.to(vector)[changed]
 
     def _check_order(self, layers: Sequence[Layer]) -> None:
         """Refuse a module whose parameters come in another order: rows are read by place, so that names may change.

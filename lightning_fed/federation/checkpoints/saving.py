@@ -155,6 +155,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any]) -> dict[str, 
     bank = federation.bank
     all_layers = {"rows": bank.layers, "buffers": bank.buffer_layers, "counters": bank.counter_layers}
     is_chosen = federation.joint_index and federation.participation.looks  # by what was seen before the round
+    is_written = federation.consensus_is_shown and bank.is_written()  # which clients get before their next step
     return {
         "settings": dict(settings),
         "round": federation.round,
@@ -169,6 +170,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any]) -> dict[str, 
         "clock": clock.state() if clock is not None else None,
         "frozen": [name for name, tensor in bank.named_parameters() if not tensor.requires_grad],
         "layers": {name: [(layer.name, list(layer.shape)) for layer in layers] for name, layers in all_layers.items()},
+        "written": [vector.to("cpu", copy=True) for vector in bank.consensus] if is_written else [],
         "tied": further_names(bank.module),
         "blocks": [(block.start, block.stop) for block in blocks],
     }

@@ -306,7 +306,7 @@ class ClientBank:
         """Move the rows of all clients."""
         for rows in self.matrices:
             rows.to(device)
-        self.consensus = [vector.to(device) for vector in self.consensus]
+        self.consensus[:] = [vector.to(device) for vector in self.consensus]  # the list that is sealed
 
     @torch.no_grad()
     def export(self) -> None:

@@ -21,12 +21,14 @@ class Seal:
 
     def __init__(self, vectors: Sequence[Tensor]) -> None:
         self.vectors = vectors
-        self._filled = [vector for vector in vectors if vector.numel()]
-        self._marks = [*map(fingerprint, self._filled)]
+        self._marks = self._now()
+
+    def _now(self) -> list[int | bytes]:
+        return [fingerprint(vector) for vector in self.vectors if vector.numel()]
 
     def is_broken(self) -> bool:
         """Whether the vectors have changed."""
-        return self._marks != [*map(fingerprint, self._filled)]
+        return self._marks != self._now()
 
 
 def fingerprint(numbers: Tensor) -> int | bytes:

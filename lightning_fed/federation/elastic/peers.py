@@ -95,9 +95,9 @@ class Peers:
         mine = digest.hexdigest()
         start = self.network.store.value("start", lambda digest: bytes.fromhex(digest).hex())
         if start.compare_set(None, mine) != mine:
-            raise ValueError(
+            self.refuse(
                 f"rank {self.network.rank} has another initial model than the rank that was first, but clients start "
-                "from a common one: call seed_everything(...) before the module is made."
+                "from a common one: call seed_everything(...) before the module is made, and resume from one ckpt_path."
             )
 
     def require_equal_round(self, round: int) -> None:

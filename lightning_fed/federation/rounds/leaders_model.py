@@ -34,8 +34,10 @@ def meet_peers(federation: Federation, peers: Peers) -> None:
 
 def end_as_leader(federation: Federation, peers: Peers) -> None:
     """The fit is over: let the module be the same on all ranks, integer buffers included."""
+    was_written = federation.bank.is_written()
     show(federation, peers.model.last())
-    federation.bank.seal()  # or a further fit would take it for what the user has written, and give it to all clients
+    if not was_written:  # or a further fit would take it for what the user has written, and give it to all clients
+        federation.bank.seal()
 
 
 def is_mean_of_rows(federation: Federation) -> bool:
