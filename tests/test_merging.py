@@ -412,3 +412,8 @@ def test_a_judge_names_the_metrics_that_there_are() -> None:
     judge.metric = "val/acc"
     with pytest.raises(ValueError, match=r"metric='val/acc' is not logged in validation, but \['distance'\] are"):
         judge(points([0.0, 0.0])[0])
+
+
+def test_models_may_have_sparse_buffers() -> None:
+    models = [{"graph": (scale * torch.eye(3)).to_sparse()} for scale in (1, 3)]
+    assert torch.equal(average(models, uniform_soup(models))["graph"].to_dense(), 2 * torch.eye(3))

@@ -46,8 +46,8 @@ def merge_adapters(models: Models, weights: Mapping[Any, float] | None = None) -
         if not FACTOR.search(key) or any(key not in state for state in states.values()):
             raise ValueError(f"{key!r} is no factor of a plain LoRA that all models have: only those can be summed.")
     rest = {name: {key: value for key, value in state.items() if "lora_" not in key} for name, state in states.items()}
-    check_common_start(rest)
     merged = average(rest, weights)
+    check_common_start({name: state for name, state in rest.items() if weights[name]})
     for key in factors:
         if FACTOR.search(key)[1] == "A":  # type: ignore[index]
             parts = [state[key].unflatten(0, (num_parts(key, state), -1)) for state in states.values()]

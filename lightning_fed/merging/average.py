@@ -62,11 +62,14 @@ def average(models: Models, weights: Mapping[Any, float] | None = None) -> Saved
             if isinstance(value, Tensor) and (value.is_floating_point() or value.is_complex()):
                 part = weight * value.to(torch.promote_types(value.dtype, torch.float64))
                 total[key] = total[key].add_(part) if key in total else part
-    state = {
-        key: torch.where(value.isinf(), value, total[key].to(value.dtype)) if key in total else value
-        for key, value in first.items()
-    }
+    state = {key: in_place_of(value, total[key]) if key in total else value for key, value in first.items()}
     return SavedModel(state, first.checkpoint)
+
+
+def in_place_of(value: Tensor, mean: Tensor) -> Tensor:
+    """The mean in the type of one model's value, with its infinities."""
+    mean = mean.to(value.dtype)
+    return torch.where(value.isinf(), value, mean) if value.layout == torch.strided else mean
 
 
 def named(models: Models) -> Mapping[Any, Model]:
@@ -147,8 +150,8 @@ def similarity(one: State, other: State) -> float:
 
 
 def is_matrix(value: Any) -> bool:
-    """Of real numbers, with two dimensions or more."""
-    return isinstance(value, Tensor) and value.is_floating_point() and value.ndim > 1
+    """Dense, of real numbers, with two dimensions or more."""
+    return isinstance(value, Tensor) and value.is_floating_point() and value.ndim > 1 and value.layout == torch.strided
 
 
 def is_constant(name: str, one: Tensor, other: Tensor) -> bool:

@@ -114,7 +114,7 @@ def _check_bare(network: nn.Module, setting: str) -> None:
     if origin := network_config(network).get("_name_or_path"):
         what = (
             f"{setting} is the bare {type(network).__name__} of {str(origin)!r}, which does not tell what it predicts: "
-            "name its whole pipeline, or set parametrisation=..."
+            f"name its whole pipeline, or pass {setting}=load_denoiser(..., parametrisation=...)."
         )
         if type(network).__name__ in PIPELINES:
             raise ValueError(what)
@@ -272,6 +272,8 @@ def _from_diffusers(source: str, setting: str) -> tuple[nn.Module, dict[str, Any
     except ValueError as error:
         raise ValueError(f"{setting}={source!r} cannot be used: {error}") from error
     network: Any = _pretrained(source, parts[names[0]][1], setting, names[0])
+    if SHIFT_KEY in network_config(network):  # the scheduler may be another one by now
+        known.setdefault(SHIFT_KEY, {})
     network.register_to_config(**{key: known.pop(key) for key in OURS if key in known})
     return network, known
 

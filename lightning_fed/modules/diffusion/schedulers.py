@@ -23,6 +23,8 @@ SHIFTS = ("shift", "use_dynamic_shifting", "base_shift", "max_shift", "base_imag
 # Levels of an exported consistency model: those of improved consistency training at the end of its curriculum, of which
 # neighbours differ by less than 2 %.
 GRID = 1281
+# With so large a timestep_scaling an LCMScheduler mixes nothing of the noisy image into the estimate.
+NO_BOUNDARY = 1e6
 
 
 def noise_of(scheduler: Any) -> dict[str, Any]:
@@ -36,7 +38,7 @@ def noise_of(scheduler: Any) -> dict[str, Any]:
     """
     config, name = scheduler.config, type(scheduler).__name__
     prediction = config.get("prediction_type", "epsilon")
-    if "original_inference_steps" in config:
+    if "original_inference_steps" in config and config.get("timestep_scaling") != NO_BOUNDARY:
         raise ValueError(f"{name} is for generators of a few steps, which were distilled already: take their teacher.")
     if "beta_schedule" in config and name not in SCHEDULERS:
         if prediction not in DDPM:
@@ -109,8 +111,8 @@ def scheduler_of(denoiser: EDMDenoiser, renoisings: int = 0) -> Any:
         return schedulers.FlowMatchEulerDiscreteScheduler(**network_config(denoiser.network).get(SHIFT_KEY, {}))
     if name in DDPM and not denoiser.boundary:
         ddpm = {"beta_schedule": betas.kind, "beta_start": betas.start, "beta_end": betas.end, "prediction_type": name}
-        if renoisings:  # with so large a scaling it mixes nothing of the noisy image into the estimate
-            return schedulers.LCMScheduler(**ddpm, original_inference_steps=1000, timestep_scaling=1e6)
+        if renoisings:
+            return schedulers.LCMScheduler(**ddpm, original_inference_steps=1000, timestep_scaling=NO_BOUNDARY)
         return schedulers.DPMSolverMultistepScheduler(**ddpm, solver_order=1, timestep_spacing="linspace")
     raise ValueError(
         f"parametrisation={name!r} with boundary={denoiser.boundary}: diffusers has no scheduler for it. Consistency "

@@ -104,6 +104,9 @@ def test_evenly_spaced_steps_are_those_of_the_folder(parametrisation: Any, steps
     expected = module.sample(3, steps=steps, seed=1).clamp(-1, 1)
     assert (from_folder(tmp_path / "folder", 3, seed=1) - expected).abs().max() / 2 <= 1e-5
     assert (expected.abs() < 1).float().mean() > 0.3
+    assert load_denoiser(tmp_path / "folder").parametrisation == parametrisation
+    with pytest.raises(ValueError, match="one-step generator"):
+        FDistill(tmp_path / "folder")
 
 
 def test_four_steps_of_stable_diffusion_are_those_of_dmd2() -> None:
