@@ -169,7 +169,7 @@ def test_a_student_starts_from_its_teacher_and_leaves_it_alone(teacher_folder: P
 def test_a_teacher_given_as_an_object_is_copied() -> None:
     network = unet()
     teacher = EDMDenoiser(network, sigma_data=0.75)
-    module = ConsistencyTraining(network, teacher, sigma_data=0.75, pairs="fixed")
+    module = ConsistencyTraining(network, teacher, sigma_data=0.75, parametrisation="edm", pairs="fixed")
     assert module.denoiser.network is network
     assert all(parameter.requires_grad for parameter in network.parameters())
     assert network.training
