@@ -362,7 +362,7 @@ CATALOGUE: Catalogue = {
             "gan": GROUP,
             "optimizers": GROUP,
             "student_every": (1, *COUNT),
-            "sampling_steps": COUNT,
+            "sampling_steps": optional(COUNT),
             "sampling_sigmas": SIGMAS,
             "ema_decay": EMA,
         },

@@ -276,7 +276,7 @@ def test_four_of_five_ranks_are_killed(repetition: int) -> None:
             RandomChurn(0.1, 0.1),
             "availability=RandomChurn needs that rounds are simulated .*leave out availability",
         ),
-        ("clock", VirtualClock(), "clock=VirtualClock needs that rounds are simulated .*leave out clock"),
+        ("clock", VirtualClock(), r"clock=VirtualClock\(.*\) needs that rounds are simulated .*leave out clock"),
         ("rounds_per_epoch", 2, "rounds_per_epoch=2 needs .* on_peer_loss='drop' breaks: leave out rounds_per_epoch"),
         ("evaluate", "both", "evaluate='both' needs .* on_peer_loss='drop' breaks: leave out evaluate"),
     ],
