@@ -8,6 +8,7 @@ training step; and the plain file is read. To resume is the time of a fit until 
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import tempfile
 import time
@@ -45,6 +46,7 @@ def seconds_to_start(clients: int, data: DataLoader[Any], epochs: int, path: Pat
     seed_everything(0, verbose=False)
     start = Start()
     trainer, module = trainer_of(clients, epochs, start), ImageClassifier("small_convnet", lr=0.01, momentum=0.9)
+    gc.collect()  # else the fit pays for the clients of the one before, which a new process does not have
     begin = time.perf_counter()
     trainer.fit(module, data, ckpt_path=path)
     return start.time - begin, trainer
@@ -75,6 +77,7 @@ def measure(clients: int, folder: Path) -> dict[str, float]:
     begin = time.perf_counter()
     trainer.save_checkpoint(folder / "it.ckpt")
     save = time.perf_counter() - begin
+    del trainer
     content = b"".join(path.read_bytes() for path in sorted(folder.rglob("*")) if path.is_file())
     write = seconds_to_write(content, folder / "plain")
     resumed, _ = seconds_to_start(clients, data, 2, folder / "it.ckpt")
