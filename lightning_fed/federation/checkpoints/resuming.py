@@ -22,7 +22,13 @@ from torch import Tensor
 
 from lightning_fed.compression import Layer
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, path_of, read_mapped
-from lightning_fed.federation.checkpoints.manifest import MANIFEST, Manifest, examine, newest_complete_checkpoint
+from lightning_fed.federation.checkpoints.manifest import (
+    DIRECTORY,
+    MANIFEST,
+    Manifest,
+    examine,
+    newest_complete_checkpoint,
+)
 from lightning_fed.federation.checkpoints.saving import KEY, block_name
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.clients.bank import ClientBank
@@ -64,6 +70,15 @@ def choose_checkpoint(ranks: Ranks, io: CheckpointIO, path: Path) -> tuple[Path,
         else ("there is no complete one beside it, so restore it from a copy, or fit without ckpt_path")
     )
     raise ValueError(f"{what}: {way_out}.")
+
+
+def require_directory(directory: Path, path: Path) -> None:
+    """Raise a ValueError if the clients' directory of an ordinary file is not there."""
+    if not get_filesystem(directory).exists(str(directory)):
+        raise ValueError(
+            f"the clients' directory {str(directory)!r} of the checkpoint {str(path)!r} is missing: keep it beside the "
+            "file, or load only the file's weights with `load_from_checkpoint`."
+        )
 
 
 Arguments = ParamSpec("Arguments")
@@ -133,7 +148,9 @@ class FederationCheckpoint:
         if header is not None:
             path = followed(path)
             if directory is None and "files" not in header:
-                directory = path.with_name(header["directory"])
+                directory = path.with_name(str(header.get("directory", f"{path.stem}{DIRECTORY}...")))
+                if required:  # before more is read of a file for which no manifest vouches
+                    require_directory(directory, path)
                 if isinstance(io, DurableCheckpointIO) and Manifest.read(directory) is not None:
                     raise ValueError(
                         f"the checkpoint {str(path)!r} is damaged: its bytes are not those that "
@@ -157,11 +174,8 @@ class FederationCheckpoint:
             ValueError: naming what differs.
         """
         require_equal(self.header["settings"], settings, str(self.path))
-        if self.directory is not None and not get_filesystem(self.directory).exists(str(self.directory)):
-            raise ValueError(
-                f"the clients' directory {str(self.directory)!r} of the checkpoint {str(self.path)!r} is missing: keep "
-                "it beside the file, or load only the file's weights with `load_from_checkpoint`."
-            )
+        if self.directory is not None:
+            require_directory(self.directory, self.path)
 
     @refusing_by_name
     def restore(self, federation: Federation) -> None:
