@@ -1,6 +1,6 @@
 """Lightning's own tests, with one of our strategies in the place of the one that it chooses for one CPU device.
 
-Prints, as markdown, what fails with ours alone, by its error; docs/lightning-compatibility.md says what it means. Needs
+Prints the tests that fail only with our strategy, grouped by error (docs/reference/lightning-compatibility.md). Needs
 a checkout of Lightning's repository at the installed release, and what its tests import: pytest-timeout, cloudpickle,
 pytest-rerunfailures, pandas, tensorboard, tensorboardX.
 

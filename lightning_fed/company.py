@@ -2,7 +2,7 @@
 
 A setting does not know the others. ``robust=Krum(1)`` needs that every contributor counts the same, and
 ``weighting="samples"`` breaks that: so they refuse each other, and so will any new setting that breaks it.
-docs/settings.md lists them all.
+docs/reference/compatibility.md lists them all.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """User-level differential privacy: what a server's model may tell of any one client, and how much that is.
 
-The unit of protection is a client with all its data. docs/privacy.md says what the guarantee covers and what not.
+The unit of protection is a client with all its data. docs/guides/privacy.md has the threat model.
 
 Shapes: N = clients, S = clients in a cohort, P = numbers in a row.
 """
@@ -243,7 +243,7 @@ def announce(privacy: UserLevelPrivacy, rounds: int, cohort_size: int, num_clien
         f"User-level differential privacy: {plan if rounds > 0 else 'the number of rounds is open, watch fed/epsilon'} "
         f"({cohort_size} of {num_clients} clients a round{drawn}), for federations that differ in all data of one "
         "client (replaced by any other). It covers the server's models; not logged training metrics, clients' rows and "
-        "full checkpoints (docs/privacy.md)."
+        "full checkpoints (docs/guides/privacy.md)."
     )
     if privacy.secret_seed is not None:
         rank_zero_info("The noise is a function of secret_seed: epsilon holds for those who cannot guess it.")

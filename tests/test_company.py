@@ -30,7 +30,7 @@ from lightning_fed.strategies.compressed import error_feedback
 from lightning_fed.strategies.gossip import beer, compressed, gossip, tracking
 from lightning_fed.strategies.server.server import OWN_COHORTS
 
-PAGE = ROOT / "docs" / "settings.md"
+PAGE = ROOT / "docs/reference/compatibility.md"
 # Whatever users may pass is in the catalogue of bad input, so a new part is tried here too.
 PARTS = [
     kind(**case.valid())

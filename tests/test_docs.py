@@ -62,7 +62,7 @@ def test_the_readmes_example_trains_the_federation(in_tmp_path: Path) -> None:
 
 
 def test_clients_train_together(in_tmp_path: Path) -> None:
-    page = ROOT / "docs" / "vectorized.md"
+    page = ROOT / "docs/guides/vectorized-clients.md"
     trainer = execute(page, example(page, "vectorized"))["trainer"]
     trainer.fit_loop.max_epochs = 2
     trainer.fit(ImageClassifier("mlp"), DigitsDataModule(num_clients=100))
@@ -70,14 +70,14 @@ def test_clients_train_together(in_tmp_path: Path) -> None:
 
 
 def test_the_example_of_compressed_training_trains(in_tmp_path: Path) -> None:
-    page = ROOT / "docs" / "compression.md"
+    page = ROOT / "docs/strategies/compressors.md"
     trainer = execute(page, example(page, "compression"))["trainer"]
     trainer.fit_loop.max_epochs = 2
     trainer.fit(Classifier(), *loaders(clients(trainer.strategy.num_clients)))
     assert trainer.strategy.round >= 2
 
 
-MODEST = ROOT / "docs" / "modest.md"
+MODEST = ROOT / "docs/strategies/modest.md"
 
 
 def test_the_example_of_modest_trains(in_tmp_path: Path) -> None:
@@ -103,7 +103,7 @@ def test_the_settings_of_modest_are_read(number: int, in_tmp_path: Path) -> None
     assert type(getattr(strategy, named[0])).__name__ == named[1]["class_path"]
 
 
-ADDING = ROOT / "docs" / "adding-an-algorithm.md"
+ADDING = ROOT / "docs/development/adding-an-algorithm.md"
 
 
 def test_the_example_of_a_new_algorithm_is_right_in_every_mode() -> None:
@@ -229,7 +229,12 @@ PACKAGE = Path(lightning_fed.__file__).parent
 
 
 def test_a_round_passes_through_the_functions_of_the_documented_list() -> None:
-    page = (ROOT / "docs" / "architecture.md").read_text().split("## One round in twelve lines")[1].split("\n## ")[0]
+    page = (
+        (ROOT / "docs/development/architecture.md")
+        .read_text()
+        .split("## One round in twelve lines")[1]
+        .split("\n## ")[0]
+    )
     documented = re.findall(r"^\| `([\w.]+)` \| `([\w/.]+)` \|", page, re.MULTILINE)
     follow = Follow()
     strategy = GossipStrategy(num_clients=4, local_steps=2)
@@ -270,7 +275,7 @@ def test_links_lead_to_headings() -> None:
 def test_the_tables_name_every_strategy_and_short_name() -> None:
     readme, page = [
         [line for line in path.read_text().splitlines() if line.startswith("|")]
-        for path in (ROOT / "README.md", ROOT / "docs" / "strategies.md")
+        for path in (ROOT / "README.md", ROOT / "docs/strategies/choosing.md")
     ]
     for name in lightning_fed.__all__:
         if name.endswith("Strategy"):

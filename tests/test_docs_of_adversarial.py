@@ -1,4 +1,4 @@
-"""The module of docs/adversarial.md finds worse images, withstands them, and trains the same in a wave."""
+"""The module of docs/extras/adversarial-training.md finds and withstands adversarial examples, also when vectorized."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from lightning_fed import FedAvgStrategy
 from lightning_fed.data import DigitsDataModule
 from lightning_fed.modules import ImageClassifier
 
-PAGE = ROOT / "docs" / "adversarial.md"
+PAGE = ROOT / "docs/extras/adversarial-training.md"
 
 
 @pytest.fixture(scope="module")

@@ -27,7 +27,7 @@ def test_the_callbacks_of_the_readme_train_together(in_tmp_path: Path) -> None:
 
 
 def test_the_examples_of_sharpness_aware_minimization_train(in_tmp_path: Path) -> None:
-    names = execute(DOCS / "sharpness.md", example(DOCS / "sharpness.md", "sharpness"))
+    names = execute(DOCS / "callbacks/sam.md", example(DOCS / "callbacks/sam.md", "sharpness"))
     for trainer in (names["trainer"], names["federated"]):
         trainer.fit(Classifier(), *loaders(clients(4)))
         assert trainer.callback_metrics["sam/fallbacks"] == 0 and trainer.callback_metrics["sam/rho"] in (0.05, 0.1)
@@ -35,49 +35,57 @@ def test_the_examples_of_sharpness_aware_minimization_train(in_tmp_path: Path) -
 
 
 def test_the_example_of_schedule_free_optimizers_trains(in_tmp_path: Path) -> None:
-    trainer = execute(DOCS / "optimizers.md", example(DOCS / "optimizers.md", "schedule_free"))["trainer"]
+    trainer = execute(DOCS / "extras/optimizers.md", example(DOCS / "extras/optimizers.md", "schedule_free"))["trainer"]
     assert trainer.callback_metrics["val/acc"] > 0.9
 
 
 def test_the_example_of_local_learning_trains(in_tmp_path: Path) -> None:
-    trainer = execute(DOCS / "local_learning.md", example(DOCS / "local_learning.md", "local_learning"))["trainer"]
+    trainer = execute(DOCS / "extras/local-learning.md", example(DOCS / "extras/local-learning.md", "local_learning"))[
+        "trainer"
+    ]
     assert trainer.callback_metrics["val/acc"] > 0.85
 
 
 def test_forward_gradients_and_binary_layers_train(in_tmp_path: Path) -> None:
-    module = execute(DOCS / "local_learning.md", example(DOCS / "local_learning.md", "forward_gradient"))["module"]
+    module = execute(DOCS / "extras/local-learning.md", example(DOCS / "extras/local-learning.md", "forward_gradient"))[
+        "module"
+    ]
     Trainer(max_epochs=1, accelerator="cpu", devices=1).fit(module, DigitsDataModule(num_clients=1, batch_size=64))
-    trainer = execute(DOCS / "binary.md", example(DOCS / "binary.md", "binary"))["trainer"]
+    trainer = execute(DOCS / "extras/binary-networks.md", example(DOCS / "extras/binary-networks.md", "binary"))[
+        "trainer"
+    ]
     assert trainer.callback_metrics["val/acc"] > 0.8
 
 
 def test_the_example_of_the_losss_geometry_trains(in_tmp_path: Path) -> None:
-    trainer = execute(DOCS / "geometry.md", example(DOCS / "geometry.md", "geometry"))["trainer"]
+    trainer = execute(DOCS / "callbacks/loss-geometry.md", example(DOCS / "callbacks/loss-geometry.md", "geometry"))[
+        "trainer"
+    ]
     metrics = trainer.callback_metrics
     assert metrics["sharpness/top_eigenvalue"] > 1 and 0 < metrics["sharpness/stability"] < 3
     assert list(in_tmp_path.rglob("geometry.png")) and list(in_tmp_path.rglob("gram.png"))
 
 
 def test_the_monitors_of_the_page_are_drawn(in_tmp_path: Path) -> None:
-    trainer = execute(DOCS / "monitors.md", example(DOCS / "monitors.md", "monitors"))["trainer"]
+    trainer = execute(DOCS / "callbacks/monitors.md", example(DOCS / "callbacks/monitors.md", "monitors"))["trainer"]
     trainer.fit(Classifier(), *loaders(clients(4)))
     assert {"coherence/noise_scale", "health/update_ratio", "spectrum/outliers"} <= set(trainer.callback_metrics)
     assert list(in_tmp_path.rglob("geometry.png"))
 
 
 def test_the_curvature_of_one_class_is_measured() -> None:
-    monitor = execute(DOCS / "monitors.md", example(DOCS / "monitors.md", "one class"))["monitor"]
+    monitor = execute(DOCS / "callbacks/monitors.md", example(DOCS / "callbacks/monitors.md", "one class"))["monitor"]
     silent_trainer("auto", callbacks=[monitor], max_epochs=1).fit(Classifier(), *loaders(samples(60)))
     assert set(dict(monitor.curves["smallest"])) == {0, 1}
 
 
 @pytest.mark.parametrize("name", ["neural_collapse", "neural_collapse_metrics", "equiangular_head"])
 def test_the_examples_of_neural_collapse_run(name: str, in_tmp_path: Path) -> None:
-    execute(DOCS / "neural_collapse.md", example(DOCS / "neural_collapse.md", name))
+    execute(DOCS / "callbacks/neural-collapse.md", example(DOCS / "callbacks/neural-collapse.md", name))
 
 
 def test_the_settings_of_the_monitors_are_read(in_tmp_path: Path) -> None:
-    (block,) = example(DOCS / "geometry.md", "geometry", "yaml")
+    (block,) = example(DOCS / "callbacks/loss-geometry.md", "geometry", "yaml")
     Path("config.yaml").write_text(block)
     classes = ["--model", "ImageClassifier", "--data", "DigitsDataModule", "--trainer.accelerator", "cpu"]
     trainer = FederatedCLI(["--config", "config.yaml", *classes], run=False).trainer
@@ -87,15 +95,15 @@ def test_the_settings_of_the_monitors_are_read(in_tmp_path: Path) -> None:
 
 
 def test_the_examples_of_losses_train(in_tmp_path: Path) -> None:
-    trainer = execute(DOCS / "losses.md", example(DOCS / "losses.md", "losses"))["trainer"]
+    trainer = execute(DOCS / "extras/losses.md", example(DOCS / "extras/losses.md", "losses"))["trainer"]
     assert trainer.callback_metrics["val/acc"] > 0.9
-    module = execute(DOCS / "losses.md", example(DOCS / "losses.md", "mesa"))["Calm"]()
+    module = execute(DOCS / "extras/losses.md", example(DOCS / "extras/losses.md", "mesa"))["Calm"]()
     Trainer(max_epochs=1, accelerator="cpu", devices=1, limit_train_batches=2).fit(module, DigitsDataModule(1))
     assert module.loss.average is not None
 
 
 def test_the_settings_of_losses_are_read(in_tmp_path: Path) -> None:
-    (block,) = example(DOCS / "losses.md", "losses", "yaml")
+    (block,) = example(DOCS / "extras/losses.md", "losses", "yaml")
     Path("config.yaml").write_text(block)
     arguments = ["--config", "config.yaml", "--data", "DigitsDataModule", "--trainer.accelerator", "cpu"]
     loss = FederatedCLI(arguments, run=False).model.loss
@@ -104,12 +112,12 @@ def test_the_settings_of_losses_are_read(in_tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_example_of_grokking_generalizes(in_tmp_path: Path) -> None:
-    trainer = execute(DOCS / "grokking.md", example(DOCS / "grokking.md", "grokking"))["trainer"]
+    trainer = execute(DOCS / "callbacks/grokfast.md", example(DOCS / "callbacks/grokfast.md", "grokking"))["trainer"]
     assert trainer.callback_metrics["val/acc"] > 0.95
 
 
 def test_the_settings_of_grokking_are_read(in_tmp_path: Path) -> None:
-    (block,) = example(DOCS / "grokking.md", "grokking", "yaml")
+    (block,) = example(DOCS / "callbacks/grokfast.md", "grokking", "yaml")
     Path("config.yaml").write_text(yaml.safe_dump({"trainer": {"accelerator": "cpu", **yaml.safe_load(block)}}))
     classes = ["--model", "ModularClassifier", "--data", "ModularArithmeticDataModule"]
     trainer = FederatedCLI(["--config", "config.yaml", *classes], run=False).trainer

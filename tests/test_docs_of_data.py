@@ -1,4 +1,4 @@
-"""The examples of docs/data.md make federations that train; what they would download is made here."""
+"""The examples of docs/guides/data.md make federations that train; what they would download is made here."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientDataModule
 from lightning_fed.modules import CharacterModel, ImageClassifier
 
-PAGE = ROOT / "docs" / "data.md"
+PAGE = ROOT / "docs/guides/data.md"
 ROWS = 600
 
 

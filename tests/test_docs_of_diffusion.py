@@ -9,7 +9,7 @@ import torch
 from documentation import ROOT, example, execute
 from lightning.pytorch import Callback
 
-PAGE = ROOT / "docs" / "diffusion.md"
+PAGE = ROOT / "docs/diffusion/quickstart.md"
 
 
 def test_a_digit_is_distilled_and_drawn_by_diffusers(in_tmp_path: Path) -> None:

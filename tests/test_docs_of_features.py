@@ -1,4 +1,4 @@
-"""The module of docs/feature-sharing.md learns moving means, shares them, and trains the same in a wave."""
+"""The module of docs/extras/feature-sharing.md learns moving means, shares them, and trains the same in a wave."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch import Tensor
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import DigitsDataModule
 
-PAGE = ROOT / "docs" / "feature-sharing.md"
+PAGE = ROOT / "docs/extras/feature-sharing.md"
 
 
 @pytest.fixture(scope="module")

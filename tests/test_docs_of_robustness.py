@@ -1,4 +1,4 @@
-"""The examples of docs/robustness.md run."""
+"""The examples of docs/guides/byzantine-robustness.md run."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import lightning_fed
 from lightning_fed.attacks import Attack
 from lightning_fed.robust import RobustMix
 
-PAGE = ROOT / "docs" / "robustness.md"
+PAGE = ROOT / "docs/guides/byzantine-robustness.md"
 
 
 def test_the_example_trains_in_spite_of_its_attackers(in_tmp_path: Path) -> None:

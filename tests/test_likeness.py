@@ -41,7 +41,7 @@ def test_a_field_ends_with_the_difference_of_the_logits() -> None:
 
 
 def test_the_example_of_the_documentation_runs() -> None:
-    page = ROOT / "docs" / "merging.md"
+    page = ROOT / "docs/guides/merging.md"
     given = {"images": torch.randn(9, 5).double(), "labels": torch.arange(9) % 3}
     names = execute(page, example(page, "likeness"), one=network(0), other=network(1), third=network(2), **given)
     assert names["distances"].shape == (3, 3) and len(names["pairs"].one) == 12

@@ -316,7 +316,7 @@ def test_the_command_says_what_is_missing(
 
 def test_the_example_of_the_page_runs(place: Path, monkeypatch: Any) -> None:
     monkeypatch.chdir(place)
-    page = ROOT / "docs" / "merging.md"
+    page = ROOT / "docs/guides/merging.md"
     given = {"module": ImageClassifier("mlp"), "data": DigitsDataModule(num_clients=4)}
     names = execute(page, example(page, "merging"), **given)
     assert sum(names["weights"].values()) == pytest.approx(1)

@@ -1,4 +1,4 @@
-"""Optimizers of other libraries, chosen by the YAML in docs/optimizers.md; clients' states do not mix."""
+"""Optimizers of other libraries, chosen by the YAML in docs/extras/optimizers.md; clients' states do not mix."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from lightning_fed.cli import FederatedCLI
 from lightning_fed.federation.strategy import FederatedStrategy
 
 ROOT = Path(__file__).parents[1]
-PAGE = (ROOT / "docs" / "optimizers.md").read_text()
+PAGE = (ROOT / "docs/extras/optimizers.md").read_text()
 BLOCKS = re.findall(r"<!-- test: optimizer (\w+) -->\n```yaml\n(.*?)```", PAGE, re.DOTALL)
 ROWS = re.findall(r"^\| [^|`]+ \| (`[^|]+`) \| (exactly|not exactly) \| (its own|refused) \|", PAGE, re.MULTILINE)
 TABLE = [(path, *verdicts) for paths, *verdicts in ROWS for path in re.findall(r"`([\w.]+)`", paths)]

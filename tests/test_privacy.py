@@ -118,7 +118,7 @@ def test_a_missing_accountant_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         UserLevelPrivacy(1.0, 1.0, 1e-5)
 
 
-PAGE = ROOT / "docs" / "privacy.md"
+PAGE = ROOT / "docs/guides/privacy.md"
 
 
 def test_the_example_of_the_docs_states_its_epsilon(capsys: pytest.CaptureFixture[str], in_tmp_path: Path) -> None:

@@ -59,8 +59,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         evaluate: what ``validate`` and ``test`` measure: the ``"consensus"`` model, every one of the ``"clients"``'
             own models (logged as mean, minimum and maximum), or ``"both"``.
         ranks_per_client: ranks that train one client together; gradients are averaged inside the client.
-        clients_per_step: clients that train in one vectorized step (docs/vectorized.md); 1 trains them one by one,
-            ``"auto"`` measures some numbers in the first steps and keeps the fastest.
+        clients_per_step: clients that train in one vectorized step (docs/guides/vectorized-clients.md); 1 trains them
+            one by one, ``"auto"`` measures some numbers in the first steps and keeps the fastest.
         log_clients: log what a ``training_step`` logs for an epoch for each client too, as ``name/client_3``.
         rows_device: keep the clients' rows on the training ``"device"``, or on the ``"cpu"``, from where a client's row
             is copied to the device while it trains; rows are mixed where they are kept.
@@ -173,7 +173,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         self._bank_of: tuple[LightningModule, Trainer] | None = None
 
     def company(self) -> list[Member]:
-        """What the settings need of each other, and what they break (docs/settings.md); an algorithm adds its own."""
+        """The constraints of the options (docs/reference/compatibility.md); an algorithm adds its own."""
         participation = None if isinstance(self.participation, FullParticipation) else self.participation
         members = members_of(on_peer_loss=self.on_peer_loss, participation=participation)
         if type(self).cohort_of_phase is not Algorithm.cohort_of_phase:

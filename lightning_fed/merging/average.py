@@ -23,7 +23,7 @@ Models = Mapping[Any, Model] | Sequence[Model]
 Weights = dict[Any, float]
 """By the names of models."""
 
-# Classifiers of digits have 0.69 and more after one start, and 0.04 and less after two (docs/merging.md).
+# Classifiers of digits have 0.69 and more after one start, and 0.04 and less after two (docs/guides/merging.md).
 LEAST_SIMILARITY = 0.1
 FACTORS = ("lora_", "hada_w", "lokr_w")  # in the names of peft's adapters that are products
 

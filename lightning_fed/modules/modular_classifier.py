@@ -18,7 +18,7 @@ class ModularClassifier(LightningModule):
     """An embedding that both operands share, one hidden layer, p classes: 25,536 parameters for p = 47.
 
     The embedding is initialized by Xavier's rule. With torch's larger N(0, 1) it is another experiment
-    (``docs/grokking.md``).
+    (``docs/callbacks/grokfast.md``).
 
     Logged: ``train/loss``, ``train/acc`` once an epoch; ``val/loss``, ``val/acc``.
 

@@ -1,4 +1,4 @@
-"""What Grokfast does on modular addition, and that the learning rate does it too: the claims of docs/grokking.md."""
+"""Grokfast and its controls on modular addition: the claims of docs/callbacks/grokfast.md."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from benchmarks.grokking import FULL_BATCH, MINIBATCH, Row, first_reach
 from lightning_fed.callbacks import Grokfast, OrthogonalGradient
 from lightning_fed.cli import FederatedCLI
 
-PAGE = Path(__file__).parents[2] / "docs" / "grokking.md"
+PAGE = Path(__file__).parents[2] / "docs/callbacks/grokfast.md"
 
 
 def block(language: str) -> str:

@@ -179,7 +179,7 @@ def test_a_rank_gives_up_when_the_one_that_has_the_store_is_stopped(tmp_path: Pa
 
 
 def test_the_documented_script_resumes_where_it_was_stopped(in_tmp_path: Path) -> None:
-    page = ROOT / "docs" / "resuming.md"
+    page = ROOT / "docs/guides/checkpointing.md"
     train, val = loaders(clients(8))
 
     class Data(pl.LightningDataModule):

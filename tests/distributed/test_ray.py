@@ -1,4 +1,4 @@
-"""The example of docs/ray.md: workers of Ray Train are ranks of one federation, and start again when one has died."""
+"""The example of docs/guides/ray.md: workers of Ray Train are ranks of one federation, and restart after a failure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from lightning_fed.modules import ImageClassifier
 
 ray = pytest.importorskip("ray", reason="needs Ray Train: pip install 'lightning_fed[ray]'")
 pytestmark = pytest.mark.slow
-PAGE = ROOT / "docs" / "ray.md"
+PAGE = ROOT / "docs/guides/ray.md"
 
 
 def killed_once(train: Callable[[], None], mark: Path) -> Callable[[], None]:

@@ -107,7 +107,7 @@ def test_a_curriculum_grows_by_the_known_numbers(monkeypatch: pytest.MonkeyPatch
 
 
 def test_the_documented_strategy_trains() -> None:
-    page = ROOT / "docs/algorithms/cohorts.md"
+    page = ROOT / "docs/strategies/client-sampling.md"
     strategy = execute(page, example(page, "cohorts"))["strategy"]
     silent_trainer(strategy, max_epochs=1).fit(Classifier(norm=False), *loaders(clients(100)))
     assert len(strategy.federation.turns.nonzero()[0]) == 10

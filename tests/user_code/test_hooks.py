@@ -1,4 +1,4 @@
-"""The table of docs/your-module.md: how often each hook is called, as which client, and with what."""
+"""The table of docs/guides/your-module.md: how often each hook is called, as which client, and with what."""
 
 from __future__ import annotations
 

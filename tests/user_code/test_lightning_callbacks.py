@@ -1,4 +1,4 @@
-"""Every callback that Lightning brings along does in a federation of four clients what docs/your-module.md says."""
+"""Each of Lightning's callbacks does in a federation of four clients what docs/guides/your-module.md says."""
 
 from __future__ import annotations
 
@@ -330,7 +330,7 @@ def what_cannot_work_is_refused_before_the_first_step(devices: int) -> None:
 
 
 def test_the_table_names_every_installed_callback() -> None:
-    page = (ROOT / "docs" / "your-module.md").read_text()
+    page = (ROOT / "docs/guides/your-module.md").read_text()
     table = page.partition("## Lightning's callbacks")[2].partition("## ")[0]
     rows = [line.split("|")[1] for line in table.splitlines() if line.startswith("| `")]
     named = [name for row in rows for name in re.findall(r"`(\w+)`", row)]

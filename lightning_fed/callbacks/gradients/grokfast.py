@@ -46,7 +46,7 @@ class Grokfast(GradientCallback, EntrywiseCallback):
     Under a federated strategy each client filters its own gradients. What it remembers belongs to its optimizer state:
     it is forgotten each round with ``optimizer_state="reset"``, and lives on with ``"keep"``.
 
-    With Adam much of the effect is that of a larger learning rate: see ``docs/grokking.md`` before using it.
+    With Adam much of the effect is that of a larger learning rate: see ``docs/callbacks/grokfast.md`` before using it.
 
     Logged every ``log_every_n_steps`` steps, not in a federation: ``grokfast/slow_ratio``, ``||lamb h|| / ||g||`` over
     all parameters.

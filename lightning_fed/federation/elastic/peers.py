@@ -53,7 +53,7 @@ class Peers:
         if not (secret_of_run() or is_loopback(address[0])):
             rank_zero_warn(
                 f"whoever reaches {address[0]}:{address[1]} can take part in this run: set {SECRET_VARIABLE} on all "
-                "machines (docs/security.md)."
+                "machines (docs/guides/security.md)."
             )
         self.network = PeerNetwork(
             *address,

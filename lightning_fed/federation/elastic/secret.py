@@ -1,7 +1,7 @@
 """What keeps strangers out of an elastic federation: a secret of the run, which signs all that ranks act on.
 
 Whoever reaches the store's port can read and write there, and connect to ranks. What is not signed with the secret is
-ignored and counted. Without a secret nothing is signed. docs/security.md says what is protected, and what is not.
+ignored and counted. Without a secret nothing is signed. docs/guides/security.md has the threat model.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def asking_store() -> Iterator[None]:
     except dist.DistError as error:
         raise RuntimeError(
             "the store of the federation is gone, without which ranks cannot meet: start all of them again, with "
-            f"ckpt_path (docs/elastic.md). It said: {first_line(error)}"
+            f"ckpt_path (docs/guides/fault-tolerance.md). It said: {first_line(error)}"
         ) from error
 
 

@@ -30,7 +30,8 @@ def join_ray(strategy: DDPStrategy, on_peer_loss: str) -> bool:
     if on_peer_loss == "drop" and context.get_world_size() > 1:
         raise ValueError(
             "on_peer_loss='drop' lets ranks go on when others die, but Ray Train then ends all of its workers: use "
-            "on_peer_loss='raise', and FailureConfig(max_failures=...) to go on from the last checkpoint (docs/ray.md)."
+            "on_peer_loss='raise', and FailureConfig(max_failures=...) to go on from the last checkpoint "
+            "(docs/guides/ray.md)."
         )
     from ray.train import lightning, torch
 

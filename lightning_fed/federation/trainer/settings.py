@@ -110,7 +110,7 @@ def check_transport() -> None:
     except RuntimeError as error:
         raise ValueError(
             f"{TRANSPORT}={transport!r} does not work with this build of torch ({error}): leave it out, and encrypt by "
-            "a tunnel between the machines (docs/security.md)."
+            "a tunnel between the machines (docs/guides/security.md)."
         ) from None
 
 

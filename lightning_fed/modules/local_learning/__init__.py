@@ -1,4 +1,4 @@
-"""Networks without backpropagation from end to end: docs/local_learning.md.
+"""Networks without backpropagation from end to end: docs/extras/local-learning.md.
 
 ``local_learning.py`` is the LightningModule whose blocks each learn from a loss of their own. ``blocks.py`` cuts a
 network, ``auxiliary.py`` has the small networks through which blocks see their losses, ``reconstruction.py`` what keeps

@@ -1,4 +1,4 @@
-"""Losses for labels that are wrong, classes of unequal sizes, and domains that differ: docs/losses.md."""
+"""Losses for labels that are wrong, classes of unequal sizes, and domains that differ: docs/extras/losses.md."""
 
 from lightning_fed.modules.losses.any_loss import BalancedAccuracyLoss, FBetaLoss
 from lightning_fed.modules.losses.balanced_softmax import BalancedSoftmax, balanced_softmax

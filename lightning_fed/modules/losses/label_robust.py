@@ -23,7 +23,7 @@ class LDRKL(nn.Module):
 
     The robustness needs bounded scores: ``s = z / mean_k |z_k|`` of the logits z. Without, the logits grow until wrong
     labels are fitted too. The authors' code has ``softplus(z)`` in the place of z here, and z in that of ALDR-KL; under
-    softplus, classes whose logits have fallen have no gradient to come back by (docs/losses.md).
+    softplus, classes whose logits have fallen have no gradient to come back by (docs/extras/losses.md).
 
     Args:
         lamb: strength of the robustness, the lambda of the paper. 10, as in the authors' code.

@@ -57,7 +57,7 @@ class GossipStrategy(FederatedStrategy):
             (2^-9 of each number that travels) only.
         max_update_norm: clip what a round's local steps have changed of a client's row to this 2-norm before it is
             mixed. It costs a second matrix of rows.
-        robust: how a client combines its own row and its neighbours', to bear hostile ones (docs/robustness.md). The
+        robust: a robust aggregator of a client's model and its neighbours' (docs/guides/byzantine-robustness.md). The
             topology's weights then only say who is a neighbour. With ``NearestNeighborAverage``, one local step and SGD
             with momentum it is MoNNA (Farhadkhani et al., ICML 2023).
         attack: simulated hostile clients.

@@ -14,7 +14,7 @@ class FedLDStrategy(ServerStrategy):
     """Of each layer's updates the main directions count, by how much of all updates lies along them.
 
     The first round, and parameters of a single number, are averaged. Clients' losses have a term of their own, which is
-    the module's: see docs/algorithms/servers.md. Settings are those of
+    the module's: see docs/strategies/fedavg-family.md. Settings are those of
     :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 

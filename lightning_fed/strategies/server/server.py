@@ -1,7 +1,8 @@
 """The base of algorithms with a server: it sends its model to a cohort, and makes a new one of what comes back.
 
-An algorithm writes :meth:`ServerStrategy.server_step`, and perhaps ``correct``; see docs/adding-an-algorithm.md. The
-rest is done here: download, the choice of the cohort, weights, clipping, robust and private aggregation, the server's
+An algorithm writes :meth:`ServerStrategy.server_step`, and perhaps ``correct``; see
+docs/development/adding-an-algorithm.md. The rest is done here: download, the choice of the cohort, weights, clipping,
+robust and private aggregation, the server's
 optimizer, float buffers, the consensus model, checkpoints.
 
 Shapes: N = clients, C = clients on this rank that have rows, P = numbers in a row.
@@ -65,8 +66,8 @@ class ServerStrategy(FederatedStrategy):
         server_scheduler: makes a learning rate scheduler from that optimizer, for example ``partial(CosineAnnealingLR,
             T_max=100)``; it takes a step a round.
         max_update_norm: clip every client's update ``x_k - x`` to this 2-norm before it is averaged.
-        privacy: user-level differential privacy of the server's model (docs/privacy.md); needs ``weighting="uniform"``.
-        robust: what takes the place of ``sum_k p_k x_k``, to bear hostile clients (docs/robustness.md); all but
+        privacy: user-level differential privacy (docs/guides/privacy.md); needs ``weighting="uniform"``.
+        robust: a robust aggregator that replaces ``sum_k p_k x_k`` (docs/guides/byzantine-robustness.md); all but
             ``GeometricMedian`` need ``weighting="uniform"``.
         attack: simulated hostile clients.
         **federation: see :class:`~lightning_fed.federation.strategy.FederatedStrategy`.
