@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import gc
+import multiprocessing
 import os
 import random
 import signal
-from collections import Counter
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -51,22 +51,26 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     return True
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest looks at markers
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """What `make test` leaves to `make test-all`: the tests of slow.txt, and of many cases three in four.
-
-    Those of tests that take no time are marked ``every_case``.
-    """
-    measured = set((Path(__file__).parent / "slow.txt").read_text().splitlines())
-    cases: Counter[str] = Counter()
     for item in items:
         if item.get_closest_marker("gpu") and not torch.cuda.is_available():
             item.add_marker(pytest.mark.skip(reason="needs a CUDA GPU"))
-        test = item.nodeid.partition("[")[0]
-        is_left_out = cases[test] % 4 and not item.get_closest_marker("every_case")
-        if is_left_out or item.nodeid.removeprefix("tests/") in measured:
-            item.add_marker(pytest.mark.slow)
-        cases[test] += 1
+
+
+def pytest_collection_finish() -> None:
+    # Ranks fork from a server that has done the slow imports. Set after collection: benchmarks set a list on import.
+    multiprocessing.set_forkserver_preload(
+        [
+            "lightning_fed.callbacks",
+            "lightning_fed.data",
+            "lightning_fed.modules.diffusion",
+            "pytest",
+            "sklearn.datasets",
+        ]
+    )
+    # A garbage collection that scans all imported libraries takes longer than a typical test.
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

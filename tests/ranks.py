@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import socket
@@ -10,9 +11,7 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
-# Children fork from a server process that has imported once what takes them long: diffusers 4 s each, pytest 0.2 s.
-context = multiprocessing.get_context("forkserver")
-context.set_forkserver_preload(["federations", "lightning_fed.modules.diffusion", "pytest", "sklearn.datasets"])
+context = multiprocessing.get_context("forkserver")  # see conftest.py for the modules that it preloads
 
 
 def run_ranks(world_size: int, function: Callable[..., Any], *args: Any, timeout: float = 120.0) -> list[Any]:
@@ -62,6 +61,7 @@ def _run_rank(
 ) -> None:
     import torch
 
+    gc.freeze()  # a collection would copy every page inherited from the fork server
     torch.set_num_threads(1)
     os.environ.update(
         MASTER_ADDR="127.0.0.1",
