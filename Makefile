@@ -45,7 +45,7 @@ test-ray: .venv/installed
 	$(BIN)/pytest tests/distributed/test_ray.py
 
 chaos: .venv/installed
-	$(BIN)/python benchmarks/chaos.py loop --minutes $(MINUTES)
+	$(BIN)/python -m benchmarks.fault_tolerance.chaos loop --minutes $(MINUTES)
 
 clean:
 	rm -rf build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

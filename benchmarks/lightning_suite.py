@@ -4,7 +4,7 @@ Prints the tests that fail only with our strategy, grouped by error (docs/refere
 a checkout of Lightning's repository at the installed release, and what its tests import: pytest-timeout, cloudpickle,
 pytest-rerunfailures, pandas, tensorboard, tensorboardX.
 
-    python benchmarks/lightning_suite.py CHECKOUT OUTCOMES --strategy FedAvgStrategy --tests trainer loops
+    python -m benchmarks.lightning_suite CHECKOUT OUTCOMES --strategy FedAvgStrategy --tests trainer loops
 
 OUTCOMES is a folder for what became of each test. Run again, the script goes on after the last one.
 """

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from lightning.pytorch import Trainer
 
-from benchmarks.grokking import FULL_BATCH, MINIBATCH, Row, first_reach
+from benchmarks.callbacks.grokking import FULL_BATCH, MINIBATCH, Row, first_reach
 from lightning_fed.callbacks import Grokfast, OrthogonalGradient
 from lightning_fed.cli import FederatedCLI
 

@@ -1,6 +1,6 @@
 """SIGKILL at random moments, one after another: the resumed run ends with the bits of one that was never killed.
 
-The runs are those of ``benchmarks/chaos.py``.
+The runs are those of ``benchmarks/fault_tolerance/chaos.py``.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from chaos_case import SECONDS_TO_END, Case, outcome_of, run_whole
-from chaos_ranks import Ranks
-from chaos_run import SAVE_EVERY, STRATEGIES, Run, complete_files, differences, fit
 
+from benchmarks.fault_tolerance.chaos_case import SECONDS_TO_END, Case, outcome_of, run_whole
+from benchmarks.fault_tolerance.chaos_ranks import Ranks
+from benchmarks.fault_tolerance.chaos_run import SAVE_EVERY, STRATEGIES, Run, complete_files, differences, fit
 from lightning_fed.federation.checkpoints.durable_files import StagedFile
 
 

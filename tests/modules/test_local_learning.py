@@ -16,10 +16,10 @@ from federations import silent_trainer
 from lightning.fabric.utilities.exceptions import MisconfigurationException
 from lightning.pytorch import seed_everything
 from lightning.pytorch.strategies import DDPStrategy
-from local_learning import peak_of_saved
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from benchmarks.extras.local_learning import peak_of_saved
 from lightning_fed import FedAvgStrategy
 from lightning_fed.callbacks import SharpnessAware
 from lightning_fed.data import DigitsDataModule

@@ -1,0 +1,1 @@
+"""Accuracy of the strategies: docs/benchmarks/accuracy.md."""

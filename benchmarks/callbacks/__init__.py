@@ -1,0 +1,1 @@
+"""SAM, Grokfast and the monitors: docs/benchmarks/callbacks.md."""

@@ -1,0 +1,1 @@
+"""Compression and slow links: docs/benchmarks/communication.md."""

@@ -1,0 +1,1 @@
+"""Few-step generators: docs/benchmarks/diffusion.md."""

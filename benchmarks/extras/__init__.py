@@ -1,0 +1,1 @@
+"""Losses, local learning and model merging: docs/benchmarks/extras.md."""

@@ -1,0 +1,1 @@
+"""Process failures and fault injection: docs/benchmarks/fault-tolerance.md."""

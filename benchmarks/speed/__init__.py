@@ -1,0 +1,1 @@
+"""Throughput, scaling and overhead: docs/benchmarks/speed.md."""
