@@ -10,7 +10,7 @@ export OMP_NUM_THREADS := 1
 # Where it is set, each of the many processes compiles all packages anew, which takes longer than most tests.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo docs test test-all test-ray chaos lint clean
+.PHONY: demo docs test test-all test-gpu test-ray chaos lint clean
 
 .venv: .venv/installed
 
@@ -38,6 +38,10 @@ test: lint
 
 test-all: lint
 	$(PYTEST)
+
+# On the GPUs of this machine, or else on emulated ones (needs g++ and a CUDA build of torch). A skipped test fails.
+test-gpu: .venv/installed
+	PYTHONPATH=tests $(PYTEST) -p gpu.plugin -m gpu
 
 # Apart from the others, which skip it without Ray: 250 MB for one page.
 test-ray: .venv/installed
