@@ -55,7 +55,7 @@ class DurableCheckpointIO(TorchCheckpointIO):
                 "give the Trainer a CheckpointIO plugin that knows them."
             )
 
-    def load_checkpoint(self, path: str | Path, map_location: Any = None, weights_only: bool | None = True) -> Any:
+    def load_checkpoint(self, path: str | Path, map_location: Any = "cpu", weights_only: bool | None = True) -> Any:
         """Read a file of plain values, whatever is asked for: nothing in it runs.
 
         Raises:

@@ -32,6 +32,7 @@ from lightning_fed.federation.checkpoints.manifest import (
 from lightning_fed.federation.checkpoints.saving import KEY, block_name
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.values import copied
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
@@ -96,7 +97,7 @@ def refusing_by_name(
             return restore(self, *args, **kwargs)
         except Exception as error:
             is_of_the_disk = isinstance(error, OSError) and not isinstance(error, FileNotFoundError)
-            if is_of_the_disk or repr(str(self.path)) in str(error):
+            if is_of_the_disk or is_device_error(error) or repr(str(self.path)) in str(error):
                 raise
             raise ValueError(
                 f"the checkpoint {str(self.path)!r} cannot be restored here ({type(error).__name__}: {error}): restore "
@@ -220,8 +221,6 @@ class FederationCheckpoint:
             for matrix, name in matrices:
                 copy_rows(content[name], matrix, slots)
         federation.state.hold(stores=False)
-        if federation.joint_index:
-            federation.state.follow_training(begins=True)
         federation.consensus_is_stale = True
 
     @refusing_by_name
@@ -261,7 +260,7 @@ class FederationCheckpoint:
         masks = []
         for layers, vector in zip(self.header["layers"].values(), loaded):
             parts = vector.split([math.prod(shape) for _, shape in layers])
-            saved = [self.weights.get(name, part).flatten() for (name, _), part in zip(layers, parts)]
+            saved = [self.weights.get(name, part).flatten().to(part.device) for (name, _), part in zip(layers, parts)]
             # A module is loaded before it becomes float64.
             eps, tiny = torch.finfo(torch.float32).eps, torch.finfo(torch.float32).tiny
             masks.append(~torch.isclose(vector, torch.cat([*saved, vector[:0]]).to(vector), rtol=eps, atol=tiny))

@@ -37,6 +37,7 @@ from lightning_fed.federation.checkpoints.manifest import (
     directories_for,
     remove_unused,
 )
+from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.stacked_states import stacked
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
@@ -69,6 +70,7 @@ def write_checkpoint(
     Raises:
         OSError: on all ranks, if one of them cannot write. The checkpoint that was there before is unchanged, unless
             the user's ``io`` has changed it.
+        RuntimeError: likewise, if a device fails or runs out of memory.
         ValueError: if the algorithm has state that it does not declare.
     """
     ranks = federation.ranks
@@ -197,9 +199,9 @@ def contents_of(federation: Federation, running: Any) -> dict[str, dict[str, Any
             "present": list(bank.present),
             "rows": bank.rows.snapshot(),
             "buffers": bank.buffers.snapshot(),
-            "buffers_before": federation.buffers_before.clone() if federation.may_undo_steps else None,
-            "counters": torch.stack([bank.counters_of(client) for client in clients]),
-            "own": {name: matrix.detach().clone() for name, matrix in own_state.items()},
+            "buffers_before": federation.buffers_before.to("cpu", copy=True) if federation.may_undo_steps else None,
+            "counters": torch.stack([bank.counters_of(client) for client in clients]).cpu(),
+            "own": {name: matrix.detach().to("cpu", copy=True) for name, matrix in own_state.items()},
             "clients": stacked({client: bank.state_of(client) for client in kept if bank.has_state(client)}),
             "running": running,
         }
@@ -225,11 +227,14 @@ def failing_together(ranks: Ranks, path: Path, directory: Path | None = None) ->
     failures = {rank: words for rank, words in enumerate(ranks.gather_plain(failure)) if words}
     if failures:
         what = f"the checkpoint {str(path)!r} could not be written ({failures}, by rank)"
-        if directory is None:
-            raise OSError(f"{what}: it is the Trainer's CheckpointIO plugin that raised.") from cause
-        if ranks.is_global_zero:
+        is_of_device = any(ranks.gather_plain(cause is not None and is_device_error(cause)))
+        if directory is not None and ranks.is_global_zero:
             with suppress(Exception):  # a store that takes nothing may not delete either
                 remove_unused([directory])
+        if is_of_device:
+            raise RuntimeError(f"{what}: this is a device error. Fix it and resume from an earlier one.") from cause
+        if directory is None:
+            raise OSError(f"{what}: it is the Trainer's CheckpointIO plugin that raised.") from cause
         raise OSError(
             f"{what}: make room, or save elsewhere (the `dirpath` of ModelCheckpoint). The checkpoints that were there "
             "before are unchanged."

@@ -16,11 +16,13 @@ from torch import Tensor, nn
 
 from lightning_fed.compression import Layer
 from lightning_fed.federation.clients.own_values import OwnValues
+from lightning_fed.federation.clients.placement import Placement, moved
 from lightning_fed.federation.clients.rows import ModuleBuffers, Rows, names_like, trainable_parameters
 from lightning_fed.federation.clients.seal import Seal
 from lightning_fed.federation.clients.stacked_states import parts_of
 from lightning_fed.federation.clients.training_states import TrainingStates
 from lightning_fed.federation.clients.unit_vectors import UnitVectors
+from lightning_fed.federation.clients.values import HOST
 
 
 class ClientBank:
@@ -36,6 +38,7 @@ class ClientBank:
         with_frozen: rows hold frozen parameters too, for they may be unfrozen during the fit.
 
     Attributes:
+        placement: the devices that hold the clients' state.
         rows: parameters ``[C, P]``.
         buffers: float buffers ``[C, B]`` (BatchNorm statistics).
         counters: integer buffers ``[C, I]``, which stay with their client.
@@ -59,7 +62,6 @@ class ClientBank:
         self.clients = clients
         self.one_model = one_model
         self.keeps_rows = keeps_rows
-        self.in_host_memory = in_host_memory
         self.present: Sequence[int] = clients if keeps_rows else []
         self._slots: dict[int, int] = {}
         kinds = ModuleBuffers(module, floating=True), ModuleBuffers(module, floating=False)
@@ -71,17 +73,21 @@ class ClientBank:
         self.layers = [Layer(name, parameters[name].shape) for name in names]
         self.shared_layers = self.layers[: len(names) - len(own)]
         self.num_shared = sum(layer.size for layer in self.shared_layers)
+        device = parameters[names[0]].device
+        self.placement = Placement(device, in_host_memory)
+        self._is_accelerated = device != HOST  # also after a fit, when the module is back on the host
         self.rows = Rows([parameters[name] for name in names], num_rows, one_model, in_host_memory, names)
         names_of_buffers = {id(buffer): name for name, buffer in module.named_buffers()}
         self.buffer_layers, self.counter_layers = (
             [Layer(names_of_buffers[id(buffer)], buffer.shape) for buffer in kind.tensors] for kind in kinds
         )
         self.buffers, self.counters = (
-            Rows(kind.tensors, num_rows, in_host_memory=in_host_memory, names=kind.names) for kind in kinds
+            Rows(kind.tensors, num_rows, in_host_memory=in_host_memory, names=kind.names, device=device)
+            for kind in kinds
         )
         # Of clients without rows: a few numbers each, of those that have trained.
         self._idle_counters: dict[int, Tensor] = {}
-        self._initial_counters = self.counters.gather()
+        self._initial_counters = self.counters.gather().to(self.placement.storage)
         self.consensus = [rows.gather() for rows in self.matrices]
         self.unit_vectors = UnitVectors(self.buffer_layers, self.consensus[1])
         self._seal = Seal([])
@@ -90,8 +96,7 @@ class ClientBank:
         self.bound: int | None = None
         self._rates: tuple[list[float], Tensor] | None = None
         self._bindable = [rows for rows in self.matrices if rows.width]
-        moves_aside = in_host_memory and self.rows.bound.device.type != "cpu"
-        self.training = TrainingStates(self.parameters, clients, one_model, moves_aside)
+        self.training = TrainingStates(self.parameters, clients, self.placement, one_model)
         self.bind_consensus()
 
     @property
@@ -149,7 +154,7 @@ class ClientBank:
     @property
     def rows_device(self) -> torch.device:
         """Where rows are mixed."""
-        return self.rows.matrix.device
+        return self.placement.compute if self.one_model else self.placement.storage
 
     def slot(self, client: int) -> int:
         """Which row is a client's at present."""
@@ -185,7 +190,7 @@ class ClientBank:
         if self.has_row(client):
             self.counters.matrix[self.slot(client)] = values.to(self.counters.matrix)
         elif len(values):
-            self._idle_counters[client] = values.clone()
+            self._idle_counters[client] = values.to(self.placement.storage, copy=True)
 
     def counters_of(self, client: int) -> Tensor:
         """A client's integer buffers ``[I]``, whether it has a row or not."""
@@ -219,7 +224,7 @@ class ClientBank:
                 rows.bind_row(slot)
         self.bound = client
         self.own.bind(client)
-        self.training.bind(client, self.rows.bound.device)
+        self.training.bind(client)
 
     @contextmanager
     def without_traces(self) -> Iterator[None]:
@@ -303,7 +308,10 @@ class ClientBank:
             rows.take_over()
 
     def to(self, device: torch.device) -> None:
-        """Move the rows of all clients."""
+        """Follow the module to another device."""
+        self.placement.compute = device
+        self._idle_counters = moved(self._idle_counters, self.placement.storage)
+        self._initial_counters = self._initial_counters.to(self.placement.storage)
         for rows in self.matrices:
             rows.to(device)
         self.consensus[:] = [vector.to(device) for vector in self.consensus]  # the list that is sealed
@@ -333,7 +341,8 @@ class ClientBank:
         is_bound = client == self.bound
         if is_bound:
             self.own.keep(client)
-        return {"own": self.own.state_of(client), **self.training.saved(client, is_bound)}
+        state = {"own": self.own.state_of(client), **self.training.saved(client, is_bound)}
+        return state
 
     def load_states(self, rows: Mapping[int, int], state: dict[str, Any]) -> None:
         """Inverse of :meth:`state_of`, for several clients.
@@ -343,7 +352,7 @@ class ClientBank:
             state: what they have together.
         """
         self.load_own_values(rows, state)
-        self.training.load(rows, state, self.rows.matrix.device)
+        self.training.load(rows, state)
 
     def load_own_values(self, rows: Mapping[int, int], state: dict[str, Any]) -> None:
         """The same without what only training needs."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import random
 from typing import Any
 
@@ -9,6 +10,7 @@ import numpy as np
 import torch
 
 GENERATORS = (torch.Generator, np.random.Generator, random.Random)
+CUDA_STATE_BYTES = 16  # a seed and an offset
 
 
 def position_of(generator: Any) -> Any:
@@ -18,10 +20,10 @@ def position_of(generator: Any) -> Any:
     return generator.bit_generator.state if isinstance(generator, np.random.Generator) else generator.getstate()
 
 
-def generator_at(kind: type, position: Any) -> Any:
-    """A new generator of one of the classes above that has come so far."""
+def generator_at(kind: type, position: Any, device: torch.device) -> Any:
+    """A new generator with a saved state; that of a CUDA generator is restored on ``device``."""
     if kind is torch.Generator:
-        return torch.Generator().set_state(position)
+        return with_state(torch.Generator(device if len(position) == CUDA_STATE_BYTES else "cpu"), position)
     if kind is random.Random:
         made = random.Random()
         made.setstate(position)
@@ -29,3 +31,16 @@ def generator_at(kind: type, position: Any) -> Any:
     numbers = getattr(np.random, position["bit_generator"])()
     numbers.state = position
     return np.random.Generator(numbers)
+
+
+def generator_on(generator: torch.Generator, device: torch.device) -> torch.Generator:
+    """The generator itself if it is on ``device``, otherwise its continuation there."""
+    return generator if generator.device == device else with_state(torch.Generator(device), generator.get_state())
+
+
+def with_state(generator: torch.Generator, state: torch.Tensor) -> torch.Generator:
+    """Set a state. CPU and CUDA generators use different algorithms, so the other kind's state serves as a seed."""
+    if len(state) == len(generator.get_state()):
+        return generator.set_state(state)
+    digest = hashlib.blake2b(state.numpy().tobytes(), digest_size=8).digest()
+    return generator.manual_seed(int.from_bytes(digest, "little"))

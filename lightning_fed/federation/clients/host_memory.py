@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from contextlib import suppress
 
 import torch
 from torch import Tensor
@@ -21,7 +22,17 @@ def host_memory(shape: tuple[int, int], dtype: torch.dtype, page_locked: bool) -
     """
     matrix = torch.zeros(shape, dtype=dtype)
     if page_locked and matrix.numel():
-        address, runtime = matrix.data_ptr(), torch.cuda.cudart()
-        if int(runtime.cudaHostRegister(address, matrix.nbytes, 0)) == 0:
-            weakref.finalize(matrix.untyped_storage(), runtime.cudaHostUnregister, address)
+        lock_pages(matrix)
     return matrix
+
+
+def lock_pages(tensor: Tensor) -> None:
+    """Page-lock a host tensor for as long as it lives, if the driver allows it."""
+    address, runtime = tensor.data_ptr(), torch.cuda.cudart()
+    if int(runtime.cudaHostRegister(address, tensor.nbytes, 0)) == 0:
+        weakref.finalize(tensor.untyped_storage(), runtime.cudaHostUnregister, address)
+        return
+    # The failure stays pending until the next kernel launch raises and clears it. torch does not expose
+    # cudaGetLastError, so launch a kernel here.
+    with suppress(RuntimeError):
+        torch.ones(1, device="cuda")

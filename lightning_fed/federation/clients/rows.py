@@ -17,6 +17,7 @@ from torch._utils import _unflatten_dense_tensors
 from torch.nn.parameter import is_lazy
 
 from lightning_fed.federation.clients.host_memory import host_memory
+from lightning_fed.federation.clients.values import HOST
 
 
 @dataclass(slots=True)
@@ -53,6 +54,7 @@ class Rows:
         one_for_all: all rows are the same memory: the clients are replicas of one model.
         in_host_memory: keep the matrix there, wherever the tensors are; not with ``one_for_all``, whose one row trains.
         names: of the tensors, for messages.
+        device: of the module; needed only if there are no tensors.
 
     Attributes:
         bound: the vector ``[P]`` that the tensors are views of, or were made from; ``[M, P]`` of a wave.
@@ -65,6 +67,8 @@ class Rows:
         one_for_all: bool = False,
         in_host_memory: bool = False,
         names: Sequence[str] = (),
+        *,
+        device: torch.device = HOST,
     ) -> None:
         self.tensors = list(tensors)
         self.names = names
@@ -73,7 +77,7 @@ class Rows:
         self.width = sum(tensor.numel() for tensor in self.tensors)
         self.one_for_all = one_for_all
         self.in_host_memory = in_host_memory and not one_for_all
-        self.bound = self.gather()
+        self.bound: Tensor = self.gather() if self.tensors else torch.zeros(0, device=device)
         self._views: dict[int, tuple[Tensor, Shown]] = {}
         self._stacks: dict[tuple[int, int], Shown] = {}
         self._shown = Shown([tensor.data for tensor in self.tensors])
@@ -83,7 +87,7 @@ class Rows:
         if one_for_all:
             self._matrix = self.bound.expand(num_rows, -1)
             return
-        self._storage = self._matrix = self._none_yet()
+        self._storage = self._matrix = self._none_yet(self.in_host_memory)
         self.resize(num_rows)
         self._matrix.copy_(self.bound)
 
@@ -91,10 +95,13 @@ class Rows:
     def matrix(self) -> Tensor:
         """All rows ``[C, P]``, up to date. Change them only while none is bound or taken."""
         self._store()
+        self._await_copies()
+        return self._matrix
+
+    def _await_copies(self) -> None:
         if self._is_copying:
             torch.cuda.current_stream(self._working.device).synchronize()
             self._is_copying = False
-        return self._matrix
 
     @property
     def row_bytes(self) -> int:
@@ -104,9 +111,10 @@ class Rows:
     def resize(self, num_rows: int) -> None:
         """Have so many rows from now on, with undefined numbers. Memory grows with the need, and does not shrink."""
         self.give_back()
+        self._await_copies()
         self.forget_views()
         if num_rows > len(self._storage):
-            self._storage = self._matrix = self._none_yet()  # before there is a larger one
+            self._storage = self._matrix = self._none_yet(self.in_host_memory)  # before there is a larger one
             shape = self._padded(num_rows)
             self._storage = (
                 host_memory(shape, self.bound.dtype, page_locked=self.bound.is_cuda)
@@ -115,8 +123,8 @@ class Rows:
             )
         self._matrix = self._storage[:num_rows, : self.width]
 
-    def _none_yet(self) -> Tensor:
-        return self.bound.new_empty((0, self.width))
+    def _none_yet(self, on_host: bool = False) -> Tensor:
+        return self.bound.new_empty((0, self.width), device=HOST if on_host else self.bound.device)
 
     def _padded(self, num_rows: int) -> tuple[int, int]:
         """The shape of a matrix whose rows all begin on a boundary."""
@@ -126,7 +134,7 @@ class Rows:
     def gather(self) -> Tensor:
         """A new vector ``[P]`` with the tensors' present values."""
         if not self.tensors:
-            return torch.zeros(0)
+            return self.bound.new_zeros(0)
         return torch.cat([tensor.detach().reshape(-1) for tensor in self.tensors])
 
     def bind(self, vector: Tensor) -> None:
@@ -223,6 +231,7 @@ class Rows:
     def to(self, device: torch.device) -> None:
         """Move what the tensors are trained in: the matrix, or the working rows of one in host memory."""
         self.give_back()
+        self._await_copies()
         self.forget_views()
         if self.one_for_all:
             self._matrix = self._matrix[0].to(device).expand(len(self._matrix), -1)
@@ -239,10 +248,13 @@ class Rows:
         matrix.copy_(values if where is None else torch.where(where.to(matrix.device), values, matrix))
 
     def snapshot(self) -> Tensor:
-        """A copy of the matrix; in memory and in a file as small as the matrix itself."""
+        """A compact copy of the matrix on the host, so that saving needs no second matrix on the device."""
         if self.one_for_all:
-            return self.matrix[0].detach().clone().expand(len(self.matrix), -1)
-        return self.matrix.detach().clone()
+            return self.matrix[0].detach().to(HOST, copy=True).expand(len(self.matrix), -1)
+        matrix = self.matrix.detach()
+        if matrix.device != HOST:  # with its padding: torch would first compact a strided matrix on the device
+            return self._storage[: len(matrix)].detach().to(HOST)[:, : self.width].contiguous()
+        return matrix.clone()
 
     def release(self) -> None:
         """Give every tensor its own storage again, with its present value."""

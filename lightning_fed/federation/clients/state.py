@@ -10,17 +10,22 @@ Shapes: C = clients on this rank that have rows at present, P = numbers in a row
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
 
 from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.placement import host_mask, moved, placed
 
 
 @runtime_checkable
 class Keeper(Protocol):
-    """An object among the shared state that saves itself, as a server's model with its optimizer does."""
+    """An object among the shared state that saves itself, as a server's model with its optimizer does.
+
+    If local steps read its tensors, it also has a context manager ``on_device(device)`` that provides them there.
+    """
 
     def state(self) -> dict[str, Any]:
         """What is equal on all ranks, as tensors and plain values."""
@@ -135,17 +140,34 @@ class DeclaredState:
             if not torch.isfinite(kept).all():
                 kept.copy_(self._begin[name])
 
-    def follow_training(self, begins: bool) -> None:
-        """Have the state where local steps are computed, or where rows meet; they differ for rows on the host."""
-        device, host = self.bank.rows.bound.device, self.bank.rows_device
-        if device == host:
+    @contextmanager
+    def on_compute_device(self) -> Iterator[None]:
+        """Provide the state on the module's device for local steps. At all other times it is where the rows are."""
+        algorithm, device = self.algorithm, self.bank.placement.compute
+        if device == self.bank.rows_device:
+            yield
             return
-        for name in self.own:
-            value = getattr(self.algorithm, name)
-            setattr(self.algorithm, name, OnDevice(value, device) if begins else value.matrix)
-        for name in self.shared:
-            if isinstance(value := getattr(self.algorithm, name), Tensor):
-                setattr(self.algorithm, name, value.to(device if begins else host))
+        with ExitStack() as stack:
+            for name in (*self.own, *self.shared):
+                value = getattr(algorithm, name)
+                if isinstance(value, Tensor):
+                    stack.enter_context(self._uploaded(name, value, device))
+                elif hasattr(value, "on_device"):
+                    stack.enter_context(value.on_device(device))
+            yield
+
+    @contextmanager
+    def _uploaded(self, name: str, stored: Tensor, device: torch.device) -> Iterator[None]:
+        """Replace one attribute with its counterpart on the device; download it afterwards only if it has changed."""
+        lent = OnDevice(stored, device) if name in self.own else stored.to(device)
+        version = getattr(lent, "_version", None)
+        setattr(self.algorithm, name, lent)
+        try:
+            yield
+        finally:
+            now = getattr(self.algorithm, name)
+            is_unchanged = now is lent and getattr(now, "_version", None) == version
+            setattr(self.algorithm, name, stored if is_unchanged else moved(now, stored.device))
 
     # ---------------------------------------------------------------------------------------------------- checkpoints
 
@@ -161,8 +183,9 @@ class DeclaredState:
             if isinstance(value, Keeper):
                 value.load_state(saved[name])
             else:
-                new = saved[name]
-                setattr(self.algorithm, name, new.to(value) if isinstance(value, Tensor) else new)
+                device = self.bank.rows_device
+                new = saved[name].to(value) if torch.is_tensor(value) else placed(saved[name], host_mask(value), device)
+                setattr(self.algorithm, name, new)
 
     def of_clients(self) -> dict[str, Tensor]:
         """A row for each client at home on this rank, ``[clients of the rank, ...]``; may be restored in place."""

@@ -21,7 +21,11 @@ from lightning_fed.federation.clients.optimizer_state import (
     plain_optimizer,
     with_inner,
 )
+from lightning_fed.federation.clients.placement import Placement, moved
 from lightning_fed.federation.clients.stacked_states import parts_of
+
+# Scalar entries of torch's optimizers that are bookkeeping, even if the parameter is a scalar too.
+COUNTS = {"step", "mu_product", "eta", "mu"}
 
 
 class TrainingStates:
@@ -30,8 +34,8 @@ class TrainingStates:
     Args:
         parameters: the module's, in the order of rows.
         clients: of this rank.
+        placement: where the state of training and of idle clients is kept.
         one_model: the clients are replicas of one model: optimizer state and loss scale exist once.
-        moves_aside: the module is on another device, but they are in host memory while others train.
 
     Attributes:
         given: the optimizers that the module's Trainer steps.
@@ -44,10 +48,11 @@ class TrainingStates:
     """
 
     def __init__(
-        self, parameters: list[nn.Parameter], clients: range, one_model: bool = False, moves_aside: bool = False
+        self, parameters: list[nn.Parameter], clients: range, placement: Placement, one_model: bool = False
     ) -> None:
         self.parameters = parameters
-        self._clients, self._one_model, self._moves_aside = clients, one_model, moves_aside
+        self._clients, self._one_model, self._placement = clients, one_model, placement
+        self._scalars = {id(parameter) for parameter in parameters if not parameter.dim()}
         self.before_lookup: Callable[[int], object] = int  # does nothing, and can be pickled
         self.before_reset: Callable[[], object] = int
         self.use([], scaler=None, keep_gradients=False)
@@ -75,13 +80,13 @@ class TrainingStates:
 
     # ----------------------------------------------------------------------------------------------- a client's turn
 
-    def bind(self, client: int, device: torch.device) -> None:
+    def bind(self, client: int) -> None:
         """Let the optimizers and the loss scaler be this client's, on the device of the module."""
         is_new, states = self._is_new(client), self.of(client)
         for state, keys in zip(states, self._keys_of_weights if is_new else ()):
             for parameter in filter(torch.is_tensor, state):  # the module has the client's weights already
                 state[parameter].update({key: parameter.detach().clone() for key in keys})
-        self.move_aside(states, device)
+        self.move(states, self._placement.compute)
         for optimizer, state in zip(self.optimizers, states):
             optimizer.state = state
         self._put_entries(states)
@@ -94,11 +99,11 @@ class TrainingStates:
     def put_away(self, client: int) -> None:
         """Keep what the bound client has now."""
         if self.keep_gradients:
-            self._gradients[client] = [self._aside(parameter.grad) for parameter in self.parameters]
+            self._gradients[client] = self.offloaded([parameter.grad for parameter in self.parameters])
             self.clear_gradients()
         self.keep(client)
-        if self._moves_aside:
-            self.move_aside(self.of(client), torch.device("cpu"))
+        if self._placement.offloads:
+            self.move(self.of(client), self._placement.storage)
 
     def keep(self, client: int) -> None:
         """Keep the loss scale and the entries of parameter groups of the bound client."""
@@ -123,18 +128,20 @@ class TrainingStates:
             scaler._scale = torch.full_like(scaler._scale, self._initial_scale)
             scaler._growth_tracker = torch.zeros_like(scaler._growth_tracker)
 
-    def _aside(self, gradient: Tensor | None) -> Tensor | None:
-        return gradient.cpu() if gradient is not None and self._moves_aside else gradient
+    def offloaded(self, gradients: list[Tensor | None]) -> list[Tensor | None]:
+        """Accumulated gradients on the device of idle clients."""
+        return moved(gradients, self._placement.storage) if self._placement.offloads else gradients
 
-    def move_aside(self, states: list[OptimizerState], device: torch.device) -> None:
-        """Let optimizer states be where their client's row is; counts of steps stay where the optimizer has them."""
-        if not self._moves_aside:
-            return
-        for state in states:
-            for of_parameter in state.values():
-                for name, value in of_parameter.items():
-                    if isinstance(value, Tensor) and value.dim():
-                        of_parameter[name] = value.to(device)
+    def move(self, states: list[OptimizerState], device: torch.device) -> None:
+        """Move offloaded optimizer states. Step counts stay where the optimizer created them."""
+        for state in states if self._placement.offloads else ():
+            for parameter in filter(torch.is_tensor, state):
+                entries, is_scalar = state[parameter], id(parameter) in self._scalars
+                for name, value in entries.items():
+                    if isinstance(value, Tensor) and (value.dim() or (is_scalar and name not in COUNTS)):
+                        entries[name] = value.to(device)
+            # Callbacks keep their per-client state under a name.
+            state.update({key: moved(state[key], device) for key in state if isinstance(key, str) and key != ADDED})
 
     def clear_gradients(self) -> None:
         """Forget the gradients of the bound client."""
@@ -227,27 +234,30 @@ class TrainingStates:
             "gradients": gradients and [None if gradient is None else gradient.clone() for gradient in gradients],
         }
 
-    def load(self, rows: Mapping[int, int], saved: dict[str, Any], device: torch.device) -> None:
+    def load(self, rows: Mapping[int, int], saved: dict[str, Any]) -> None:
         """Inverse of :meth:`saved`, for several clients; the optimizers' hyperparameters stay as they are.
 
         Args:
             rows: by client, its row in each tensor of what was saved.
             saved: what they have together.
-            device: of rows.
         """
+        compute = self._placement.compute
         for index, (optimizer, state) in enumerate(zip(self.optimizers, saved["optimizers"])):
             plain = plain_optimizer(optimizer)
             groups = plain.state_dict()["param_groups"]
             plain.load_state_dict({"state": state, "param_groups": groups})  # of all clients: it takes long for each
-            loaded: dict[Any, Any] = {**plain.state}
+            # torch has moved only the entries of parameters.
+            loaded: dict[Any, Any] = {
+                key: value if torch.is_tensor(key) else moved(value, compute) for key, value in plain.state.items()
+            }
             self.entries.expect(index, loaded.get(ADDED, {}))
             for client, entries in zip(rows, parts_of(loaded, rows.values())):
                 own: OptimizerState = defaultdict(dict, entries)
-                self.move_aside([own], torch.device("cpu"))
+                self.move([own], self._placement.storage)
                 self.of(client)[index] = own
         scales, gradients = (parts_of(saved[name], rows.values()) for name in ("scaler", "gradients"))
         for client, scale, kept in zip(rows, scales, gradients):
             if scale is not None:
-                self._scales[self._stepper(client)] = scale[0].to(device), scale[1].to(device)
+                self._scales[self._stepper(client)] = scale[0].to(compute), scale[1].to(compute)
             if kept is not None and self.keep_gradients:
-                self._gradients[client] = [None if gradient is None else gradient.to(device) for gradient in kept]
+                self._gradients[client] = moved(kept, self._placement.storage)

@@ -11,6 +11,7 @@ import copy
 from collections import OrderedDict, deque, namedtuple
 from collections.abc import Iterable, Sequence
 from dataclasses import is_dataclass, make_dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,7 @@ from torch import Tensor, nn
 
 from lightning_fed.federation.clients.generators import GENERATORS, generator_at, position_of
 
+HOST = torch.device("cpu")
 ABSENT = object()  # there is no such attribute
 
 CONSTANTS = {bool, int, float, complex, str, bytes, type(None), type(ABSENT)}
@@ -165,7 +167,7 @@ def equal(one: Any, other: Any) -> bool:
     if isinstance(one, Tensor):
         if one.shape != other.shape or one.layout != other.layout:
             return False
-        return all(map(torch.equal, strided_parts(one), strided_parts(other)))
+        return all(map(torch.equal, strided_parts(one), strided_parts(other.to(one.device))))
     if isinstance(one, np.ndarray):
         return one.dtype == other.dtype and np.array_equal(one, other)
     if isinstance(one, GENERATORS):
@@ -214,18 +216,22 @@ def to_plain(value: Any) -> Any:
     return refilled(value, map(to_plain, inner_of(value))) if is_container(value) else value
 
 
-def from_plain(plain: Any) -> Any:
-    """Inverse of :func:`to_plain`, but for classes that a user has made, whose names of values remain."""
+def from_plain(plain: Any, device: torch.device = HOST) -> Any:
+    """Inverse of :func:`to_plain`, but for classes that a user has made, whose names of values remain.
+
+    CUDA generators are restored on ``device``; tensors are not moved.
+    """
+    restore = partial(from_plain, device=device)
     if type(plain) is not dict or KIND not in plain:
-        return refilled(plain, map(from_plain, inner_of(plain))) if is_container(plain) else plain
+        return refilled(plain, map(restore, inner_of(plain))) if is_container(plain) else plain
     kind, inner = plain[KIND], plain["of"]
     if kind == "generator":
-        return generator_at(GENERATORS[plain["number"]], from_plain(inner))
+        return generator_at(GENERATORS[plain["number"]], restore(inner), device)
     if kind == "deque":
-        return deque(map(from_plain, inner), plain["most"])
+        return deque(map(restore, inner), plain["most"])
     if kind == "named tuple":
-        return namedtuple("Restored", plain["names"])(*map(from_plain, inner))
+        return namedtuple("Restored", plain["names"])(*map(restore, inner))
     if kind == "record":
-        return make_dataclass("Restored", inner)(**{name: from_plain(value) for name, value in inner.items()})
+        return make_dataclass("Restored", inner)(**{name: restore(value) for name, value in inner.items()})
     array = inner.numpy()
     return array if kind == "ndarray" else array[()]

@@ -21,9 +21,7 @@ from torch import Tensor
 
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.optimizer_state import ADDED, OptimizerState
-
-# What torch's optimizers keep once for a parameter, in a tensor of shape (): that of a parameter that is one number.
-COUNTS = {"step", "mu_product", "eta", "mu"}
+from lightning_fed.federation.clients.training_states import COUNTS
 
 
 @dataclass
@@ -102,13 +100,13 @@ class Waves:
             rows.bind_stack(matrix)
         training.clear_gradients()
         self._bound = state = self._state_of(clients, steps_optimizers)
-        training.move_aside(state.optimizers, bank.rows.bound.device)
+        training.move(state.optimizers, bank.placement.compute)
         for optimizer, stacked in zip(training.optimizers, state.optimizers):
             optimizer.state = stacked
         training.entries.put(state.added)
         if state.gradients is not None:
             for parameter, gradient in zip(bank.parameters, state.gradients):
-                parameter.grad = gradient
+                parameter.grad = gradient if gradient is None else gradient.to(parameter.device)
 
     def leave(self, keeps_gradients: bool) -> None:
         """Put the wave away. The module still looks like it, until a client is bound or shown.
@@ -117,10 +115,10 @@ class Waves:
             keeps_gradients: they are being accumulated.
         """
         bank, training, state = self.bank, self.bank.training, self._bound
-        state.gradients = [parameter.grad for parameter in bank.parameters] if keeps_gradients else None
+        state.gradients = training.offloaded([weight.grad for weight in bank.parameters]) if keeps_gradients else None
         if state.optimizers:
             state.added = training.detach()
-            training.move_aside(state.optimizers, torch.device("cpu"))
+            training.move(state.optimizers, bank.placement.storage)
         training.clear_gradients()
         bank.store_rows()
 

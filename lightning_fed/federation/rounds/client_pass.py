@@ -48,11 +48,11 @@ def each_client(
                 own = bank.rows.bound[bank.num_shared :]
                 bank.rows.bind(torch.cat([models[bank.slot(client)].to(own), own]))
             if buffers is not None:
-                bank.buffers.bind(buffers)
+                bank.buffers.bind(buffers.to(bank.placement.compute))
             with untraced(module):  # while its buffers are this client's
                 results.append(mean_over_shard(federation, module, function, client, load))
             bank.bind_nothing()
-    return torch.stack(results) if results else torch.empty(0)
+    return (torch.stack(results) if results else torch.empty(0)).to(bank.rows_device)
 
 
 def mean_over_shard(

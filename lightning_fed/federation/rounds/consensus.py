@@ -18,6 +18,7 @@ from torch.nn.utils import parametrize
 from torch.nn.utils.spectral_norm import SpectralNorm
 
 from lightning_fed.federation.algorithm import Algorithm
+from lightning_fed.federation.clients.placement import moved
 from lightning_fed.federation.federation import Federation
 
 POWER_ITERATIONS = 30
@@ -25,13 +26,13 @@ POWER_ITERATIONS = 30
 
 def refresh_consensus(federation: Federation) -> None:
     """Make the module the consensus model of the rows as they are now; a collective call."""
-    bank, ranks = federation.bank, federation.ranks
+    bank = federation.bank
     is_new = federation.consensus_is_stale
     if is_new:
         with torch.inference_mode(False), torch.no_grad():
             vectors = *consensus_of_rows(federation), counters_of_first(federation)
             # Copies: what hooks write into the module is found by comparing it with the algorithm's model.
-            bank.consensus = [vector.to(ranks.device, copy=True) for vector in vectors]
+            bank.consensus = [vector.to(bank.placement.compute, copy=True) for vector in vectors]
         federation.consensus_is_stale = False
     bank.bind_consensus()
     federation.consensus_is_shown = True
@@ -69,7 +70,7 @@ def settle_norms(federation: Federation) -> None:
     bank.absorb()
     changed = before != bank.consensus[1]
     if bool(changed.any()):
-        federation.algorithm.overwrite_buffers(changed, bank.consensus[1])
+        federation.algorithm.overwrite_buffers(*moved((changed, bank.consensus[1]), bank.placement.storage))
         bank.seal()
 
 

@@ -24,7 +24,6 @@ def start_round(federation: Federation) -> None:
     if federation.may_undo_steps:
         federation.buffers_before = bank.buffers.matrix.clone()
     algorithm.start_round(federation.rows, bank.buffers.matrix, federation.exchange)
-    federation.state.follow_training(begins=True)
 
 
 @torch.no_grad()
@@ -34,9 +33,7 @@ def start_phase(federation: Federation, number: int) -> None:
     bank.bind_nothing()
     if federation.policy.optimizer_state == "reset":
         bank.training.reset()
-    federation.state.follow_training(begins=False)
     algorithm.start_phase(algorithm.phases[number], federation.rows, federation.exchange)
-    federation.state.follow_training(begins=True)
 
 
 def finish_joint_step(federation: Federation, joint: JointBatch, is_last_round: bool = False) -> None:
@@ -86,7 +83,6 @@ def finish_round(federation: Federation, is_last: bool) -> None:
     """Communicate, and count the round."""
     algorithm, bank, exchange = federation.algorithm, federation.bank, federation.exchange
     bank.bind_nothing()
-    federation.state.follow_training(begins=False)
     if federation.clock is not None:
         algorithm.pass_time(federation.clock, federation.cohort, federation.local_steps)
     algorithm.corrupt_rows(federation.rows, exchange)

@@ -105,8 +105,9 @@ class JointStep:
         assert joint is not None
         lightning = self.hooks.of_client(lightning)
         number = self.clients_per_step.begin(len(joint.parts))
-        outcomes, left = self._run_waves(joint, number, optimizer, step) if number > 1 else ([], joint.parts)
-        outcomes += self._run_one_by_one(joint, left, optimizer, closure, step, lightning)
+        with self.federation.state.on_compute_device():
+            outcomes, left = self._run_waves(joint, number, optimizer, step) if number > 1 else ([], joint.parts)
+            outcomes += self._run_one_by_one(joint, left, optimizer, closure, step, lightning)
         self.clients_per_step.end(len(joint.parts))
         if joint.parts:
             self._result = mean_result(outcomes)
@@ -241,14 +242,14 @@ class JointStep:
         """Manual optimization: the user's ``training_step`` does everything, once for each client."""
         progress = self.module.trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress
         trackers = [(tracker, tracker.ready) for tracker in (progress.total, progress.current)]
-        output, joint = None, self.local.joint
+        output, joint, state = None, self.local.joint, self.federation.state
         assert joint is not None
         joint.unstack()
         for number, part in enumerate(joint.parts):
             for tracker, start in trackers:  # every client sees the same global_step
                 tracker.ready = tracker.completed = start
             optimizers, self.local.steps_taken = self._trainer.optimizers, StepsTaken()
-            with self.local.turn(part), followed(optimizers, self.local.follow_step):
+            with state.on_compute_device(), self.local.turn(part), followed(optimizers, self.local.follow_step):
                 output = self.local.training_step(step, *args, **kwargs)
                 if self.federation.reckons is not None:
                     self.local.steps_taken.check(optimizers, self.federation.reckons, self.module)

@@ -42,6 +42,7 @@ from lightning_fed.federation.rounds.leaders_model import end_as_leader, meet_pe
 from lightning_fed.federation.trainer.facts import FederationFacts
 from lightning_fed.federation.trainer.leaders_results import results_of, take_results
 from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
+from lightning_fed.federation.trainer.out_of_memory import explain_out_of_memory
 from lightning_fed.federation.trainer.settings import check_estimate
 
 # A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
@@ -188,6 +189,8 @@ class FederationHooks(FederationFacts):
 
     @override
     def on_exception(self, exception: BaseException) -> None:
+        if self.lightning_module is not None:
+            explain_out_of_memory(exception, self.federation, self.lightning_module)
         _augment_message(
             exception,
             pattern="Expected more than 1 value per channel when training",

@@ -30,9 +30,8 @@ class FedEControlStrategy(ErrorFeedbackStrategy, ServerStrategy):
         rows.copy_(self.x)  # nobody sends it: every client knows h, and so x
 
     def server_step(self, rows: Tensor) -> None:
-        x = self.x.to(rows.device)
-        self.clip_updates(rows, x)
-        h = self.estimate_mean(x - rows)
+        self.clip_updates(rows, self.x)
+        h = self.estimate_mean(self.x - rows)
         if h is None:
             leave_out_round(self.federation)
         else:

@@ -243,7 +243,7 @@ class ServerStrategy(FederatedStrategy):
         Returns:
             one ``[P]`` for each, alone if it is one.
         """
-        x = self.x.to(messages[0].device)
+        x = self.x
         received = x.to(messages[0].dtype).to(x.dtype)
         whole, start = messages[0], received
         if len(messages) > 1:
@@ -326,7 +326,7 @@ class ServerStrategy(FederatedStrategy):
         self.server = ServerModel(
             model.to(rows.device, state_dtype(rows)), self.server_optimizer, self.server_scheduler
         )
-        self.server_buffers = self.bank.consensus[1].clone()
+        self.server_buffers = self.bank.consensus[1].to(self.bank.placement.storage, copy=True)
         self.client_weights = deepcopy(weights_named(self.weighting))  # as new: it may remember an earlier fit
         self.aggregation = self._aggregation()
 

@@ -5,6 +5,8 @@ Shapes: P = numbers in a row.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -34,6 +36,8 @@ class ServerModel:
         scheduler: LRSchedulerCallable | None = None,
     ) -> None:
         self._parameter = nn.Parameter(initial_P.clone())
+        self._device: torch.device | None = None
+        self._copy: Tensor | None = None
         self._optimizer = optimizer([self._parameter]) if optimizer is not None else None
         self._schedule = scheduler(self._optimizer) if scheduler is not None and self._optimizer is not None else None
         if isinstance(self._schedule, ReduceLROnPlateau):
@@ -45,7 +49,20 @@ class ServerModel:
     @property
     def row(self) -> Tensor:
         """x, ``[P]``."""
-        return self._parameter.data
+        if self._device is None:
+            return self._parameter.data
+        if self._copy is None:
+            self._copy = self._parameter.data.to(self._device)
+        return self._copy
+
+    @contextmanager
+    def on_device(self, device: torch.device) -> Iterator[None]:
+        """Inside, :attr:`row` is a read-only copy on ``device``, uploaded at its first use."""
+        self._device = device
+        try:
+            yield
+        finally:
+            self._device = self._copy = None
 
     @property
     def has_optimizer(self) -> bool:
@@ -53,7 +70,6 @@ class ServerModel:
 
     def step(self, pseudo_gradient_P: Tensor) -> None:
         """Step along d, the pseudo-gradient ``x - (the clients' models)``."""
-        pseudo_gradient_P = pseudo_gradient_P.to(self.row.device)
         if self._optimizer is None:
             self._parameter.data = (self.row - pseudo_gradient_P).to(self.row.dtype)
             return

@@ -1,0 +1,57 @@
+"""Add the memory that a rank's clients need, and the options that reduce it, to an out-of-memory error."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+
+from lightning_fed.federation.clients.state import declared
+from lightning_fed.federation.federation import Federation
+
+
+def explain_out_of_memory(error: BaseException, federation: Federation, module: nn.Module) -> None:
+    """Extend the message in place, so that handlers such as Lightning's batch size finder still recognize the error."""
+    if isinstance(error, torch.cuda.OutOfMemoryError) and federation.is_set_up:
+        options = "; ".join(memory_options(federation))
+        error.args = (f"{error}\n{memory_needed(federation, module)} To use less device memory: {options}.",)
+
+
+def memory_needed(federation: Federation, module: nn.Module) -> str:
+    """A lower bound, as a sentence."""
+    algorithm, exchange = federation.algorithm, federation.exchange
+    if federation.has_bank:  # the module may hold a stack of vectorized clients
+        model_bytes, width = federation.bank.row_bytes, federation.bank.num_shared
+    else:
+        trainable = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        model_bytes, width = sum(p.nbytes for p in trainable), sum(p.numel() for p in trainable)
+    if federation.policy.rows_device == "cpu":
+        return f"Each client that is training needs {size(model_bytes)}, plus gradients and optimizer state."
+    clients = len(exchange.clients)
+    if algorithm.one_model:  # one model, and a gradient of at least float32 per client
+        count, each, kind = clients, 4 * width, "gradients"
+    else:
+        count, each, kind = clients if algorithm.keeps_rows else len(exchange.present) or clients, model_bytes, "models"
+    state = ", ".join(declared(algorithm, "own"))
+    return (
+        f"The {count} client {kind} on {federation.ranks.device} need {size(count * each)} ({size(each)} each), plus "
+        f"optimizer state and algorithm state{f' ({state} for each of {clients} clients)' if state else ''}."
+    )
+
+
+def memory_options(federation: Federation) -> list[str]:
+    """The options that are not in use yet."""
+    policy, algorithm = federation.policy, federation.algorithm
+    is_resident = policy.rows_device != "cpu" and len(federation.exchange.clients) > 1
+    options = {
+        "set rows_device='cpu' to keep idle clients in host memory": is_resident,
+        "use more devices or lower num_clients": is_resident,
+        "sample fewer clients per round": is_resident and not algorithm.keeps_rows,
+        "set clients_per_step=1": policy.clients_per_step != 1,
+        "lower the batch size": True,
+        "train fewer parameters (frozen layers, LoRA)": True,
+    }
+    return [option for option, applies in options.items() if applies]
+
+
+def size(num_bytes: int) -> str:
+    return f"{num_bytes / 2**30:.2f} GiB" if num_bytes >= 2**30 else f"{num_bytes / 2**20:.2f} MiB"
