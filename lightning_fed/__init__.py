@@ -8,6 +8,7 @@ from lightning_fed.attacks import (
     SignFlip,
     Silent,
 )
+from lightning_fed.compat.api import federation as _deprecated
 from lightning_fed.federation.checkpoints.client_models import client_models
 from lightning_fed.federation.checkpoints.manifest import newest_complete_checkpoint
 from lightning_fed.federation.plan.availability import AlwaysOn, AvailabilityTrace, MembershipSchedule, RandomChurn
@@ -70,7 +71,7 @@ from lightning_fed.strategies.weights.feddisco import FedDisco
 from lightning_fed.strategies.weights.fednova import FedNova
 from lightning_fed.strategies.weights.ida import IDA
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 __all__ = [
     "IDA",
@@ -153,3 +154,5 @@ __all__ = [
     "client_models",
     "newest_complete_checkpoint",
 ]
+
+_deprecated.install()

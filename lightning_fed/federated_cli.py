@@ -28,6 +28,7 @@ from lightning.pytorch.strategies import StrategyRegistry
 
 import lightning_fed
 from lightning_fed import FederatedStrategy
+from lightning_fed.compat.api.deprecation import without_deprecated_defaults
 
 # Name, module whose `main` takes the rest of the command line, and what `lightning-fed --help` says.
 OWN_SUBCOMMANDS = {
@@ -119,7 +120,11 @@ class FederatedCLI(LightningCLI):
             # jsonargparse resolves a short class name only among the classes that are already imported.
             for package in ("callbacks", "data", "modules"):
                 import_module(f"lightning_fed.{package}")
-        super().parse_arguments(parser, args)
+        with without_deprecated_defaults():
+            super().parse_arguments(parser, args)
+            self._expand_strategy_name(parser)
+
+    def _expand_strategy_name(self, parser: LightningArgumentParser) -> None:
         subcommand = self.config.get("subcommand")
         name = (self.config[subcommand] if subcommand else self.config).trainer.strategy
         if isinstance(name, str) and name.lower() not in ("auto", *StrategyRegistry):

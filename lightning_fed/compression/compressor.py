@@ -10,6 +10,7 @@ import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
+from numbers import Number
 from typing import Literal
 
 import torch
@@ -162,6 +163,11 @@ class Compressor(ABC):
 
     def __repr__(self) -> str:
         names = [name for name in inspect.signature(type(self).__init__).parameters if name != "self"]
+        if not all(hasattr(self, name) for name in names):
+            # Arguments are stored under other names. Checkpoints compare this text, so it must still depend on them.
+            kinds = (Number, str, tuple, list, Compressor)
+            names = [name for name, value in vars(self).items() if isinstance(value, kinds)]
+            names = [name for name in names if name not in ("layers", "width")]  # set by `bind`
         return f"{type(self).__name__}({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
 
 

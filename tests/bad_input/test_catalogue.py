@@ -11,6 +11,8 @@ import pytest
 from bad_input import callbacks, data_modules, hostile_clients, lightning_modules, metrics, parts, strategies
 from bad_input.bad_values import Case, Catalogue, problems
 
+from lightning_fed.compat.api.deprecation import DEPRECATED_KEYWORDS
+
 CATALOGUE: Catalogue = {
     kind: case
     for room in (strategies, hostile_clients, parts, callbacks, data_modules, metrics, lightning_modules)
@@ -82,6 +84,7 @@ def is_own(module: ModuleType, name: str, value: Any) -> bool:
 def test_every_setting_is_in_the_catalogue(kind: type) -> None:
     case = CATALOGUE.get(kind, Case())
     settings = set(inspect.signature(kind).parameters) if kind.__init__ is not object.__init__ else set()
+    settings -= set(DEPRECATED_KEYWORDS.get(kind.__init__, ()))  # checked as their replacements
     missing, gone = sorted(settings - set(case.settings)), sorted(set(case.settings) - settings)
     assert not missing, (
         f"{kind.__name__} has settings that the catalogue of bad input lacks: {missing}. Add a line for each to "

@@ -65,6 +65,11 @@ class LocalRule(ABC):
         return type(self).after_backward is not LocalRule.after_backward
 
     @property
+    def is_vectorizable(self) -> bool:
+        """Whether it supports ``clients_per_step > 1``."""
+        return self.works_on_waves or not self.takes_second_pass
+
+    @property
     def corrects(self) -> bool:
         """Whether it wants to see gradients as rows."""
         return type(self).correct is not LocalRule.correct

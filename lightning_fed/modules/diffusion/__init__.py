@@ -1,5 +1,6 @@
 """Diffusion models and their distillation into one-step generators, on any image network of diffusers."""
 
+from lightning_fed.compat.api import diffusion as _deprecated
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser
 from lightning_fed.modules.diffusion.denoisers.gaussian_start import GaussianStart
 from lightning_fed.modules.diffusion.denoisers.guidance import (
@@ -100,3 +101,5 @@ __all__ = [
     "rarity",
     "restore",
 ]
+
+_deprecated.install()

@@ -12,6 +12,7 @@ from torch.optim import Adam
 from torch.optim.lr_scheduler import LambdaLR
 
 from lightning_fed.checks import check_choice, check_counts, check_flags, check_numbers, check_pairs, given
+from lightning_fed.compat.api.deprecation import renamed
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition, drop_labels, network_config
 from lightning_fed.modules.diffusion.denoisers.contrastive_flow import CorrectedGuidedDenoiser, images_of_others
@@ -72,6 +73,7 @@ class DiffusionTraining(DiffusionModule):
     Attributes:
         start: a :class:`~lightning_fed.modules.diffusion.GaussianStart`, with which samples are drawn in fewer
             evaluations; None by default, and in new modules.
+        time_embedding: deprecated, use ``parametrisation``.
 
     Shapes:
         batches are images ``[B, C, H, W]`` in [-1, 1], or (images, labels int64 ``[B]``); with ``noisy_data`` (images,
@@ -104,7 +106,10 @@ class DiffusionTraining(DiffusionModule):
         contrast: float = 0.0,
         augmented_dimensions: int | None = None,
         guidance: Guidance | Mapping[str, Any] | None = None,
+        *,
+        time_embedding: Parametrisation | None = None,
     ) -> None:
+        parametrisation = renamed("time_embedding", time_embedding, "parametrisation", parametrisation)
         denoiser = load_denoiser(
             network,
             sigma_data=sigma_data,

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim import RAdam
 
 from lightning_fed.checks import check_counts, check_numbers, check_pairs, given
+from lightning_fed.compat.api.deprecation import renamed
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser, like_images
 from lightning_fed.modules.diffusion.denoisers.guidance import Guidance
@@ -69,6 +70,7 @@ class ConsistencyTraining(TaughtGenerator):
             Samples are drawn in one step unless more are asked for.
         guidance: of the teacher, which must know classes and one for no class, or read text:
             ``{"name": "cfg", "scale": 2.0}``; see :class:`~lightning_fed.modules.diffusion.Guidance`.
+        time_embedding: deprecated, use ``parametrisation``.
 
     Shapes:
         batches are images ``[B, C, H, W]`` in [-1, 1], or (images, labels int64 ``[B]``).
@@ -94,7 +96,10 @@ class ConsistencyTraining(TaughtGenerator):
         ema_decay: float | None = 0.99993,
         sampling_sigmas: Sequence[float] = (0.821,),
         guidance: Guidance | Mapping[str, Any] | None = None,
+        *,
+        time_embedding: Parametrisation | None = None,
     ) -> None:
+        parametrisation = renamed("time_embedding", time_embedding, "parametrisation", parametrisation)
         levels = {"sigma_data": sigma_data, "sigma_min": sigma_min, "sigma_max": sigma_max}
         super().__init__(network, teacher, levels, parametrisation, True, sampling_sigmas, ema_decay, guidance)
         self.pairs = NoisePairs.of(pairs, "pairs")

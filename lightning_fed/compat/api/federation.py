@@ -1,0 +1,23 @@
+"""Installs the deprecated API of everything that ``import lightning_fed`` loads."""
+
+from lightning_fed.compat.api import algorithm_hooks, imports, rule_hooks, strategies
+from lightning_fed.compat.api.deprecation import rename_attribute, rename_keyword
+from lightning_fed.federation.steps.rules import LocalRule
+from lightning_fed.robust import CoordinateMedian, TrimmedMean
+from lightning_fed.strategies import FedAvgStrategy, FederatedStrategy
+
+
+def install() -> None:
+    """Call once, after the strategies are imported."""
+    imports.install()
+    strategies.install()
+    algorithm_hooks.install()
+    rule_hooks.install()
+    rename_keyword(CoordinateMedian, "combine", "block_KB", "block_LB")
+    rename_keyword(TrimmedMean, "combine", "block_KB", "block_LB")
+    rename_attribute(LocalRule, "needs_automatic_optimization", "takes_second_pass")
+    rename_attribute(FedAvgStrategy, "server_row", "x", lambda self: lambda: self.x)
+    rename_attribute(FederatedStrategy, "log_clients", "federation.policy.log_clients")
+    rename_attribute(
+        FederatedStrategy, "local_rule", "federation.rules", lambda self: next(iter(self.federation.rules), None)
+    )

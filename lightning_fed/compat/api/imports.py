@@ -1,0 +1,70 @@
+"""Makes the old paths in ``moved.py`` importable."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from functools import partial
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import ModuleType
+from typing import Any
+
+from lightning_fed.compat.api.deprecation import warn
+from lightning_fed.compat.api.moved import MOVED
+
+PREFIX = "lightning_fed."
+
+
+def new_paths(path: str) -> list[str]:
+    """Where the contents of a module are now; empty if it has not moved."""
+    if not path.startswith(PREFIX):
+        return []
+    if targets := MOVED.get(path.removeprefix(PREFIX)):
+        return [PREFIX + target for target in targets.split()]
+    parent, _, name = path.rpartition(".")
+    packages = [package for package in new_paths(parent) if hasattr(import_module(package), "__path__")]
+    return [f"{package}.{name}" for package in packages if find_spec(f"{package}.{name}")]
+
+
+def new_modules(path: str) -> Iterator[ModuleType]:
+    """The modules that replace one, following later moves too."""
+    for target in new_paths(path):
+        yield import_module(target)
+        if target.removeprefix(PREFIX) in MOVED:
+            yield from new_modules(target)
+
+
+def moved_attribute(path: str, name: str) -> Any:
+    """The ``__getattr__`` of a module whose names or submodules have moved."""
+    if f"{path}.{name}".removeprefix(PREFIX) in MOVED:
+        return import_module(f"{path}.{name}")
+    for module in () if name.startswith("__") else new_modules(path):
+        if name in vars(module):
+            value = vars(module)[name]
+            warn(f"`{path}.{name}`", f"`{getattr(value, 'replaced_by', f'{module.__name__}.{name}')}`")
+            return value
+    raise AttributeError(f"module {path!r} has no attribute {name!r}")
+
+
+class MovedModules(MetaPathFinder, Loader):
+    """Imports an old path as an empty module that forwards attribute access."""
+
+    def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        return ModuleSpec(fullname, self, is_package=True) if new_paths(fullname) else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        names = {name for new in new_modules(module.__name__) for name in vars(new) if not name.startswith("_")}
+        vars(module).update(__getattr__=partial(moved_attribute, module.__name__), __all__=sorted(names))
+
+
+def install() -> None:
+    """Register the finder, and forward from imported modules that still exist but have lost names or submodules."""
+    if not any(isinstance(finder, MovedModules) for finder in sys.meta_path):
+        sys.meta_path.append(MovedModules())
+    for old in MOVED:
+        for path in (PREFIX + old, (PREFIX + old).rpartition(".")[0]):
+            if path in sys.modules:
+                vars(sys.modules[path]).setdefault("__getattr__", partial(moved_attribute, path))

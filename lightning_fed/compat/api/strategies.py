@@ -1,0 +1,119 @@
+"""Keywords of ``GossipStrategy`` and ``EControlStrategy`` that selected what is now a separate strategy."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any, Literal
+
+from lightning.pytorch.cli import OptimizerCallable
+
+from lightning_fed.checks import check_choice, given
+from lightning_fed.compat.api.deprecation import Keyword, translate_constructor, warn
+from lightning_fed.compression import Compressor
+from lightning_fed.federation.plan.participation import FullParticipation
+from lightning_fed.proximal import ProximalOperator
+from lightning_fed.strategies import (
+    BEERStrategy,
+    CDProxSGTStrategy,
+    ChocoStrategy,
+    DSGTStrategy,
+    EControlStrategy,
+    FedEControlStrategy,
+    GossipStrategy,
+)
+from lightning_fed.strategies.gossip.compressed import CompressedGossipStrategy
+from lightning_fed.strategies.gossip.tracking import TrackingStrategy
+
+COMPRESSED = "ChocoStrategy, BEERStrategy or CDProxSGTStrategy"
+GOSSIP = {
+    "method": Keyword(Literal["average", "choco", "tracking", "beer"], f"DSGTStrategy, {COMPRESSED}"),
+    "compressor": Keyword(Compressor, COMPRESSED),
+    "gamma": Keyword(float, COMPRESSED),
+    "start": Keyword(Literal["zero", "model"], COMPRESSED),
+    "proximal": Keyword(ProximalOperator, "DProxSGTStrategy or CDProxSGTStrategy"),
+}
+ECONTROL = {
+    "local_steps": Keyword(int, "FedEControlStrategy"),
+    "local_epochs": Keyword(int, "FedEControlStrategy"),
+    "optimizer_state": Keyword(Literal["reset", "keep"], "FedEControlStrategy"),
+    "server_optimizer": Keyword(OptimizerCallable, "FedEControlStrategy"),
+}
+
+
+def translate_gossip(strategy: Any, old: dict[str, Any], arguments: dict[str, Any]) -> type | None:
+    """Turn a ``GossipStrategy`` into the class that its ``method`` names."""
+    if not (old := given(**old)):
+        return None
+    name, keywords = type(strategy).__name__, ", ".join(old)
+    if isinstance(strategy, (CompressedGossipStrategy, TrackingStrategy)):
+        first = next(iter(old))
+        raise TypeError(f"{name} got an unexpected keyword argument {first!r}: use {GOSSIP[first].replacement}.")
+    method = old.pop("method", "average")
+    check_choice("method", method, "average", "choco", "tracking", "beer")
+    for keyword, supported in (("compressor", method != "average"), ("proximal", method == "tracking")):
+        if keyword in old and not supported:
+            raise ValueError(f"{name} does not support {keyword}={old[keyword]!r}: use {GOSSIP[keyword].replacement}.")
+    if method == "average":
+        warn(f"Passing {keywords} to {name}", f"{name} without them; plain averaging ignores them")
+        return None
+    tracking = CDProxSGTStrategy if "compressor" in old else DSGTStrategy
+    new: type = {"choco": ChocoStrategy, "beer": BEERStrategy, "tracking": tracking}[method]
+    arguments |= given(proximal=old.get("proximal")) if new is DSGTStrategy else old
+    rounds = arguments.setdefault("rounds_per_epoch", 1)
+    rules = "local_rule=..., " if arguments.get("local_rule") else ""
+    warn(f"`{name}(method={method!r})`", f"`{new.__name__}({rules}rounds_per_epoch={rounds!r})`")
+    strategy.__class__ = rebased(strategy.__class__, GossipStrategy, new)
+    return new
+
+
+def translate_econtrol(strategy: Any, old: dict[str, Any], arguments: dict[str, Any]) -> type | None:
+    """Turn an ``EControlStrategy`` with several local steps into a ``FedEControlStrategy``."""
+    steps = old.get("local_steps", 1)
+    if steps is None and old.get("local_epochs", 1) is None:  # a plain LightningCLI passes every default
+        steps = 1
+    old = given(**old)
+    if steps == 1:
+        implied = {"local_steps": 1, "local_epochs": 1, "optimizer_state": "keep"}
+        for name, value in old.items():
+            if value != implied.get(name):
+                raise ValueError(f"{name}={value!r} needs rounds of several local steps: use FedEControlStrategy.")
+        if old:
+            warn(f"Passing {', '.join(old)} to EControlStrategy", "EControlStrategy without them")
+        return None
+    arguments |= old
+    rounds = arguments.setdefault("rounds_per_epoch", "pass")
+    if type(arguments.get("participation")) is FullParticipation:  # the default, which server strategies reject
+        del arguments["participation"]
+    warn(
+        f"`EControlStrategy(local_steps={steps})`",
+        f"`FedEControlStrategy(local_steps={steps}, rounds_per_epoch={rounds!r})`",
+    )
+    strategy.__class__ = rebased(strategy.__class__, EControlStrategy, FedEControlStrategy)
+    return FedEControlStrategy
+
+
+@cache
+def rebased(cls: type, old: type, new: type) -> type:
+    """``cls`` as if it derived from ``new`` instead of ``old``."""
+    if cls is old:
+        return new
+    base = new
+    if not issubclass(new, old):  # `old` stays in the method resolution order, so its overrides must be undone
+        restored = {name: getattr(new, name) for name in vars(old) if not name.startswith("_") and hasattr(new, name)}
+        base = type(new.__name__, (old, new), restored)
+
+    def __reduce_ex__(self: Any, protocol: int) -> tuple[Any, ...]:  # spawned ranks cannot import this class by name
+        return (blank_instance, (cls, old, new), self.__getstate__())
+
+    return type(cls.__name__, (cls, base), {"__reduce_ex__": __reduce_ex__, "__module__": __name__})
+
+
+def blank_instance(cls: type, old: type, new: type) -> Any:
+    """An uninitialized instance of a rebased class, for unpickling."""
+    return object.__new__(rebased(cls, old, new))
+
+
+def install() -> None:
+    """Add the deprecated keywords."""
+    translate_constructor(GossipStrategy, GOSSIP, translate_gossip)
+    translate_constructor(EControlStrategy, ECONTROL, translate_econtrol)
