@@ -297,7 +297,7 @@ class ClientLogs:
             name,
             value,
             prog_bar=entry.prog_bar,
-            logger=entry.logger,
+            logger=None if entry.logger else False,  # True would warn in a Trainer without a logger
             on_step=on_step,
             on_epoch=not on_step,
             add_dataloader_idx=False,
