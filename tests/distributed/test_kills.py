@@ -20,13 +20,18 @@ from benchmarks.fault_tolerance.chaos_run import SAVE_EVERY, STRATEGIES, Run, co
 from lightning_fed.federation.checkpoints.durable_files import StagedFile
 
 
-def assert_kills_lose_nothing(run: Run, kills: int, seed: str) -> None:
+def assert_kills_lose_nothing(run: Run, kills: int, seed: str, slowdown: float = 1.0) -> None:
     """Start or resume, kill, as often as it takes, and compare what the last resume leads to."""
     whole = run_whole(replace(run, folder=run.folder + "-whole"))
-    case = Case(run, whole, random.Random(seed))
-    for _ in range(kills):
-        if case.kill() is None:
-            shutil.rmtree(case.folder)  # the run had ended before: begin again
+    case = Case(run, replace(whole, seconds=slowdown * whole.seconds), random.Random(seed))
+    while kills:
+        if case.kill() is not None:
+            kills -= 1
+            continue
+        # The run ended first. Kill times are drawn from the duration of the reference run, which is too long if the
+        # machine was under more load then: start again with half the range.
+        shutil.rmtree(case.folder)
+        case.whole = replace(case.whole, first_save=case.whole.first_save / 2, seconds=case.whole.seconds / 2)
     outcome = case.finish()
     assert case.waits, "no kill came before the run had ended"
     assert differences(whole.outcome, outcome) == []
@@ -35,6 +40,10 @@ def assert_kills_lose_nothing(run: Run, kills: int, seed: str) -> None:
 
 def test_three_kills_lose_nothing(tmp_path: Path) -> None:
     assert_kills_lose_nothing(Run("D-PSGD", str(tmp_path / "run"), epochs=3), 3, "three")
+
+
+def test_kills_happen_even_if_the_reference_run_was_slower(tmp_path: Path) -> None:
+    assert_kills_lose_nothing(Run("D-PSGD", str(tmp_path / "run"), epochs=2), 1, "three", slowdown=8)
 
 
 @pytest.mark.slow
