@@ -10,16 +10,24 @@ export OMP_NUM_THREADS := 1
 # Where it is set, each of the many processes compiles all packages anew, which takes longer than most tests.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo docs test test-all test-gpu test-ray chaos lint clean
+.PHONY: demo docs test test-all test-gpu test-integration test-ray test-slow chaos lint clean
 
 .venv: .venv/installed
 
-.venv/installed: pyproject.toml
+$(BIN)/pip:
 	$(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --no-compile --editable '.[dev]'
+
+# The package and its runtime dependencies.
+.venv/runtime: pyproject.toml | $(BIN)/pip
+	$(BIN)/python -m pip install --no-compile --editable .
 	touch $@
 
-demo: .venv/installed
+# The same, and the development tools.
+.venv/installed: pyproject.toml | $(BIN)/pip
+	$(BIN)/python -m pip install --no-compile --editable '.[dev]'
+	touch $@ .venv/runtime
+
+demo: .venv/runtime
 	$(BIN)/lightning-fed fit --config configs/quickstart.yaml
 
 # Every page is read anew, or a warning would be none the second time.
@@ -34,10 +42,16 @@ lint: .venv/installed
 	$(BIN)/lint-imports
 
 test: lint
-	$(PYTEST) -m "not slow"
+	$(PYTEST) -m "not integration and not gpu and not slow"
 
-test-all: lint
-	$(PYTEST)
+test-integration: .venv/installed
+	$(PYTEST) -m "integration and not gpu and not slow"
+
+# Soak tests, kill loops and training to convergence: the only tier that CI does not run.
+test-slow: .venv/installed
+	$(PYTEST) -m "slow and not gpu"
+
+test-all: test test-integration test-gpu test-slow
 
 # On the GPUs of this machine, or else on emulated ones (needs g++ and a CUDA build of torch). A skipped test fails.
 test-gpu: .venv/installed
