@@ -11,6 +11,8 @@ import warnings
 from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
 from importlib import import_module
+from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Any
 
 import lightning
@@ -29,6 +31,8 @@ from lightning.pytorch.strategies import StrategyRegistry
 import lightning_fed
 from lightning_fed import FederatedStrategy
 from lightning_fed.compat.api.deprecation import without_deprecated_defaults
+from lightning_fed.compat.storage import upgrade_checkpoint
+from lightning_fed.federation.checkpoints.manifest import peek
 
 # Name, module whose `main` takes the rest of the command line, and what `lightning-fed --help` says.
 OWN_SUBCOMMANDS = {
@@ -132,6 +136,19 @@ class FederatedCLI(LightningCLI):
                 parser.error(unknown_strategy(name))
             named = {"trainer": {"strategy": {"class_path": name}}}
             self.config = parser.parse_object({subcommand: named} if subcommand else named, self.config)
+
+    def _parse_ckpt_path(self) -> None:
+        """Give Lightning the migrated hyperparameters; an unreadable checkpoint is reported when it is loaded."""
+        command = self.config.get("subcommand")
+        path = self.config[command].get("ckpt_path") if command else None
+        if not path or not Path(path).is_file():
+            return
+        checkpoint = upgrade_checkpoint(peek(Path(path)), path)
+        with NamedTemporaryFile() as file:  # Lightning reads them from a file only
+            torch.save({"hyper_parameters": checkpoint.get("hyper_parameters", {})}, file.name)
+            self.config[command]["ckpt_path"] = file.name
+            super()._parse_ckpt_path()
+        self.config[command]["ckpt_path"] = path
 
     def add_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
         parser.add_argument("--test_after_fit", type=bool, default=False, help="Test the final model after `fit`.")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from benchmarks.fault_tolerance.chaos_ranks import End, Ranks
 from benchmarks.fault_tolerance.chaos_run import TIMEOUT, Outcome, Run, differences, fit, joined
-from lightning_fed import newest_complete_checkpoint
+from lightning_fed.federation.checkpoints.manifest import find_newest_complete
 
 # The documented time-out, and time for a busy machine to start and end processes in.
 SECONDS_TO_END = 2 * TIMEOUT + 60.0
@@ -107,7 +107,7 @@ class Case:
 
     def way_to_resume(self) -> str | None:
         """What a user would pass as ``ckpt_path``: one of two ways, if there is a checkpoint at all."""
-        newest = newest_complete_checkpoint(self.folder)
+        newest = find_newest_complete(self.folder)
         if newest is None:
             return None
         return "last" if any(self.folder.glob("last*.ckpt")) and self.draw.random() < 0.5 else str(newest)

@@ -20,8 +20,8 @@ from benchmarks.fault_tolerance.chaos_case import (
 )
 from benchmarks.fault_tolerance.chaos_ranks import Ranks
 from benchmarks.fault_tolerance.chaos_run import complete_files, fit
-from lightning_fed import newest_complete_checkpoint
 from lightning_fed.federation.checkpoints.manifest import damage as damage_of
+from lightning_fed.federation.checkpoints.manifest import find_newest_complete
 
 DISK_BYTES, CHECKPOINT_BYTES = 2**22, 150_000
 
@@ -113,7 +113,7 @@ def spoil(case: Case) -> Handled:
         raise Broken(f"{target} was damaged: {errors(ends)}")
     if contents != {path: path.read_bytes() for path in case.folder.rglob("*") if path.is_file()}:
         raise Broken(f"{target} was damaged, and the refused run has changed files")
-    offered = newest_complete_checkpoint(case.folder)
+    offered = find_newest_complete(case.folder)
     if offered is not None and not all(str(offered) in end.error for end in ends.values()):
         raise Broken(f"{target} was damaged, and {offered} was not offered: {errors(ends)}")
     return f"refused, {'the one before offered' if offered else 'none before it'}", None

@@ -23,8 +23,9 @@ import yaml
 
 from lightning_fed.checks import check_choice, check_counts
 from lightning_fed.comparison.configs import BASELINES, Config, check_names_differ, config_of_run, read_config
-from lightning_fed.comparison.results import History, Results, as_markdown
+from lightning_fed.comparison.results import SETTINGS, History, Results, as_markdown
 from lightning_fed.comparison.runs import Run, run_all
+from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
 from lightning_fed.federated_cli import FederatedParser
 
 BUDGETS = ("rounds", "local_steps", "bytes", "virtual_seconds")
@@ -186,6 +187,9 @@ def finish(runs: Sequence[Run], folder: Path, jobs: int, what: str, overwrite: b
     Raises:
         ValueError: if a run's folder has results of other settings, and they are not to be overwritten.
     """
+    check_folder(folder)
+    if folder.joinpath(SETTINGS).exists():
+        read_record(folder / SETTINGS)  # fail before the runs, not when the results are written
     others = [run for run in runs if run.is_other_run()]
     if others and not overwrite:
         raise ValueError(
@@ -194,7 +198,7 @@ def finish(runs: Sequence[Run], folder: Path, jobs: int, what: str, overwrite: b
         )
     for run in others:
         shutil.rmtree(run.folder)
-    folder.mkdir(parents=True, exist_ok=True)
+    mark_folder(folder)
     folder.joinpath("sweep.yaml").write_text(yaml.safe_dump(sweep(runs), sort_keys=False))
     return run_all(runs, folder.name, jobs, what)
 

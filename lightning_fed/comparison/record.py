@@ -12,6 +12,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 
 from lightning_fed.checks import check_numbers, check_paths, given
+from lightning_fed.compat.storage.records import check_folder, mark_folder
 from lightning_fed.federation.strategy import FederatedStrategy
 
 
@@ -39,6 +40,7 @@ class Record(Callback):
         self._begin = 0.0
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        check_folder(self.folder)
         self._begin = time.monotonic()
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -65,7 +67,7 @@ class Record(Callback):
             self.folder.joinpath("test.json").write_text(json.dumps(metrics, indent=2) + "\n")
 
     def _write(self) -> None:
-        self.folder.mkdir(parents=True, exist_ok=True)
+        mark_folder(self.folder)
         columns = dict.fromkeys(name for row in self.rows for name in row)  # some metrics come later than others
         with open(self.folder / "history.csv", "w", newline="") as file:
             writer = csv.DictWriter(file, [*columns])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +13,7 @@ import numpy as np
 from lightning_fed.callbacks.figures import new_figure
 from lightning_fed.comparison.configs import BASELINES
 from lightning_fed.comparison.runs import Run
+from lightning_fed.compat.storage.records import check_folder, read_record, write_record
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -36,7 +36,10 @@ class History:
         path = run.folder / "history.csv"
         if not path.is_file():
             raise ValueError(f"{run.name} has measured nothing: a comparison needs a validation set.")
-        return cls.of_rows(read_rows(path))
+        rows = read_rows(path)
+        if not rows or any(None in row or None in row.values() for row in rows):
+            raise ValueError(f"{str(path)!r} is damaged: restore it, or delete its folder to repeat the run.")
+        return cls.of_rows(rows)
 
     @classmethod
     def of_rows(cls, rows: Sequence[Mapping[str, str]]) -> History:
@@ -75,11 +78,12 @@ class Results:
     @classmethod
     def read(cls, folder: Path) -> Results:
         """What :meth:`write` has written."""
+        settings = read_record(folder / SETTINGS)
         runs: dict[str, dict[str, list[dict[str, str]]]] = {}
         for row in read_rows(folder / NUMBERS):
             runs.setdefault(row.pop("variant"), {}).setdefault(row.pop("run"), []).append(row)
         histories = {variant: [*map(History.of_rows, of_variant.values())] for variant, of_variant in runs.items()}
-        return cls(histories, **json.loads(folder.joinpath(SETTINGS).read_text()))
+        return cls(histories, **settings)
 
     def ends(self, variant: str) -> np.ndarray:
         """The metric at the end of each run."""
@@ -126,7 +130,7 @@ class Results:
         """``results.csv``, ``table.md``, ``table.tex``, ``curves.png``, and in ``metric.json`` what is compared."""
         table = self.table()
         settings = {"metric": self.metric, "mode": self.mode, "target": self.target}
-        folder.joinpath(SETTINGS).write_text(json.dumps(settings) + "\n")
+        write_record(folder / SETTINGS, settings)
         folder.joinpath("table.md").write_text(as_markdown(table))
         folder.joinpath("table.tex").write_text(as_latex(table))
         self._write_numbers(folder / NUMBERS)
@@ -194,8 +198,13 @@ class Results:
 
 
 def read_rows(path: Path) -> list[dict[str, str]]:
-    with open(path, newline="") as file:
-        return [*csv.DictReader(file)]
+    """The rows of a CSV record; raises a ValueError if it is damaged or its folder has a newer format."""
+    check_folder(path.parent)
+    try:
+        with open(path, newline="") as file:
+            return [*csv.DictReader(file)]
+    except (csv.Error, UnicodeDecodeError) as error:
+        raise ValueError(f"{str(path)!r} is damaged ({error}): restore it from a copy.") from error
 
 
 def as_markdown(table: Sequence[Sequence[str]]) -> str:

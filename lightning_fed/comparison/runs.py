@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -17,7 +18,8 @@ import torch
 import yaml
 from tqdm import tqdm
 
-from lightning_fed.comparison.configs import Config
+from lightning_fed.comparison.configs import Config, read_config
+from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
 
 DONE = "done"
 
@@ -47,16 +49,30 @@ class Run:
         return self.folder.joinpath(DONE).exists()
 
     def is_other_run(self) -> bool:
-        """Whether its folder has results of other settings."""
+        """Whether its folder has results of other settings.
+
+        Raises:
+            ValueError: if the folder is unreadable or has a newer format.
+        """
+        check_folder(self.folder)
         path = self.folder / "config.yaml"
-        return path.exists() and what_is_set(yaml.safe_load(path.read_text())) != what_is_set(self.config)
+        if not path.exists():
+            return False
+        stored = read_record(path)
+        if what_is_set(stored) == what_is_set(self.config):
+            return False
+        try:  # parsing adds the defaults of new arguments, and resolves classes that have moved
+            old, new = (read_config([json.dumps(config)], {}, self.variant) for config in (stored, self.config))
+        except ValueError:
+            return True
+        return bool(what_is_set(old) != what_is_set(new))
 
     def begin(self, group: str, jobs: int) -> subprocess.Popen[bytes]:
         """Start the process, in a process group of its own; Weights & Biases shows it beside its siblings.
 
         It computes with its share of the cores: more threads than cores wait for each other most of the time.
         """
-        self.folder.mkdir(parents=True, exist_ok=True)
+        mark_folder(self.folder)
         config = self.folder / "config.yaml"
         config.write_text(yaml.safe_dump(self.config, sort_keys=False))
         devices = self.config["trainer"].get("devices")

@@ -119,6 +119,7 @@ class Simulation(Environment):
         model_bytes: of one model on the wire.
         local_steps: of a client in a round.
         seed: of the federation.
+        queues_uploads: whether a node's models share its upload bandwidth; else each is sent at the full rate.
     """
 
     def __init__(
@@ -130,7 +131,10 @@ class Simulation(Environment):
         model_bytes: int,
         local_steps: Callable[[int], int],
         seed: int,
+        *,
+        queues_uploads: bool = True,
     ) -> None:
+        self.queues_uploads = queues_uploads
         self.rules = rules
         self.availability = availability
         self.clock = clock
@@ -199,7 +203,7 @@ class Simulation(Environment):
                 self._plan(message.phase).models_received += is_model
                 self.nodes[receiver].receive(sender, message)
 
-        if is_model and self.clock is not None:
+        if is_model and self.clock is not None and self.queues_uploads:
             self._models_sent.append((sender, receiver, size, message.phase, arrive))
             return
         seconds = self.clock.transfer_seconds(sender, receiver, size) if self.clock is not None else 0.0

@@ -101,7 +101,8 @@ def test_a_directory_from_which_nothing_is_complete(tmp_path: Path) -> None:
         flip(path)
     with pytest.raises(ValueError, match="no complete one beside it"):
         fit(tmp_path, tmp_path / "epoch=0.ckpt")
-    assert newest_complete_checkpoint(tmp_path) is None
+    with pytest.raises(ValueError, match="no checkpoint in .* is complete"):
+        newest_complete_checkpoint(tmp_path)
 
 
 class NoRoom(pl.Callback):

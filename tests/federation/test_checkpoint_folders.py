@@ -126,8 +126,8 @@ def test_a_run_does_not_go_back_in_silence(saved: Path, tmp_path: Path) -> None:
         fit(tmp_path / "more", tmp_path / "last.ckpt", epochs=3)
     for path in tmp_path.glob("*.ckpt"):
         path.write_bytes(b"")
-    with pytest.warns(UserWarning, match="a fit without one begins anew"):
-        assert newest_complete_checkpoint(tmp_path) is None
+    with pytest.raises(ValueError, match="no checkpoint in .* is complete"):
+        newest_complete_checkpoint(tmp_path)
 
 
 def test_a_manifest_that_the_disk_does_not_give_now_is_not_absent(saved: Path, tmp_path: Path) -> None:

@@ -155,5 +155,5 @@ def test_a_plugin_may_write_the_files(plugin: Callable[[], CheckpointIO], tmp_pa
         fit(4, tmp_path / "run", tmp_path / "run/epoch=2.ckpt")
         assert {path.suffix for path in (tmp_path / "run").iterdir()} == {".ckpt"}
         assert len(client_models(tmp_path / "run/last.ckpt")) == 3
-        with pytest.warns(UserWarning, match="checkpoints without a manifest, as plugins write them"):
-            assert newest_complete_checkpoint(tmp_path / "run") is None
+        with pytest.raises(ValueError, match="has no manifest, so it cannot be verified"):
+            newest_complete_checkpoint(tmp_path / "run")

@@ -5,15 +5,16 @@ Shapes: N = clients, K = classes.
 
 from __future__ import annotations
 
-import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from lightning.pytorch import Trainer
+from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch.utils.data import TensorDataset
 
+from lightning_fed.compat.storage.records import read_record, write_record
 from lightning_fed.data import ClientDataModule, FederatedDataset, labels_of
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.partition import label_counts
@@ -59,12 +60,14 @@ class FederationSummary:
     seconds: float = 0.0
 
     def write(self, folder: Path) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        folder.joinpath(FILE).write_text(json.dumps(asdict(self)))
+        try:
+            write_record(folder / FILE, asdict(self))
+        except ValueError as error:  # a summary is no reason to stop training
+            rank_zero_warn(f"the summary of this run is not written: {error}")
 
     @classmethod
     def read(cls, path: Path) -> FederationSummary:
-        return cls(**json.loads(path.read_text()))
+        return cls(**read_record(path))
 
     @classmethod
     def at_the_start(cls, trainer: Trainer, strategy: FederatedStrategy) -> FederationSummary:

@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_fed.callbacks.gradients.gradient_order import GradientCallback, global_norm, gradients, has_overflowed
+from lightning_fed.callbacks.versioned import VersionedCallback
 from lightning_fed.checks import check_choice, check_counts, check_names, check_numbers, given
 from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback
 from lightning_fed.federation.strategy import FederatedStrategy
@@ -34,7 +35,7 @@ class SlowPart(TypedDict):
     ring: list[Tensor]
 
 
-class Grokfast(GradientCallback, EntrywiseCallback):
+class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
     """Adds the slow part of past gradients to each gradient, before clipping and the optimizer's step.
 
     ``g <- g + lamb h``, with ``h <- alpha h + (1 - alpha) g`` from ``h = g`` at the first step (``"ema"``, as in

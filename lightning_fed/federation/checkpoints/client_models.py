@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from itertools import starmap
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch._utils import _unflatten_dense_tensors
 
+from lightning_fed.compat.storage import federation_migrations, upgrade_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import followed, path_of, read_mapped
+from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
 from lightning_fed.federation.checkpoints.manifest import examine
 from lightning_fed.federation.checkpoints.saving import KEY, block_name
 from lightning_fed.federation.clients.stacked_states import parts_of
@@ -39,20 +40,23 @@ class ClientModels(Mapping[int, SavedModel]):
 
     Args:
         checkpoint: path of the ordinary file.
+        module: see :func:`client_models`.
 
     Raises:
         ValueError: if it was not saved by a federation, or is damaged.
     """
 
-    def __init__(self, checkpoint: str | Path) -> None:
+    def __init__(self, checkpoint: str | Path, *, module: nn.Module | None = None) -> None:
         path = followed(path_of(checkpoint))
-        content = read_mapped(path)
+        content = upgrade_checkpoint(read_mapped(path), path)
         if KEY not in content:
             raise ValueError(f"{str(path)!r} was not saved by a federated strategy, so it has no clients' models.")
         self._header, self._consensus = content[KEY], SavedModel(content["state_dict"], content)
         # A plugin of the user's has written one file.
-        files = self._header.get("files") or self._files_beside(path)
-        blocks = {start: files[block_name(start, stop)] for start, stop in self._header["blocks"]}
+        load = self._header["files"].__getitem__ if "files" in self._header else self._reader_beside(path)
+        if federation_migrations(self._header, path):
+            load = migrated_files(content, path, load, module).__getitem__
+        blocks = {start: load(block_name(start, stop)) for start, stop in self._header["blocks"]}
         self._clients = {
             client: (block, start, slot)
             for start, block in blocks.items()
@@ -65,7 +69,7 @@ class ClientModels(Mapping[int, SavedModel]):
             for row, client in enumerate(clients)
         }
 
-    def _files_beside(self, path: Path) -> dict[str, dict[str, Any]]:
+    def _reader_beside(self, path: Path) -> Callable[[str], dict[str, Any]]:
         directory, wrong = examine(path)
         if wrong or directory is None:
             what = "; ".join(wrong) or f"no directory beside it is its own, as {self._header['directory']} was"
@@ -73,7 +77,7 @@ class ClientModels(Mapping[int, SavedModel]):
                 f"the checkpoint {str(path)!r} is damaged ({what}): restore the file and its clients' directory from a "
                 "copy, or take another one."
             )
-        return {name: read_mapped(directory / name) for name in starmap(block_name, self._header["blocks"])}
+        return lambda name: read_mapped(directory / name)
 
     def __getitem__(self, client: int) -> SavedModel:
         content, start, slot = self._clients[client]
@@ -98,11 +102,12 @@ class ClientModels(Mapping[int, SavedModel]):
         return len(self._clients)
 
 
-def client_models(checkpoint: str | Path) -> ClientModels:
+def client_models(checkpoint: str | Path, *, module: nn.Module | None = None) -> ClientModels:
     """The models of a federation's clients: ``module.load_state_dict(client_models("last.ckpt")[3])``.
 
     Args:
         checkpoint: path of the ordinary file; the clients' directory is beside it.
+        module: needed only for a format 1 checkpoint of a module with frozen or tied parameters or custom buffers.
 
     Returns:
         by client; only of those that have a row (algorithms with a server keep none of idle clients, unless
@@ -111,4 +116,4 @@ def client_models(checkpoint: str | Path) -> ClientModels:
     Raises:
         ValueError: if the checkpoint was not saved by a federation, or is damaged.
     """
-    return ClientModels(checkpoint)
+    return ClientModels(checkpoint, module=module)

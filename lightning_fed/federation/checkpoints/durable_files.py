@@ -69,6 +69,7 @@ class DurableCheckpointIO(TorchCheckpointIO):
         if get_filesystem(path).exists(str(path)):
             delete(path_of(path))
         _known.pop(str(path), None)
+        _written.pop(str(path), None)
 
 
 class UrlPath(PosixPath):
@@ -176,6 +177,18 @@ def delete(place: Path) -> None:
             filesystem.rmdir(str(place))
 
 
+def move(source: Path, target: Path) -> None:
+    """Move a file or a flat directory; no character of its name is treated as a pattern."""
+    filesystem = get_filesystem(source)
+    filesystem.makedirs(str(target.parent), exist_ok=True)
+    if isinstance(filesystem, LocalFileSystem):
+        source.rename(target)
+        return
+    files, is_directory = filesystem.find(str(source)), filesystem.isdir(str(source))
+    filesystem.copy(files, [str(target / Path(file).name if is_directory else target) for file in files])
+    delete(source)
+
+
 class HashingWriter:
     """Counts and hashes what goes through to a file."""
 
@@ -227,11 +240,19 @@ def digest_of(path: str | Path) -> Digest | None:
 
 # By path: what a file was like when it was hashed, and its digest.
 _known: dict[str, tuple[str, Digest | None]] = {}
+# By path: the size and time of the files that this process has written.
+_written: dict[str, str] = {}
 
 
 def remember(path: Path, digest: Digest) -> None:
     """Tell :func:`known_digest` what was just written."""
-    _known[str(path)] = get_filesystem(path).ukey(str(path)), digest
+    _written[str(path)] = get_filesystem(path).ukey(str(path))
+    _known[str(path)] = _written[str(path)], digest
+
+
+def was_written_here(path: Path) -> bool:
+    """Whether this process wrote the file, and its size and time have not changed since."""
+    return bool(_written.get(str(path)) == get_filesystem(path).ukey(str(path)))
 
 
 def known_digest(path: Path) -> Digest | None:

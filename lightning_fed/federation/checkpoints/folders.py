@@ -11,6 +11,7 @@ from filelock import FileLock, Timeout
 from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-untyped]
 from lightning.fabric.utilities.cloud_io import get_filesystem
 
+from lightning_fed.compat.storage import NewerFormatError
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.manifest import tidy
 
@@ -49,7 +50,10 @@ class OwnFolders:
                     self._lock(folder, SECONDS_TO_WAIT)
                 except Timeout:
                     return f"another run saves its checkpoints in {folder!r}"
-                tidy(Path(folder))
+                try:
+                    tidy(Path(folder))
+                except NewerFormatError as error:
+                    return f"{error} This run cannot save in {folder!r}"
         return ""
 
     def take_over(self) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from typing import Any
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 
+from lightning_fed.compat.storage import NewerFormatError, migrations_for, versioned
 from lightning_fed.federation.checkpoints.durable_files import (
     TEMPORARY,
     Digest,
@@ -25,8 +27,10 @@ from lightning_fed.federation.checkpoints.durable_files import (
     digest_of,
     known_digest,
     path_of,
+    read_mapped,
 )
 
+KEY = "lightning_fed"  # of the federation header in the ordinary file
 MANIFEST = "manifest.json"
 LONGEST = 2**26  # bytes of a manifest that are read; a file of a rank takes about a hundred
 DIRECTORY = ".federation-"
@@ -54,7 +58,7 @@ class Manifest:
 
     def write(self, directory: Path) -> None:
         """Write it beside the files that it tells of, and its own hash behind it."""
-        content = json.dumps(vars(self)).encode()
+        content = json.dumps(versioned({**vars(self)})).encode()
         StagedFile(content + b"\n" + hash_of(content) + b"\n", directory / MANIFEST).commit()
 
     @classmethod
@@ -63,6 +67,7 @@ class Manifest:
 
         Raises:
             OSError: if the disk does not give it now, and the caller insists: it would give the directory up.
+            NewerFormatError: if a later release wrote it.
         """
         path = str(directory / MANIFEST)
         filesystem = get_filesystem(path)
@@ -71,12 +76,16 @@ class Manifest:
             if hash != hash_of(written):
                 return None
             content: dict[str, Any] = json.loads(written)
+            for migration in migrations_for(content, path):
+                migration.manifest(content, lambda: stored_header(digest_from(content["ordinary"]), directory.parent))
             files = {name: digest_from(plain) for name, plain in content["files"].items()}
             (round, joint_index), depth = content["progress"], content["depth"]
             counts = (round, joint_index, depth)
             if any(Path(name).name != name for name in files) or any(type(count) is not int for count in counts):
                 return None
             return cls(digest_from(content["ordinary"]), files, (round, joint_index), depth)
+        except NewerFormatError:
+            raise
         except (AttributeError, FileNotFoundError, KeyError, RecursionError, TypeError, ValueError):
             return None
         except OSError:
@@ -92,6 +101,32 @@ class Manifest:
         for name, digest in self.files.items():
             wrong += [f"{directory.name}/{name} {words}" for words in difference(directory / name, digest)]
         return wrong
+
+
+def peek(path: Path) -> dict[str, Any]:
+    """The content of an ordinary file as stored; empty if it is unreadable.
+
+    Raises:
+        NewerFormatError: if a later release wrote it.
+    """
+    try:
+        content = read_mapped(path)
+    except (FileNotFoundError, ValueError):
+        return {}
+    if not isinstance(content, dict):
+        return {}
+    migrations_for(content, path)
+    return content
+
+
+def stored_header(digest: Digest, folder: Path) -> dict[str, Any]:
+    """The federation header of the file in a folder that has this digest; empty if there is none."""
+    return next((peek(path).get(KEY, {}) for path in files_with(digest, folder)), {})
+
+
+def has_manifest(directory: Path) -> bool:
+    """Whether the file exists, readable or not."""
+    return bool(get_filesystem(directory).exists(str(directory / MANIFEST)))
 
 
 def digest_from(plain: Any) -> Digest:
@@ -153,15 +188,20 @@ def examine(path: Path) -> tuple[Path | None, list[str]]:
 
     Returns:
         the directory whose manifest tells of this very file, if there is one, and a few words for each damaged file.
+
+    Raises:
+        NewerFormatError: if a later release wrote the checkpoint.
     """
     digest, manifests = digest_of(path), {}
     for directory in directories_in(path.parent):
-        if manifest := Manifest.read(directory):
-            if manifest.ordinary == digest:
+        with suppress(NewerFormatError):  # it may belong to another file
+            manifests[directory] = manifest = Manifest.read(directory)
+            if manifest and manifest.ordinary == digest:
                 return directory, manifest.damage(directory)
-            manifests[directory] = manifest
     made_for_it = directories_for(path)
-    known = [manifests[directory] for directory in made_for_it if directory in manifests]
+    known = [manifest for place in made_for_it if (manifest := manifests.get(place) or Manifest.read(place))]
+    if made_for_it:
+        peek(path)  # a newer file is not damaged
     if made_for_it and not known:
         return None, [f"{made_for_it[0].name}/{MANIFEST} is missing or damaged"]
     return None, [f"{path.name} {words}" for manifest in known[-1:] for words in difference(path, manifest.ordinary)]
@@ -183,13 +223,42 @@ def newest_complete_checkpoint(folder: str | Path) -> Path | None:
         folder: where a ModelCheckpoint has saved.
 
     Returns:
-        what to pass as ``ckpt_path``; None if no federation's checkpoint in the folder is complete, with a warning if
-        there are damaged ones.
+        what to pass as ``ckpt_path``; None if the folder has no federated checkpoint. Damaged checkpoints are skipped
+        with a warning if there is a complete one.
 
     Raises:
+        ValueError: if a checkpoint has a newer format, or if there are checkpoints but none is known to be complete.
         OSError: if the disk does not give a manifest.
     """
     place = path_of(folder)
+    newest = find_newest_complete(place)
+    listed = {default_file(directory) for directory, _ in manifests_below(place)}
+    beside = [path for parent in sorted({place, *(path.parent for path in listed)}) for path in files_in(parent)]
+    for path in (path for path in beside if path.suffix == ".ckpt" and path != newest):
+        if newest is not None and path in listed:
+            continue  # older, or already reported
+        content, wrong = peek(path), damage(path)
+        if newest is not None:
+            if wrong:
+                warn_of_skipping(path, wrong)
+        elif wrong:
+            raise ValueError(
+                f"no checkpoint in {str(place)!r} is complete, and {path.name} is damaged ({'; '.join(wrong)}): "
+                "restore it from a copy, or use another folder to start from the beginning."
+            )
+        elif KEY in content or "state_dict" not in content:
+            raise ValueError(
+                f"{str(path)!r} has no manifest, so it cannot be verified: either a CheckpointIO plugin wrote it, or "
+                "its client directory is missing. Pass its path as ckpt_path, or use another folder to start from the "
+                "beginning."
+            )
+        else:
+            rank_zero_warn(f"{str(path)!r} has no federated state, so a fit cannot resume from it.")
+    return newest
+
+
+def find_newest_complete(place: Path) -> Path | None:
+    """As :func:`newest_complete_checkpoint`, but None whenever no checkpoint is complete."""
     filesystem = get_filesystem(place)
     manifests = dict(manifests_below(place))
     by_progress = sorted(
@@ -201,19 +270,19 @@ def newest_complete_checkpoint(folder: str | Path) -> Path | None:
         if files := files_of(manifests[directory], directory.parent):
             if not (wrong := manifests[directory].damage(directory)):
                 return files[0]
-            rank_zero_warn(f"the checkpoint {str(files[0])!r} is passed over: {'; '.join(wrong)}.")
-    found = [path.name for path in files_in(place) if path.suffix == ".ckpt"]
-    if found and any(DIRECTORY in path.name for path in directories_in(place)):
-        rank_zero_warn(
-            f"no checkpoint in {str(place)!r} is complete, and a fit without one begins anew: to hear what is wrong "
-            f"with {found[0]}, pass its path as ckpt_path."
-        )
-    elif found:
-        rank_zero_warn(
-            f"{str(place)!r} has checkpoints without a manifest, as plugins write them ({found[0]}), and nobody "
-            "can tell whether they are complete: to go on from one, pass its path as ckpt_path."
-        )
+            warn_of_skipping(files[0], wrong)
+        elif filesystem.isfile(str(path := default_file(directory))) and (wrong := damage(path)):
+            warn_of_skipping(path, wrong)
     return None
+
+
+def default_file(directory: Path) -> Path:
+    """The ordinary file that a client directory is named after."""
+    return directory.with_name(f"{directory.name.rpartition(DIRECTORY)[0]}.ckpt")
+
+
+def warn_of_skipping(path: Path, wrong: list[str]) -> None:
+    rank_zero_warn(f"the checkpoint {str(path)!r} is passed over: {'; '.join(wrong)}.")
 
 
 def manifests_below(folder: Path, depth: int = 0) -> Iterator[tuple[Path, Manifest]]:
@@ -228,10 +297,15 @@ def manifests_below(folder: Path, depth: int = 0) -> Iterator[tuple[Path, Manife
 
 def files_of(manifest: Manifest, folder: Path) -> list[Path]:
     """The ordinary files of a folder that a manifest tells of: one, and copies of it."""
-    filesystem, (size, _) = get_filesystem(folder), manifest.ordinary
+    return files_with(manifest.ordinary, folder)
+
+
+def files_with(digest: Digest, folder: Path) -> list[Path]:
+    """The files of a folder that have a digest."""
+    filesystem, size = get_filesystem(folder), digest.size
     written = [path for path in files_in(folder) if path.suffix != TEMPORARY]
     same_size = [path for path in written if filesystem.size(str(path)) == size]
-    return [path for path in same_size if known_digest(path) == manifest.ordinary]
+    return [path for path in same_size if known_digest(path) == digest]
 
 
 # ------------------------------------------------------------------------------------------------ what need not stay
@@ -251,13 +325,20 @@ def remove_unused(directories: Iterable[Path]) -> None:
     """Delete clients' directories that no ordinary file beside them needs, also none that was renamed or copied."""
     for directory in directories:
         manifest = Manifest.read(directory, insists=True)
-        if manifest is None or not files_of(manifest, directory.parent):
+        is_needed = files_of(manifest, directory.parent) if manifest else has_manifest(directory)  # unreadable: keep
+        if not is_needed:
             delete(directory)
 
 
 def tidy(folder: Path) -> None:
-    """Delete what was half written or half removed when a run was killed; of a folder that no other run uses."""
+    """Delete what was half written or half removed when a run was killed; of a folder that no other run uses.
+
+    Raises:
+        NewerFormatError: before anything is deleted, if a later release has saved there.
+    """
     filesystem = get_filesystem(folder)
+    for directory in directories_in(folder):
+        Manifest.read(directory)
     for path in files_in(folder):
         meant = path.with_suffix("")
         if path.suffix == TEMPORARY and (meant.suffix == ".ckpt" or directories_for(meant)):
@@ -268,6 +349,6 @@ def tidy(folder: Path) -> None:
             continue
         replaced = filesystem.cat_file(str(mark)).decode().splitlines()
         remove_unused([directory])
-        if filesystem.exists(str(directory)):  # the kill came when the checkpoint was complete
+        if Manifest.read(directory):  # the kill came when the checkpoint was complete
             remove_unused(path for path in directories_in(folder) if path.name in replaced)
             delete(mark)

@@ -17,17 +17,21 @@ import torch
 from lightning.fabric.plugins import CheckpointIO
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.strategies import Strategy
 from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import Tensor
 
+from lightning_fed.compat.storage import NewerFormatError, federation_migrations
 from lightning_fed.compression import Layer
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, path_of, read_mapped
+from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
 from lightning_fed.federation.checkpoints.manifest import (
     DIRECTORY,
     MANIFEST,
     Manifest,
     examine,
-    newest_complete_checkpoint,
+    find_newest_complete,
+    has_manifest,
 )
 from lightning_fed.federation.checkpoints.saving import KEY, block_name
 from lightning_fed.federation.checkpoints.settings import require_equal
@@ -51,14 +55,21 @@ def choose_checkpoint(ranks: Ranks, io: CheckpointIO, path: Path) -> tuple[Path,
 
     Raises:
         ValueError: if the checkpoint is damaged, naming its damaged files and the newest complete one beside it.
+        NewerFormatError: if a later release wrote it.
     """
     path, is_last = followed(path), path.stem.startswith(ModelCheckpoint.CHECKPOINT_NAME_LAST)
     wrong: list[str] = []
     directory = complete = None
+    newer = ""
     if (ranks.global_rank == 0 or ranks.is_elastic) and isinstance(io, DurableCheckpointIO):
-        directory, wrong = examine(path)
-        complete = newest_complete_checkpoint(path.parent) if wrong else None
-    wrong, found, instead = ranks.gather_plain((wrong, str(directory or ""), str(complete or "")))[0]
+        try:
+            directory, wrong = examine(path)
+            complete = find_newest_complete(path.parent) if wrong else None
+        except NewerFormatError as error:
+            newer = str(error)
+    wrong, found, instead, newer = ranks.gather_plain((wrong, str(directory or ""), str(complete or ""), newer))[0]
+    if newer:
+        raise NewerFormatError(newer)
     if not wrong:
         return path, path_of(found) if found else None
     what = f"the checkpoint {str(path)!r} is damaged ({'; '.join(wrong)})"
@@ -120,6 +131,7 @@ class FederationCheckpoint:
         states: what clients of this rank need to go on training, from :meth:`restore` until it is theirs: each client's
             row in a state that several have together, and that state.
         logged: what ranks had logged in the epoch, as far as it falls to this one.
+        migrated: the files of a checkpoint of an earlier format, by name, in the current format.
     """
 
     header: dict[str, Any]
@@ -128,6 +140,7 @@ class FederationCheckpoint:
     weights: dict[str, Tensor]
     states: list[tuple[dict[int, int], dict[str, Any]]] = field(default_factory=list)
     logged: list[dict[str, Any]] = field(default_factory=list)
+    migrated: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     @classmethod
     def read(
@@ -168,6 +181,27 @@ class FederationCheckpoint:
         return None
 
     @refusing_by_name
+    def migrate(self, checkpoint: dict[str, Any], strategy: Strategy) -> None:
+        """Bring the header and the client files to the current format, if they have an earlier one."""
+        if not federation_migrations(self.header, self.path):
+            return
+        directory, io = self.directory, strategy.checkpoint_io
+        if directory is not None:
+            require_directory(directory, self.path)
+
+        def load(name: str) -> dict[str, Any]:
+            if directory is None or has_manifest(directory):
+                return self._load(name)
+            return io.load_checkpoint(directory / name, map_location=torch.device("cpu"), weights_only=True)
+
+        self.migrated = migrated_files(checkpoint, self.path, load, strategy.lightning_module, strategy)
+
+    def epoch_start(self, rounds_per_epoch: int) -> int:
+        """The first round of the interrupted epoch; if it is not recorded, all epochs had the same length."""
+        start, round = self.header["epoch_start"], self.header["round"]
+        return int(round - round % rounds_per_epoch if start is None else start)
+
+    @refusing_by_name
     def check(self, settings: Mapping[str, Any]) -> None:
         """Refuse to resume another federation.
 
@@ -184,7 +218,7 @@ class FederationCheckpoint:
         bank, exchange = federation.bank, federation.exchange
         self._check_order(bank.layers)
         federation.round, federation.joint_index = self.header["round"], self.header["joint_index"]
-        federation.epoch_start = self.header["epoch_start"]
+        federation.epoch_start = self.epoch_start(rounds_per_epoch=1)  # until the training data are known
         federation.turns[:] = self.header["turns"]
         exchange.sent_bytes[:] = np.array(self.header["sent_bytes"], dtype=np.int64)
         exchange.server_bytes = self.header["server_bytes"]
@@ -316,6 +350,8 @@ class FederationCheckpoint:
 
     def _load(self, name: str) -> dict[str, Any]:
         """What is kept of it must be copied: the run goes on to delete the file."""
+        if self.migrated:
+            return self.migrated[name]
         return self.header["files"][name] if self.directory is None else read_mapped(self.directory / name)
 
 

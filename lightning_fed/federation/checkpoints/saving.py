@@ -22,6 +22,7 @@ from lightning.fabric.plugins import CheckpointIO
 from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import nn
 
+from lightning_fed.compat.storage import NewerFormatError, versioned
 from lightning_fed.federation.checkpoints.durable_files import (
     Digest,
     DurableCheckpointIO,
@@ -31,18 +32,18 @@ from lightning_fed.federation.checkpoints.durable_files import (
 )
 from lightning_fed.federation.checkpoints.manifest import (
     DIRECTORY,
+    KEY,
     UNFINISHED,
     Manifest,
     begin_change,
     directories_for,
     remove_unused,
 )
+from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.stacked_states import stacked
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
-
-KEY = "lightning_fed"
 
 
 def write_checkpoint(
@@ -75,7 +76,8 @@ def write_checkpoint(
     """
     ranks = federation.ranks
     federation.state.check_complete()
-    checkpoint[KEY] = header_of(federation, settings)
+    prepare_target(ranks, path)
+    checkpoint[KEY] = versioned(header_of(federation, settings))
     if not isinstance(io, DurableCheckpointIO):
         write_by_plugin(federation, running, io, checkpoint, path, storage_options)
         return
@@ -108,6 +110,28 @@ def write_checkpoint(
             delete(directory / UNFINISHED)
 
 
+def prepare_target(ranks: Ranks, path: Path) -> None:
+    """Make sure that writing to a path destroys no unreadable checkpoint; a collective call.
+
+    Raises:
+        NewerFormatError: on all ranks, if a later release wrote the file that is there.
+        OSError: on all ranks, if that file cannot be checked.
+    """
+    newer = failure = ""
+    try:
+        if ranks.is_global_zero:
+            protect(path)
+    except NewerFormatError as error:
+        newer = str(error)
+    except Exception as error:  # the other ranks are waiting
+        failure = f"{type(error).__name__}: {error}"
+    newer, failure = ranks.gather_plain((newer, failure))[0]
+    if newer:
+        raise NewerFormatError(f"{newer} It was not overwritten.")
+    if failure:
+        raise OSError(f"the checkpoint {str(path)!r} could not be written ({failure}): save elsewhere.")
+
+
 def write_by_plugin(
     federation: Federation, running: Any, io: CheckpointIO, checkpoint: dict[str, Any], path: Path, storage_options: Any
 ) -> None:
@@ -132,6 +156,7 @@ def remove_replaced(path: Path) -> None:
 def remove_checkpoint(path: Path, io: CheckpointIO) -> None:
     """Delete an ordinary file, and its clients."""
     with going_on(f"the checkpoint {str(path)!r}"):
+        protect(path)
         directories = directories_for(path)
         if isinstance(io, DurableCheckpointIO):
             for directory in directories:

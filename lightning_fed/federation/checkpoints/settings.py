@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from lightning_fed.federation.checkpoints.descriptions import matches
 from lightning_fed.federation.plan.local_work import LocalWork
 
 # Instructions of Python that load one, by the names of several versions.
@@ -43,6 +44,10 @@ def constructor_settings(instance: object) -> dict[str, Any]:
 OF_SETTINGS = (bool, int, float, str, list, tuple, range, np.ndarray, torch.Tensor)
 
 
+# The classes of the objects that `plain` has described, by name.
+_described: dict[str, type] = {}
+
+
 def plain(value: Any) -> Any:
     """A value, or words that differ if it does: from its ``repr``, else from what its constructor was given."""
     if value is None or isinstance(value, (bool, int, float, str)):
@@ -60,6 +65,7 @@ def plain(value: Any) -> Any:
         return f"{value.__qualname__}{numbers_in(value) or ''}"
     if inspect.isroutine(value) or inspect.isclass(value):
         return value.__qualname__
+    _described[type(value).__name__] = type(value)
     if vars(type(value)).get("__repr__") or not repr(value).startswith("<"):
         return repr(value)
     parameters = inspect.signature(type(value)).parameters
@@ -95,14 +101,25 @@ def data_settings(work: LocalWork, rounds_per_epoch: int, shards: Sequence[np.nd
     }
 
 
+def is_default(kind: str, name: str, text: str) -> bool:
+    """Whether ``text`` may describe the default of an argument of a class; True if the default is unknown."""
+    try:
+        default = inspect.signature(_described[kind]).parameters[name].default
+    except (KeyError, ValueError):
+        return True
+    return default is None or text in (repr(default), str(plain(default)))  # constructors replace None by a value
+
+
 def require_equal(theirs: Mapping[str, Any], mine: Mapping[str, Any], checkpoint: str) -> None:
     """Refuse to go on with other settings than those of the run that was saved.
+
+    Arguments that were added after the checkpoint was written do not invalidate it.
 
     Raises:
         ValueError: naming the first setting that differs, both values and the way out.
     """
     for name, value in mine.items():
-        if name in theirs and theirs[name] != value:
+        if name in theirs and not matches(theirs[name], value, is_default):
             raise ValueError(
                 f"the checkpoint {checkpoint!r} has {name}={theirs[name]!r}, but this run has {value!r}: resume with "
                 "the settings of the run that saved it, or load only its weights with `load_from_checkpoint`."

@@ -17,8 +17,10 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
+from lightning_fed.compat.storage import upgrade_checkpoint, versioned
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
+from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint, choose_checkpoint
 from lightning_fed.federation.checkpoints.saving import remove_checkpoint, remove_replaced, write_checkpoint
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
@@ -99,6 +101,7 @@ class FederationHooks(FederationFacts):
         if self._resumed is not None:
             mine = data_settings(work, rounds, self.shards, order)
             require_equal(self._resumed.header["settings"], mine, str(self._resumed.path))
+            self.federation.epoch_start = self._resumed.epoch_start(rounds)
             self._resumed = None
         self.sampler = self.make_sampler(
             dataloader,
@@ -291,12 +294,15 @@ class FederationHooks(FederationFacts):
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
         """The ordinary file holds the consensus model; the clients' states are written beside it, sharded by rank."""
+        versioned(checkpoint)
         if self.federation.is_set_aside and "optimizer_states" in checkpoint:
             rank_zero_warn(
                 "save_checkpoint: the module has other weights than the federation has trained, as after "
                 "`test(ckpt_path='best')`, so this file has no clients, and no federation can resume from it."
             )
         if "optimizer_states" not in checkpoint or not self.federation.has_bank:
+            if self.is_global_zero:
+                protect(path_of(filepath))
             super().save_checkpoint(checkpoint, filepath, storage_options)
             if self.is_global_zero:
                 remove_replaced(path_of(filepath))
@@ -327,10 +333,13 @@ class FederationHooks(FederationFacts):
     def load_checkpoint(self, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:
         path, clients = choose_checkpoint(self.federation.ranks, self.checkpoint_io, path_of(checkpoint_path))
         checkpoint = super().load_checkpoint(str(path), weights_only=True)
+        upgrade_checkpoint(checkpoint, path)
         checkpoint.get("callbacks", {}).pop(LEFT_OUT, None)
         assert self.lightning_module is not None
         fitting = self.lightning_module.trainer.state.fn == TrainerFn.FITTING
         self._resume = FederationCheckpoint.read(checkpoint, path, clients, self.checkpoint_io, required=fitting)
+        if self._resume is not None and (fitting or self.evaluate != "consensus"):
+            self._resume.migrate(checkpoint, self)
         if fitting:
             guard(checkpoint)
         return checkpoint

@@ -9,15 +9,18 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import IO, TYPE_CHECKING, Any, ClassVar
 
 import torch
 from lightning.pytorch import LightningModule
 from lightning.pytorch.utilities.rank_zero import rank_zero_info, rank_zero_warn
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
+from typing_extensions import Self
 
 from lightning_fed.checks import check_kinds, check_numbers, given
+from lightning_fed.compat.storage import upgrade_checkpoint, versioned
+from lightning_fed.compat.storage.modules import with_current_hyperparameters
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.modules.diffusion.denoisers.adapters import (
     adapter_setting,
@@ -375,13 +378,27 @@ class DiffusionModule(LightningModule):
         self._steps_averaged = self.steps_done
         self.average.update_parameters(self.denoiser)
 
+    @classmethod
+    def load_from_checkpoint(  # type: ignore[override]
+        cls,
+        checkpoint_path: str | Path | IO[bytes],
+        map_location: Any = None,
+        hparams_file: str | Path | None = None,
+        strict: bool | None = None,
+        weights_only: bool | None = None,
+        **kwargs: Any,
+    ) -> Self:
+        """As in Lightning; checkpoints of earlier formats are migrated first."""
+        source = with_current_hyperparameters(checkpoint_path, weights_only)
+        return super().load_from_checkpoint(source, map_location, hparams_file, strict, weights_only, **kwargs)
+
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Refuse weights that would mean something else here.
 
         Raises:
             ValueError: naming the setting.
         """
-        theirs, ours = checkpoint.get(MEANING_KEY, {}), self._meaning()
+        theirs, ours = upgrade_checkpoint(checkpoint).get(MEANING_KEY, {}), self._meaning()
         for name in ("adapter", "parametrisation", "sigma_data"):
             if name in theirs and (value := ours[name]) != theirs[name]:
                 raise ValueError(
@@ -398,6 +415,7 @@ class DiffusionModule(LightningModule):
         if self._trainer is not None and self.trainer.training:
             DiffusionModule.on_train_batch_end(self)
         checkpoint[CLASS_KEY], checkpoint[MEANING_KEY] = type(self).__name__, self._meaning()
+        versioned(checkpoint)
 
 
 class HoldsFrozen(nn.Module):

@@ -15,6 +15,7 @@ from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import nn
 
 from lightning_fed.checks import first_line
+from lightning_fed.compat.storage import upgrade_checkpoint
 from lightning_fed.modules.diffusion.denoisers.adapters import (
     ADAPTER_KEY,
     adapted_network,
@@ -375,7 +376,7 @@ def read_checkpoint(path: str | Path, setting: str) -> dict[str, Any]:
         ) from error
     if not isinstance(checkpoint, dict) or "state_dict" not in checkpoint:
         raise ValueError(f"{setting}={str(path)!r} is no checkpoint of Lightning: it has no state_dict.")
-    return checkpoint
+    return upgrade_checkpoint(checkpoint, path)
 
 
 def _one_line(error: Exception) -> str:

@@ -163,6 +163,7 @@ class MoDeSTStrategy(FederatedStrategy):
             model_bytes=self.bank.row_bytes if self.float_buffers == "mix" else self.bank.rows.row_bytes,
             local_steps=lambda client: work.optimizer_steps_per_round(len(shards[client])),
             seed=self.seed,
+            queues_uploads=self.models.queues_uploads,
         )
 
     def replay(self, rounds: int) -> list[RoundPlan]:
@@ -418,11 +419,13 @@ class Models:
 
     Attributes:
         newest: the one that is evaluated.
+        queues_uploads: of the simulation that chose them, which a resumed run must replay with the same timing.
     """
 
     def __init__(self, initial: list[Tensor]) -> None:
         self.vectors: dict[Model, list[Tensor]] = {SEED_MODEL: initial}
         self.newest = SEED_MODEL
+        self.queues_uploads = True
 
     def replace(self, newest: Model, others: dict[Model, list[Tensor]]) -> None:
         """Forget all but the initial one, and keep these."""
@@ -431,12 +434,12 @@ class Models:
     def state(self) -> dict[str, Any]:
         """For a checkpoint: tensors and plain values."""
         models = [(list(model), vectors) for model, vectors in self.vectors.items()]
-        return {"newest": list(self.newest), "models": models}
+        return {"newest": list(self.newest), "models": models, "queues_uploads": self.queues_uploads}
 
     def load_state(self, state: dict[str, Any]) -> None:
         """Inverse of :meth:`state`."""
         like = self.vectors[SEED_MODEL]
-        self.newest = Model(*state["newest"])
+        self.newest, self.queues_uploads = Model(*state["newest"]), state["queues_uploads"]
         self.vectors = {
             Model(*model): [vector.to(template) for vector, template in zip(vectors, like)]
             for model, vectors in state["models"]

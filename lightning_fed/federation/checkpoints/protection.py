@@ -1,0 +1,37 @@
+"""A checkpoint that this release cannot read is never overwritten or deleted."""
+
+from __future__ import annotations
+
+import uuid
+from pathlib import Path
+
+from lightning.fabric.utilities.cloud_io import get_filesystem
+from lightning.pytorch.utilities.rank_zero import rank_zero_warn
+
+from lightning_fed.federation.checkpoints.durable_files import move, was_written_here
+from lightning_fed.federation.checkpoints.manifest import Manifest, damage, directories_for, files_of, peek
+
+
+def protect(path: Path) -> None:
+    """Call before replacing or deleting a checkpoint: a damaged one is moved to a folder ``damaged-*`` beside it.
+
+    An error instead would stop every run that has fallen back from a damaged ``last.ckpt`` at its next save.
+
+    Raises:
+        NewerFormatError: if a later release wrote it.
+    """
+    filesystem = get_filesystem(path)
+    if not filesystem.isfile(str(path)) or path.is_symlink() or was_written_here(path):
+        return
+    peek(path)
+    if not (wrong := damage(path)):
+        return
+    directories = [
+        directory
+        for directory in directories_for(path)
+        if not (manifest := Manifest.read(directory, insists=True)) or {*files_of(manifest, path.parent)} <= {path}
+    ]  # a renamed checkpoint still needs the others
+    folder = path.with_name(f"damaged-{uuid.uuid4().hex[:8]}")
+    for part in (path, *directories):
+        move(part, folder / part.name)
+    rank_zero_warn(f"the checkpoint {str(path)!r} is damaged ({'; '.join(wrong)}), and was moved to {str(folder)!r}.")
