@@ -10,13 +10,13 @@ import math
 from collections.abc import Sequence
 from itertools import groupby
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from lightning_fed.checks import check_counts, check_flags, given
 from lightning_fed.compression.bit_packing import pack_bits, packed_size, unpack_bits
 from lightning_fed.compression.compressor import Compressor, DenseVector, Scope, join, split
+from lightning_fed.compression.random_numbers import uniform
 
 SUMMED = 4096  # numbers that are added up at once
 
@@ -133,7 +133,7 @@ class Quantize(Compressor):
     def pack(self, rows_CP: Tensor, seeds: Sequence[int]) -> Tensor:
         runs = self._runs
         exact = rows_CP.to(self._exact)
-        draws_CP = torch.stack([_uniform(seed, self.width, self._exact) for seed in seeds]).to(rows_CP.device)
+        draws_CP = torch.stack([uniform(seed, self.width, self._exact, rows_CP.device) for seed in seeds])
         norms, codes = [], []
         for values_CGD, draws_CGD in zip(_by_run(exact, runs), _by_run(draws_CP, runs)):
             norms.append(_norms(values_CGD).to(self.dtype))
@@ -166,13 +166,6 @@ class Quantize(Compressor):
         lower = position.floor()
         # Not floor(position + draw): that sum may round up to the next integer, and a zero would not stay a zero.
         return lower.to(torch.uint8).add_(draws < position - lower)
-
-
-def _uniform(seed: int, count: int, dtype: torch.dtype) -> Tensor:
-    """In [0, 1), float32 or float64 ``[count]``; not drawn where the rows are, so that it does not matter where."""
-    # Not torch.Generator, which takes twice the time and only the lower 32 bits of the seed on a CPU.
-    exact = np.float64 if dtype == torch.float64 else np.float32
-    return torch.from_numpy(np.random.default_rng(seed).random(count, dtype=exact))
 
 
 def _norms(values_CGD: Tensor) -> Tensor:

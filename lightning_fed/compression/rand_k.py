@@ -53,15 +53,15 @@ class RandK(Sparsifier):
         return self.num_kept * self.dtype.itemsize
 
     def pack(self, rows_CP: Tensor, seeds: Sequence[int]) -> Tensor:
-        indices = torch.from_numpy(np.stack([self._draw(seed) for seed in seeds])).to(rows_CP.device)
-        values_CK = rows_CP.gather(1, indices)
+        indices = torch.from_numpy(np.stack([self._draw(seed) for seed in seeds]))
+        values_CK = rows_CP.gather(1, indices.to(rows_CP.device, non_blocking=True))
         if self.unbiased:
             for values, kept, size in zip(values_CK.split(self.kept, dim=1), self.kept, self.blocks):
                 values.mul_(size / kept)
         return join(values_CK)
 
     def unpack(self, message_B: Tensor, seed: int) -> SparseVector:
-        indices = torch.from_numpy(self._draw(seed)).to(message_B.device)
+        indices = torch.from_numpy(self._draw(seed)).to(message_B.device, non_blocking=True)
         return SparseVector(indices, split(message_B, (self.dtype, self.num_kept))[0])
 
     def _draw(self, seed: int) -> np.ndarray:

@@ -60,9 +60,7 @@ class TopK(Sparsifier):
         values, low, counts = split(message_B, *fields)
         indices = low.to(torch.int64)
         if self._num_stretches > 1:
-            starts = torch.arange(self._num_stretches, device=message_B.device) * STRETCH
-            # Told how many there will be, a GPU need not wait for the sum of the counts.
-            indices += starts.repeat_interleave(counts, output_size=self.num_kept)
+            indices.add_(_repeated_indices(counts, self.num_kept), alpha=STRETCH)
         return SparseVector(indices, values)
 
     @property
@@ -73,9 +71,9 @@ class TopK(Sparsifier):
 def top_k_indices(rows_CP: Tensor, k: int) -> Tensor:
     """Where the k entries of largest magnitude are in each row.
 
-    Exact, and the same on every device: of equal magnitudes those of lower index are taken first. Long rows are not
-    sorted: a sample tells a magnitude that a few more than k entries exceed, and the choice is made among these. A
-    sample that misleads costs time, never the result.
+    Exact, and the same on every device: of equal magnitudes those of lower index are taken first. On the CPU, long rows
+    are not sorted: a sample tells a magnitude that a few more than k entries exceed, and the choice is made among
+    these. A sample that misleads costs time, never the result.
 
     Args:
         rows_CP: finite numbers.
@@ -84,6 +82,8 @@ def top_k_indices(rows_CP: Tensor, k: int) -> Tensor:
     Returns:
         int64 ``[C, k]``, ascending.
     """
+    if not _on_cpu(rows_CP):
+        return _top_k_with_static_shapes(rows_CP, k)
     if rows_CP.shape[1] < SAMPLED_WIDTH:
         width = rows_CP.shape[1]
         return _places(largest(rows_CP.abs(), k).flatten()).view(-1, k) % width
@@ -96,9 +96,29 @@ def largest(sizes_CN: Tensor, k: int) -> Tensor:
     chosen = sizes_CN >= threshold
     if int(chosen.count_nonzero()) == k * len(sizes_CN):
         return chosen
+    return _break_ties(sizes_CN, threshold, k)
+
+
+def _break_ties(sizes_CN: Tensor, threshold: Tensor, k: int) -> Tensor:
+    """Mask of the entries above the threshold, filled up to k per row with the first entries equal to it."""
     above, ties = sizes_CN > threshold, sizes_CN == threshold
     missing = k - above.sum(dim=1, keepdim=True)
     return above | (ties & (ties.cumsum(dim=1) <= missing))
+
+
+def _top_k_with_static_shapes(rows_CP: Tensor, k: int) -> Tensor:
+    """No shape or branch depends on the values, so the host never waits for a GPU."""
+    sizes = rows_CP.abs().nan_to_num_(torch.inf, torch.inf)  # NaN would give an index out of range
+    chosen = _break_ties(sizes, kth_largest(sizes, k)[:, None], k)
+    ordinals = torch.arange(1, k + 1, device=rows_CP.device).repeat(len(rows_CP), 1)
+    return torch.searchsorted(chosen.cumsum(dim=1), ordinals)
+
+
+def _repeated_indices(counts: Tensor, total: int) -> Tensor:
+    """Each index i, ``counts[i]`` times."""
+    if _on_cpu(counts):
+        return torch.repeat_interleave(counts, output_size=total)
+    return torch.searchsorted(counts.cumsum(dim=0), torch.arange(total, device=counts.device), right=True)
 
 
 def kth_largest(sizes_CN: Tensor, k: int) -> Tensor:
@@ -162,14 +182,13 @@ def _first_equal(row_P: Tensor, threshold: Tensor, count: int) -> Tensor:
 
 
 def _stretches(row_P: Tensor) -> list[tuple[int, Tensor]]:
-    """Pieces of a row with their starts: on a CPU such as its cache holds, on a GPU, where calls cost more, one."""
-    length = CACHED if _on_cpu(row_P) else len(row_P)
-    return [(number * length, stretch) for number, stretch in enumerate(row_P.split(length))]
+    """Pieces of a row that fit a CPU cache, with their starts."""
+    return [(number * CACHED, stretch) for number, stretch in enumerate(row_P.split(CACHED))]
 
 
 def _places(mask_N: Tensor) -> Tensor:
-    """Indices of what is True; on a CPU with NumPy, which is a few times faster than torch."""
-    return torch.from_numpy(np.flatnonzero(mask_N.numpy())) if _on_cpu(mask_N) else mask_N.nonzero()[:, 0]
+    """Indices of the True entries; NumPy is a few times faster than torch."""
+    return torch.from_numpy(np.flatnonzero(mask_N.numpy()))
 
 
 def _on_cpu(tensor: Tensor) -> bool:

@@ -439,7 +439,7 @@ def test_quantize_rounds_up_as_often_as_it_should() -> None:
 def test_quantize_leaves_levels_alone_whatever_is_drawn(monkeypatch: pytest.MonkeyPatch) -> None:
     row = torch.tensor([[0.0, 0.0, -4.0, 0.0]])
     for draw in (0.0, 1 - 2**-24):
-        monkeypatch.setattr(quantization, "_uniform", lambda seed, count, dtype, draw=draw: torch.full((count,), draw))
+        monkeypatch.setattr(quantization, "uniform", lambda seed, count, *_, draw=draw: torch.full((count,), draw))
         np.testing.assert_array_equal(send(Quantize(4, unbiased=True).bind(one_layer(4), row), row, [0]), row.numpy())
 
 
