@@ -7,12 +7,16 @@ overrides the methods of :class:`~lightning_fed.federation.algorithm.Algorithm`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any, ClassVar, Literal
 
 import numpy as np
+import torch
+from lightning.fabric.plugins import CheckpointIO, ClusterEnvironment
 from lightning.fabric.utilities.optimizer import _optimizers_to_device
 from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.overrides.distributed import _sync_module_states
+from lightning.pytorch.accelerators import Accelerator
+from lightning.pytorch.plugins import Precision
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from typing_extensions import override
@@ -32,8 +36,10 @@ from lightning_fed.federation.rounds.written import take_over_loaded
 from lightning_fed.federation.steps.joint_step import JointStep
 from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.federation.trainer.companion import Companion
+from lightning_fed.federation.trainer.ddp_arguments import COMPONENTS, reject_wrapper_arguments
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.hooks import FederationHooks
+from lightning_fed.federation.trainer.initial_model import broadcast_module
 from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.trainer.settings import (
     check_parts,
@@ -68,7 +74,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             the round and restart it from the mean of the rest of the cohort.
         seed: of cohorts, shuffling, dropout and augmentation; by default that of ``seed_everything``, else 0.
         process_group_backend: of ``torch.distributed``; by default NCCL on GPUs and gloo on CPUs.
-        timeout: seconds that a rank waits for another one.
+        timeout: how long a rank waits for another one, in seconds or as a ``timedelta``.
         start_method: how Lightning starts ranks when no launcher such as torchrun or SLURM has; ``"popen"`` runs the
             script again, and in a notebook stands for ``"fork"``.
         on_peer_loss: ``"raise"``: all ranks must live. ``"drop"``: ranks may die or hang, and the others go on.
@@ -77,6 +83,11 @@ class FederatedStrategy(Algorithm, FederationHooks):
         own_parameters: patterns of the names of parameters that never leave their client, such as ``"head.*"``
             (FedPer), or ``"*norm*"`` together with ``float_buffers="local"`` (FedBN). Algorithms do not see them; the
             consensus model has their mean over clients.
+        accelerator: as in ``DDPStrategy``; an alternative to the Trainer's ``accelerator``.
+        parallel_devices: as in ``DDPStrategy``; an alternative to the Trainer's ``devices``.
+        cluster_environment: as in ``DDPStrategy``; an alternative to the Trainer's ``plugins``.
+        checkpoint_io: as in ``DDPStrategy``; an alternative to the Trainer's ``plugins``.
+        precision_plugin: as in ``DDPStrategy``; an alternative to the Trainer's ``precision``.
         **unknown: there are no others.
 
     Raises:
@@ -99,6 +110,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         "ping_timeout",
         "on_peer_loss",
         "clock",
+        *COMPONENTS,
     )
 
     def __init__(
@@ -119,15 +131,22 @@ class FederatedStrategy(Algorithm, FederationHooks):
         on_nonfinite: Literal["raise", "drop"] = "raise",
         seed: int | None = None,
         process_group_backend: str | None = None,
-        timeout: float = 1800.0,
+        timeout: float | timedelta = 1800.0,
         start_method: Literal["popen", "spawn", "fork", "forkserver"] = "popen",
         on_peer_loss: Literal["raise", "drop"] = "raise",
         ping_timeout: float = 5.0,
         clock: VirtualClock | None = None,
         own_parameters: str | list[str] | None = None,
+        *,
+        accelerator: Accelerator | None = None,
+        parallel_devices: list[torch.device] | None = None,
+        cluster_environment: ClusterEnvironment | None = None,
+        checkpoint_io: CheckpointIO | None = None,
+        precision_plugin: Precision | None = None,
         **unknown: Any,
     ) -> None:
         if unknown:
+            reject_wrapper_arguments(unknown)
             check_known(unknown, constructor_settings(self))
         check_work(local_epochs, local_steps)
         check_counts_or("pass", rounds_per_epoch=rounds_per_epoch)
@@ -168,6 +187,11 @@ class FederatedStrategy(Algorithm, FederationHooks):
             start_method,
             on_peer_loss,
             ping_timeout,
+            accelerator=accelerator,
+            parallel_devices=parallel_devices,
+            cluster_environment=cluster_environment,
+            checkpoint_io=checkpoint_io,
+            precision_plugin=precision_plugin,
         )
         self.fit = Fit(federation, self._begin_algorithm)
         self._bank_of: tuple[LightningModule, Trainer] | None = None
@@ -221,7 +245,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             if not (self.peers.has_returned and self._resume):  # which may have found a newer checkpoint
                 self.peers.require_equal_start(self.lightning_module)
         elif self.world_size > 1 and not self.is_elastic:
-            _sync_module_states(self.lightning_module)
+            broadcast_module(self.lightning_module, self.federation.ranks)
         self._setup_clients(trainer, fitting)
         if fitting:
             self.setup_optimizers(trainer)
@@ -235,6 +259,12 @@ class FederatedStrategy(Algorithm, FederationHooks):
             _optimizers_to_device(self.optimizers, self.root_device)
             self._setup_training(trainer)
         self.fit.evaluation = Evaluation(self.federation, self.lightning_module, self.batch_to_device)
+
+    @override
+    def teardown(self) -> None:
+        if self.federation.has_bank:
+            self.bank.own.stop_tracking()
+        super().teardown()
 
     def _setup_clients(self, trainer: Trainer, fitting: bool) -> None:
         """Make the rows, keep those of an earlier fit that this one continues, or read them from a checkpoint."""

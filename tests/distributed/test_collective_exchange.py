@@ -11,6 +11,7 @@ import torch.distributed as dist
 from exchange_contract import check_exchange
 from ranks import run_ranks
 
+from lightning_fed.federation.exchange import collective
 from lightning_fed.federation.exchange.collective import CollectiveExchange
 from lightning_fed.federation.exchange.mixing import COLUMNS_PER_BLOCK
 from lightning_fed.federation.plan.layout import Layout
@@ -49,3 +50,20 @@ def meet_while_a_mean_is_under_way() -> None:
 @pytest.mark.parametrize("world_size", [2, 4])
 def test_nobody_waits_for_a_mean_that_is_under_way(world_size: int) -> None:
     run_ranks(world_size, meet_while_a_mean_is_under_way)
+
+
+def mix_a_star_in_blocks():
+    rank = int(os.environ["RANK"])
+    dist.init_process_group("gloo", rank=rank, world_size=3)
+    collective.REMOTE_BLOCK_BYTES = 160
+    weights = np.array([[2, 1, 1], [1, 3, 0], [1, 0, 3]]) / 4
+    rows = torch.arange(300.0).view(3, 100)
+    mine = rows[[rank]]
+    CollectiveExchange(Layout(3, 3), rank, dist.group.WORLD).mix_(mine, weights)
+    assert torch.equal(mine[0], torch.from_numpy(weights[rank]).float() @ rows)
+    dist.barrier()
+
+
+@pytest.mark.integration
+def test_ranks_of_different_degree_split_large_models_alike():
+    run_ranks(3, mix_a_star_in_blocks)

@@ -35,6 +35,7 @@ from lightning_fed.federation.clients.values import (
     number_of,
     to_plain,
 )
+from lightning_fed.federation.clients.write_tracker import WriteTracker
 
 # Attributes of torch and Lightning, and what an algorithm tells the client whose turn it is.
 NOT_OWN = {*vars(LightningModule()), "client_context"}
@@ -60,7 +61,12 @@ class Place:
 
     def get(self) -> Any:
         value = self.store.get(self.key, ABSENT)
-        return value.data if self.is_frozen else value
+        return value.detach() if self.is_frozen else value
+
+    @property
+    def stored(self) -> Any:
+        """The object itself, also of a parameter."""
+        return self.store.get(self.key)
 
     def mark(self) -> tuple[int, ...]:
         """Differs if the tensor there was replaced or written into."""
@@ -116,6 +122,8 @@ class OwnValues:
         self._few_before = torch.empty(0)
         self._copies: dict[str, tuple[Place, Any]] = {}  # of all that can change in place
         self._gathered: set[str] = set()  # lists to which steps add results
+        self._tracker = WriteTracker()  # its baselines are the copies
+        self._trusts_tracker = False  # the first turn compares values, which also finds writes by custom kernels
         self.looks = self._is_due = False
         self.keeps = True
 
@@ -159,6 +167,7 @@ class OwnValues:
             self._put_begin()
         if self.keeps and (self._has_changed() or (self.looks and self._copies)):
             self._find(client)
+        self._trusts_tracker |= self.keeps and bool(self._copies)
 
     def keep(self, client: int) -> None:
         """Keep what is known to be this client's own; it stays bound."""
@@ -178,6 +187,7 @@ class OwnValues:
     def _remember(self) -> None:
         """Keep what the module is before anybody's turn."""
         self._is_due = False
+        were_clean = self._tensors_are_clean()
         if self.looks:
             self._tensors = [place for place in self._find_tensors() if place.name not in self.places]
             mutable = [
@@ -187,32 +197,67 @@ class OwnValues:
                 if name_in(prefix, key) not in self.places.keys() | self._gathered and is_mutable(space[key])
             ]
             self._copies = {place.name: (place, self._copy(place)) for place in [*self._tensors, *mutable]}
-        self._note()
+        self._note(were_clean)
 
     def _copy(self, place: Place) -> Any:
+        if place.name in self._copies and self._is_clean(place):
+            return self._copies[place.name][1]
+        self._tracker.track(place.name, place.stored)
         if place.is_frozen and not self._copies_frozen:
-            return float(place.get().double().sum())
+            return place.get().double().sum()
         return copied(place.get())
 
-    def _note(self) -> None:
+    def _is_clean(self, place: Place) -> bool:
+        """Whether a value on a GPU is known to equal its copy, so that the host need not wait for a comparison."""
+        is_trusted = self._trusts_tracker or (place.is_frozen and not self._copies_frozen)
+        return is_trusted and self._tracker.is_clean(place.name, place.stored)
+
+    def _tensors_are_clean(self) -> bool:
+        return all(place.stored is None or self._is_clean(place) for place in self._tensors)
+
+    def verify_tracking(self) -> None:
+        """At the end of an epoch, check the values that were assumed to be unchanged.
+
+        Raises:
+            ValueError: if one has changed, because clients have then shared it.
+        """
+        shared = {name: place.stored for name, (place, _) in self._copies.items() if name not in self.places}
+        missed = self._tracker.missed_writes(shared) if self._trusts_tracker else []
+        self._tracker.close()
+        if missed:
+            raise ValueError(
+                f"{missed[0]!r} was modified on the GPU by an operation that torch does not record, such as a custom "
+                "kernel, so clients have shared it. Call torch.autograd.graph.increment_version(tensor) after the "
+                "write, or register the tensor as a persistent buffer."
+            )
+
+    def stop_tracking(self) -> None:
+        """The fit has ended, possibly with an exception."""
+        self._is_due = False
+        self._tracker.close()
+
+    def _note(self, were_clean: bool) -> None:
         """What is cheap to compare."""
         if not is_unchanged(self._compared, self._before):  # to compare takes less than to copy
             self._before = [*map(dict, self._compared)]
         if self._marks != (marks := [place.mark() for place in self._tensors]):
             self._marks = marks
             self._few = [few_of(place.get()) for place in self._tensors if place.get() is not None]
+        elif were_clean:
+            return
         self._few_before = self._few_now()
 
     def _few_now(self) -> Tensor:
         return torch.cat(self._few) if self._few else torch.empty(0)
 
+    def _few_differ(self) -> bool:
+        return not self._tensors_are_clean() and not equal(self._few_now(), self._few_before)
+
     def _has_changed(self) -> bool:
         """Whether an attribute is another object than before, or a tensor was written into."""
         if not is_unchanged(self._compared, self._before):
             return True
-        return bool(self._tensors) and (
-            self._marks != [place.mark() for place in self._tensors] or not equal(self._few_now(), self._few_before)
-        )
+        return bool(self._tensors) and (self._marks != [place.mark() for place in self._tensors] or self._few_differ())
 
     def _find(self, client: int) -> None:
         """Find what has changed in this client's turn.
@@ -226,16 +271,17 @@ class OwnValues:
                 if space.get(key, ABSENT) is not (old := before.get(key, ABSENT)):
                     self._compare(Place(name_in(prefix, key), space, key), old, client, is_assigned=True)
         written = [place.name for place, before in zip(self._tensors, self._marks) if place.mark() != before]
-        looks = self.looks or not equal(self._few_now(), self._few_before)
+        looks = self.looks or self._few_differ()
         for name in [*self._copies] if looks else written:
-            self._compare(*self._copies[name], client)
+            if not self._is_clean(self._copies[name][0]):
+                self._compare(*self._copies[name], client)
         if {id(part) for part in self._module.modules()} != self._modules:
             raise ValueError(
                 f"a training step of {type(self._module).__name__} has put a new module in the place of another, which "
                 "clients of a rank would share: copy its weights into the old one, with load_state_dict."
             )
         self._tensors = [place for place in self._tensors if place.name not in self.places]
-        self._note()
+        self._note(self._tensors_are_clean())
 
     def _compare(self, place: Place, old: Any, client: int, is_assigned: bool = False) -> None:
         """Let a value be each client's own, if it is no longer what it was; see :func:`is_state`."""
@@ -244,7 +290,7 @@ class OwnValues:
             return
         _, old = self._copies.get(name, (place, old))
         if place.is_frozen and not self._copies_frozen:
-            if old != float(new.double().sum()):
+            if old != new.double().sum():
                 raise ValueError(
                     f"{name!r} has requires_grad=False, but a training step has changed it, so each client needs its "
                     "own; there are too many frozen parameters to keep them apart. Put what changes into buffers, or "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cached_property
+from datetime import timedelta
 
 import numpy as np
 import torch
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from lightning_fed.federation.exchange.exchange import Exchange, SharedMessages
 from lightning_fed.federation.exchange.mixing import MixingPlan, columns_per_block
+from lightning_fed.federation.exchange.process_groups import background_group, communication_device
 from lightning_fed.federation.exchange.ranks import all_gather_single
 from lightning_fed.federation.plan.layout import Layout
 
@@ -23,37 +24,42 @@ class CollectiveExchange(Exchange):
 
     Rows travel point to point, once for each rank that needs them, only along edges that cross ranks.
 
+    NCCL runs on its own stream, which starts after the work queued so far; ``wait()`` orders the current stream after
+    it. So a buffer in flight must stay referenced and unchanged until then, and be read only afterwards.
+
     Args:
         layout: which host has which clients.
         host: the host of this rank.
         group: the process group of one rank per host, in host order.
+        device: the training device of this rank.
+        timeout: the timeout of transfers that overlap with training; by default torch's.
     """
 
-    def __init__(self, layout: Layout, host: int, group: dist.ProcessGroup) -> None:
+    def __init__(
+        self,
+        layout: Layout,
+        host: int,
+        group: dist.ProcessGroup,
+        *,
+        device: torch.device | None = None,
+        timeout: timedelta | None = None,
+    ) -> None:
         super().__init__(layout, host)
         self.group = group
-        self._stages_on_cpu = dist.get_backend(group) == "gloo"
+        self._device = device or torch.device("cuda" if dist.get_backend(group) == "nccl" else "cpu")
+        self._timeout = timeout
 
-    @cached_property
+    @property
     def _background(self) -> dist.ProcessGroup:
-        """For what is under way while ranks meet for other things, which would wait behind it in one connection."""
-        device = torch.device("cpu" if self._stages_on_cpu else "cuda")
-        group = dist.new_group(
-            dist.get_process_group_ranks(self.group),
-            timeout=self.group._get_backend(device).options._timeout,
-            backend=dist.get_backend(self.group),
-            use_local_synchronization=True,
-        )
-        assert isinstance(group, dist.ProcessGroup)
-        return group
+        return background_group(self.group, self._timeout)
 
     def sum(self, tensor: Tensor) -> Tensor:
-        travelling = tensor.to(self._wire(tensor))
+        travelling = tensor.to(self._wire(self.group))
         dist.all_reduce(travelling, group=self.group)
         return travelling.to(tensor.device)
 
     def begin_sum(self, tensor: Tensor) -> Callable[[], Tensor]:
-        travelling = tensor.to(self._wire(tensor))
+        travelling = tensor.to(self._wire(self._background))
         work = dist.all_reduce(travelling, group=self._background, async_op=True)
 
         def receive() -> Tensor:
@@ -104,7 +110,9 @@ class CollectiveExchange(Exchange):
 
         Gloo has collectives for this, but its all-to-all first sends and then receives, in twice the time of a link.
         """
-        sent = [part.to(self._wire(part)) for part in parts]
+        distinct = {id(part): part for part in parts}  # a message for all hosts is staged once
+        staged = {key: part.to(self._wire(group)) for key, part in distinct.items()}
+        sent = [staged[id(part)] for part in parts]
         received = [part if host == self.host else torch.empty_like(part) for host, part in enumerate(sent)]
         operations = [
             dist.P2POp(operation, tensors[peer], group=group, group_peer=peer)
@@ -121,7 +129,7 @@ class CollectiveExchange(Exchange):
         return receive
 
     def _mix(self, rows_CP: Tensor, plan: MixingPlan) -> None:
-        row_bytes = rows_CP.element_size() * max(plan.remote, 1)
+        row_bytes = rows_CP.element_size() * max(plan.most_remote, 1)  # sender and receiver must split alike
         width = min(rows_CP.shape[1], max(REMOTE_BLOCK_BYTES // row_bytes, 1))
         step = columns_per_block(rows_CP)
         for block in rows_CP.split(max(width, 1), dim=1):
@@ -147,7 +155,7 @@ class CollectiveExchange(Exchange):
     def _gather(self, messages_CB: Tensor) -> Callable[[], Tensor]:
         """Begin to give every host the messages of all; the result waits, and returns them ``[N, B]``."""
         sizes = [len(self.layout.clients_of(host)) for host in range(self.layout.num_hosts)]
-        mine = nn.functional.pad(messages_CB, (0, 0, 0, max(sizes) - len(messages_CB))).to(self._wire(messages_CB))
+        mine = nn.functional.pad(messages_CB, (0, 0, 0, max(sizes) - len(messages_CB))).to(self._wire(self.group))
         everyone = mine.new_empty((len(sizes) * len(mine), mine.shape[1]))
         work = all_gather_single(everyone, mine, group=self.group, async_op=True)
         self.wire_bytes += messages_CB.numel() * (len(sizes) - 1)
@@ -161,7 +169,7 @@ class CollectiveExchange(Exchange):
 
     def _swap(self, block: Tensor, plan: MixingPlan, dtype: torch.dtype) -> Callable[[], Tensor]:
         """Begin to send what the peers need of a block; the result waits, and returns their rows ``[H, columns]``."""
-        received = torch.empty((plan.remote, block.shape[1]), dtype=dtype, device=self._wire(block))
+        received = torch.empty((plan.remote, block.shape[1]), dtype=dtype, device=self._wire(self.group))
         operations = []
         for peer, part in zip(plan.receive, received.split(list(plan.receive.values()))):
             operations.append(dist.P2POp(dist.irecv, part, group=self.group, group_peer=peer))
@@ -177,11 +185,8 @@ class CollectiveExchange(Exchange):
 
         return receive
 
-    def _wire(self, tensor: Tensor) -> torch.device:
-        """Where the backend takes tensors from."""
-        if self._stages_on_cpu:
-            return torch.device("cpu")
-        return tensor.device if tensor.is_cuda else torch.device("cuda", torch.cuda.current_device())
+    def _wire(self, group: dist.ProcessGroup) -> torch.device:
+        return communication_device(self._device, group)
 
 
 def begin(operations: list[dist.P2POp]) -> Callable[[], None]:

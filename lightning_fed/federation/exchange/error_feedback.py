@@ -151,6 +151,7 @@ def all_finite(vectors_CP: Tensor, exchange: Exchange) -> Callable[[], bool]:
     """
     # The sum of finite numbers may overflow; such a step is no use either.
     finite = torch.isfinite(vectors_CP.sum(dim=1))
-    vectors_CP[~finite] = 0
+    if not vectors_CP.is_cpu or not finite.all():  # on a GPU, the extra pass is cheaper than waiting for the answer
+        vectors_CP.masked_fill_(~finite.unsqueeze(1), 0)
     shared = exchange.share(finite.unsqueeze(1).to(torch.uint8), exchange.everyone)
     return lambda: bool(shared.receive().all())

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from lightning_fed.federation.clients.logs import LogEntry, Logs
+from lightning_fed.federation.exchange.process_groups import communication_device
 
 SHORT_TEXT = 2048  # bytes
 # Where torch has this name, its older one warns.
@@ -58,7 +59,7 @@ class Ranks:
         """
         if self.world_size == 1:
             return [value]
-        device = self.device if dist.get_backend() == "nccl" else torch.device("cpu")
+        device = communication_device(self.device)
         return [json.loads(text) for text in gather_texts(json.dumps(value), device)]
 
     def gather_files(self, contents: dict[str, Any]) -> dict[str, Any]:
@@ -71,7 +72,7 @@ class Ranks:
             return contents
         written = BytesIO()
         torch.save(contents, written)
-        device = self.device if dist.get_backend() == "nccl" else torch.device("cpu")
+        device = communication_device(self.device)
         files: dict[str, Any] = {}
         for content in gather_bytes(written.getvalue(), device):
             files |= torch.load(BytesIO(content), map_location="cpu", weights_only=True)

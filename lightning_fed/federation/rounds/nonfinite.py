@@ -16,6 +16,9 @@ def settle_nonfinite(federation: Federation) -> None:
         RuntimeError: naming the clients and the round.
     """
     bank, exchange = federation.bank, federation.exchange
+    # A sum is finite only if all its terms are. This keeps the usual case to one host synchronization.
+    if not exchange.sum(cohort_sums(federation)[1].isfinite().logical_not().sum().reshape(1)).item():
+        return
     bad_here = np.zeros(len(bank.present))
     bad_here[nonfinite_slots(federation)] = 1
     clients = np.flatnonzero(exchange.gather_rows(bad_here))
@@ -60,15 +63,21 @@ def forget(federation: Federation, client: int) -> None:
         federation.state.forget(client)
 
 
-def nonfinite_slots(federation: Federation) -> list[int]:
-    """Which rows of this rank's part of the cohort are not finite."""
+def cohort_sums(federation: Federation) -> tuple[list[int], torch.Tensor]:
+    """The slots of this rank's part of the cohort, and the sum of the row in each."""
     bank, rows = federation.bank, federation.bank.rows.matrix
     slots = [bank.slot(client) for client in federation.exchange.share_of(federation.cohort).tolist()]
-    if not slots:
-        return []
+    if slots == list(range(len(slots))):
+        return slots, rows[: len(slots)].sum(dim=1)
+    return slots, torch.stack([rows[slot].sum() for slot in slots])
+
+
+def nonfinite_slots(federation: Federation) -> list[int]:
+    """Which rows of this rank's part of the cohort are not finite."""
     # A sum is not finite if an entry is not, and costs a tenth of torch.isfinite; a sum may also overflow, so the few
     # suspects are looked at entry by entry.
-    sums = rows.sum(dim=1) if slots == list(range(len(rows))) else torch.stack([rows[slot].sum() for slot in slots])
+    slots, sums = cohort_sums(federation)
+    rows = federation.bank.rows.matrix
     suspects = [slots[index] for index in (~torch.isfinite(sums)).nonzero().squeeze(1).tolist()]
     return [slot for slot in suspects if not bool(torch.isfinite(rows[slot]).all())]
 

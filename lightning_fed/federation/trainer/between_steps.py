@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from lightning_fed.federation.clients.own_values import MOST
-from lightning_fed.federation.clients.seal import Seal
+from lightning_fed.federation.clients.seal import DeviceSeal, Seal, seal_of
 from lightning_fed.federation.clients.values import mark
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
@@ -37,7 +37,8 @@ class BetweenSteps:
     def __init__(self, federation: Federation, module: LightningModule) -> None:
         self.federation, self.module = federation, module
         self._is_seen = True  # there are callbacks that may look
-        self._sealed: tuple[int | None, Seal, list[tuple[int, ...]]] | None = None  # a client, and what it was
+        self._sealed: tuple[int | None, Seal | DeviceSeal, list[tuple[int, ...]]] | None = None  # a client, as it was
+        self._was_written: Tensor | bool = False  # a GPU's answer is read at the end of the epoch or before a save
         self._kept_aside = WeightsKeptAside(module)
         self._minibatch: list[tuple[int, int]] = []
         self._last: Any = ()
@@ -49,6 +50,8 @@ class BetweenSteps:
             ValueError: if privacy would not cover what clients' steps have changed, or clients share something.
         """
         bank = self.federation.bank
+        if self.federation.consensus_is_shown:
+            self.end_epoch()
         self._look_aside(is_within_step=True)
         if self.federation.algorithm.hides_clients:
             bank.hide_clients()
@@ -59,17 +62,26 @@ class BetweenSteps:
                     "checkpoint of weights has."
                 )
             if not self.federation.consensus_is_shown:  # else what is written becomes every client's
-                self._sealed = None, Seal(bank.consensus), []
+                self._sealed = None, seal_of(bank.consensus), []
             return
         is_one_of_many = len(bank.present) > 1 and not bank.one_model and not self.federation.consensus_is_shown
         if self._is_seen and bank.own.looks and is_one_of_many:
             bank.absorb()  # what the client's own step has put in the place of its tensors
             self._seal_client()
 
+    def end_epoch(self) -> None:
+        """Run the checks that need a host synchronization.
+
+        Raises:
+            ValueError: if a write during the epoch reached the wrong clients.
+        """
+        self._raise_if_written()
+        self.federation.bank.own.verify_tracking()
+
     def _seal_client(self) -> None:
         bank = self.federation.bank
         vectors = [rows.bound for rows in bank.matrices] + self._frozen()
-        self._sealed = bank.bound, Seal(vectors), self._marks()
+        self._sealed = bank.bound, seal_of(vectors), self._marks()
 
     def _look_aside(self, is_within_step: bool) -> None:
         federation, bank = self.federation, self.federation.bank
@@ -139,6 +151,7 @@ class BetweenSteps:
             ValueError: as :meth:`check`.
         """
         self._check_client()
+        self._raise_if_written()
         yield
         if self._sealed is not None:
             self._sealed = None  # for the consensus model, which all may write into
@@ -150,7 +163,14 @@ class BetweenSteps:
             return
         _, seal, marks_then = self._sealed
         self.federation.bank.absorb()
-        if seal.is_broken() or (marks_then and marks_then != self._marks()):
+        is_marked = bool(marks_then) and marks_then != self._marks()
+        self._was_written = is_marked or self._was_written | seal.is_broken()
+        if self._was_written is True:
+            self._raise_if_written()
+
+    def _raise_if_written(self) -> None:
+        was_written, self._was_written = self._was_written, False
+        if was_written:
             raise ValueError(
                 "a callback has written weights, buffers or an optimizer's state in on_train_batch_start or "
                 "on_train_batch_end, which are called once for all clients of a rank, so one of them alone has "

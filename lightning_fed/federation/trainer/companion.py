@@ -217,6 +217,7 @@ class Companion(EngineCallback):
             )
         else:
             cut_round(federation, is_last=trainer.should_stop or 0 < trainer.max_steps <= trainer.global_step)
+        self.fit.between_steps.end_epoch()
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.state.fn != "fit" or trainer.sanity_checking:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import atexit
 from datetime import timedelta
 from typing import Any, Literal
 
+import torch.distributed as dist
 from lightning.fabric.plugins import CheckpointIO
 from lightning.fabric.plugins.environments import LightningEnvironment
 from lightning.fabric.utilities.imports import _IS_INTERACTIVE
@@ -14,7 +16,6 @@ from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.strategies.strategy import _ForwardRedirection
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.rank_zero import rank_zero_warn
-from torch.distributed.device_mesh import init_device_mesh
 from typing_extensions import override
 
 from lightning_fed.checks import check_choice, check_counts, check_seconds, given
@@ -24,9 +25,11 @@ from lightning_fed.federation.elastic.exchange import ElasticExchange
 from lightning_fed.federation.elastic.peers import ElasticRanks, Peers
 from lightning_fed.federation.exchange.collective import CollectiveExchange
 from lightning_fed.federation.exchange.loopback import LoopbackExchange
+from lightning_fed.federation.exchange.process_groups import destroy_groups, federation_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.layout import Layout
+from lightning_fed.federation.trainer.ddp_arguments import check_components
 from lightning_fed.federation.trainer.elastic_launcher import ElasticScriptLauncher
 from lightning_fed.federation.trainer.parent_script import part_from_parent
 from lightning_fed.federation.trainer.ray_workers import join_ray
@@ -44,10 +47,11 @@ class FederationProcesses(DDPStrategy):
         num_clients: clients of the federation, N; by default one a host (a rank, or ``ranks_per_client`` ranks).
         ranks_per_client: ranks that train one client together.
         process_group_backend: of ``torch.distributed``; by default NCCL on GPUs and gloo on CPUs.
-        timeout: seconds that a rank waits for another one.
+        timeout: how long a rank waits for another one, in seconds or as a ``timedelta``.
         start_method: how Lightning starts ranks when no launcher such as torchrun or SLURM has.
         on_peer_loss: ``"raise"``: all ranks must live. ``"drop"``: those that live go on (an *elastic* federation).
         ping_timeout: seconds in which a living rank of an elastic federation answers.
+        **components: the accelerator, devices and plugins that ``DDPStrategy`` accepts.
     """
 
     def __init__(
@@ -56,14 +60,17 @@ class FederationProcesses(DDPStrategy):
         num_clients: int | None,
         ranks_per_client: int,
         process_group_backend: str | None,
-        timeout: float,
+        timeout: float | timedelta,
         start_method: Literal["popen", "spawn", "fork", "forkserver"],
         on_peer_loss: Literal["raise", "drop"],
         ping_timeout: float,
+        **components: Any,
     ) -> None:
         check_choice("on_peer_loss", on_peer_loss, "raise", "drop")
         check_choice("start_method", start_method, "popen", "spawn", "fork", "forkserver")
         check_counts(ranks_per_client=ranks_per_client, **given(num_clients=num_clients))
+        check_components(components)
+        timeout = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         check_seconds(timeout=timeout, ping_timeout=ping_timeout)
         check_backend(process_group_backend)
         if on_peer_loss == "drop" and ranks_per_client > 1:
@@ -76,6 +83,7 @@ class FederationProcesses(DDPStrategy):
             process_group_backend=process_group_backend,
             timeout=timedelta(seconds=timeout),
             start_method=start_method,
+            **components,
         )
         self._forward_redirection = _ForwardRedirection()
         self._num_clients = num_clients
@@ -167,15 +175,17 @@ class FederationProcesses(DDPStrategy):
         if self.is_elastic:
             self._meet_peers(layout)
             return
+        starts_group = not dist.is_initialized()
         super().setup_distributed()
+        if starts_group and ":nccl" in dist.get_backend():  # Lightning does this only for the plain name "nccl"
+            atexit.register(destroy_groups)
+        hosts, replicas = federation_groups(layout, self.root_device, self._timeout)
         if isinstance(known, CollectiveExchange) and known.layout == layout:
+            known.group, federation.ranks.replicas = hosts, replicas  # new ones, if the user destroyed the old
             return
-        shape, names = (layout.num_hosts, layout.ranks_per_client), ("client", "replica")
-        mesh = init_device_mesh(self.root_device.type, shape, mesh_dim_names=names)
-        replicas = mesh.get_group("replica") if self.ranks_per_client > 1 else None
         federation.ranks = Ranks(self.global_rank, self.world_size, self.root_device, replicas)
         federation.exchange = CollectiveExchange(
-            layout, layout.host_of_rank(self.global_rank), mesh.get_group("client")
+            layout, layout.host_of_rank(self.global_rank), hosts, device=self.root_device, timeout=self._timeout
         )
 
     def _meet_peers(self, layout: Layout) -> None:

@@ -60,7 +60,7 @@ def check_vectorized(local_step: LocalStep) -> None:
     if local_step.hooks_in_use:
         raise CannotVectorize(f"{local_step.hooks_in_use[0]} looks into the local step of a single client")
     for rule in federation.rules:
-        if rule.takes_second_pass and not rule.works_on_waves:
+        if not rule.is_vectorizable:
             raise CannotVectorize(f"{type(rule).__name__} is a local rule for single clients (works_on_waves=False)")
     if local_step.gradient_step is None:
         optimizer = federation.bank.training.optimizers[0]
@@ -238,7 +238,11 @@ class Trial:
         if self.local_step.device.type != "cuda" or self.bank.rows.matrix.dtype != torch.float32:
             return False
         convolves = any(isinstance(part, nn.modules.conv._ConvNd) for part in self.module.modules())
-        return torch.backends.cuda.matmul.allow_tf32 or (convolves and torch.backends.cudnn.allow_tf32)
+        backends: Any = torch.backends
+        matmul, cudnn = backends.cuda.matmul, backends.cudnn
+        if hasattr(matmul, "fp32_precision"):  # from torch 2.9 on; once it is set, reading allow_tf32 raises
+            return matmul.fp32_precision == "tf32" or (convolves and cudnn.conv.fp32_precision == "tf32")
+        return matmul.allow_tf32 or (convolves and cudnn.allow_tf32)
 
     def _marks_of_module(self) -> dict[str, Any]:
         """Of what clients share in the module, marks that differ if a step has changed it."""

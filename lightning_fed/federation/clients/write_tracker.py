@@ -1,0 +1,105 @@
+"""Tells on the host that a GPU tensor is unchanged; comparing its values would make the host wait for the GPU.
+
+In-place operations increment a tensor's version counter, except through ``tensor.data``, which momentum teachers and
+target networks commonly use. So while GPU tensors are tracked, ``Tensor.data`` also counts the accesses to their
+storage. A tensor with the same version and the same count has not been written by an ordinary torch operation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_fed.federation.clients.seal import checksum
+from lightning_fed.federation.clients.values import CONSTANTS, MAPPINGS, inner_of, is_container, mark
+
+
+class WriteTracker:
+    """Tracks GPU tensors, and containers of them, by name. Other values are cheap to compare and are not tracked."""
+
+    def __init__(self) -> None:
+        self._stamps: dict[str, Any] = {}
+        self._checksums: dict[str, Tensor] = {}
+        self._accesses: dict[int, int] = {}  # by storage address
+        self._patch: ExitStack | None = None
+
+    def track(self, name: str, value: Any) -> None:
+        """Take the present contents of a value as its baseline."""
+        if not is_trackable(value):
+            self._stamps.pop(name, None)
+            return
+        self._stamps[name], self._checksums[name] = self._stamp(value), total_checksum(value)
+        if self._patch is None:
+            self._patch = ExitStack()
+            self._patch.enter_context(counting_data_accesses(self._accesses))
+
+    def is_clean(self, name: str, value: Any) -> bool:
+        """Whether a value is known to equal its baseline. False means that it has to be compared."""
+        return name in self._stamps and is_trackable(value) and self._stamps[name] == self._stamp(value)
+
+    def missed_writes(self, values: Mapping[str, Any]) -> list[str]:
+        """Names of values that count as clean but have changed, as by a custom kernel. Synchronizes once."""
+        names = [name for name, value in values.items() if self.is_clean(name, value)]
+        changed = [total_checksum(values[name]) != self._checksums[name] for name in names]
+        flags = torch.stack([flag.to(changed[0].device) for flag in changed]).tolist() if names else []
+        return [name for name, flag in zip(names, flags) if flag]
+
+    def close(self) -> None:
+        """Forget all baselines and restore ``Tensor.data``."""
+        if self._patch is not None:
+            self._patch.close()
+        self._stamps, self._checksums, self._accesses, self._patch = {}, {}, {}, None
+
+    def _stamp(self, value: Any) -> Any:
+        if isinstance(value, Tensor):
+            return mark(value), self._accesses.setdefault(value.untyped_storage().data_ptr(), 0)
+        if type(value) in CONSTANTS:
+            return value
+        return [*value] if type(value) in MAPPINGS else [], [*map(self._stamp, inner_of(value))]
+
+
+def is_trackable(value: Any) -> bool:
+    """Whether a value holds GPU tensors with version counters, and otherwise only constants."""
+    if isinstance(value, Tensor):
+        return is_plain_gpu_tensor(value) and not value.is_inference()
+    variable = [inner for inner in inner_of(value) if type(inner) not in CONSTANTS] if is_container(value) else []
+    return bool(variable) and all(map(is_trackable, variable))
+
+
+def total_checksum(value: Any) -> Tensor:
+    """Checksum over all tensors of a trackable value."""
+    if isinstance(value, Tensor):
+        return checksum(value)
+    parts = [total_checksum(inner) for inner in inner_of(value) if type(inner) not in CONSTANTS]
+    return torch.stack([part.to(parts[0].device) for part in parts]).sum()
+
+
+def is_plain_gpu_tensor(tensor: Tensor) -> bool:
+    return type(tensor) in (Tensor, torch.nn.Parameter) and tensor.is_cuda and tensor.layout == torch.strided
+
+
+@contextmanager
+def counting_data_accesses(accesses: dict[int, int]) -> Iterator[None]:
+    """Count each ``tensor.data`` whose storage address is a key of ``accesses``."""
+    tensor_class: Any = Tensor
+    original, is_inherited = tensor_class.data, "data" not in vars(Tensor)
+
+    def data(tensor: Tensor) -> Any:
+        if is_plain_gpu_tensor(tensor):
+            with suppress(RuntimeError):  # tensors under vmap have no storage
+                if (address := tensor.untyped_storage().data_ptr()) in accesses:
+                    accesses[address] += 1
+        return original.__get__(tensor)
+
+    tensor_class.data = property(torch.compiler.disable(data), original.__set__)
+    try:
+        yield
+    finally:
+        if is_inherited:
+            del tensor_class.data
+        else:
+            tensor_class.data = original
