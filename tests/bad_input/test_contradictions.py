@@ -98,7 +98,7 @@ from lightning_fed.sharpness import RhoSteps
         (lambda: EControlStrategy(compressor=Quantize(4, unbiased=True)), "compressor= error_feedback='econtrol'"),
         (lambda: EControlStrategy(participation=UniformSample(2)), "participation=UniformSample"),
         (lambda: EControlStrategy(on_peer_loss="drop"), "on_peer_loss='drop'"),
-        (lambda: EControlStrategy(local_steps=2), "local_steps=2 FedEControlStrategy"),
+        (lambda: EControlStrategy(local_epochs=2), "local_epochs=2 FedEControlStrategy"),
         (lambda: FedEControlStrategy(cohort_size=2), "cohort_size"),
         # Parts of strategies
         (lambda: UniformSample(), "size=None fraction=None"),

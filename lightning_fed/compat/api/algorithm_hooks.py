@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
+from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import Tensor
 
 from lightning_fed.compat.api.deprecation import attach, on_subclass, rename_keyword, warn
@@ -25,8 +26,12 @@ class HookState:
     def state(self) -> dict[str, Any]:
         return self.strategy.algorithm_state()
 
-    def load_state(self, state: dict[str, Any]) -> None:
-        self.strategy.load_algorithm_state(state)
+    def load_state(self, state: dict[str, Any] | None) -> None:
+        if state is None:
+            name = type(self.strategy).__name__
+            rank_zero_warn(f"This checkpoint was saved without {name}.algorithm_state(), so that state starts over.")
+        else:
+            self.strategy.load_algorithm_state(state)
 
     def client_matrices(self) -> dict[str, Tensor]:
         return self.strategy.client_matrices()

@@ -17,6 +17,8 @@ def install() -> None:
     rename_keyword(TrimmedMean, "combine", "block_KB", "block_LB")
     rename_attribute(LocalRule, "needs_automatic_optimization", "takes_second_pass")
     rename_attribute(FedAvgStrategy, "server_row", "x", lambda self: lambda: self.x)
+    rename_attribute(FederatedStrategy, "evaluation", "fit.evaluation")
+    rename_attribute(FederatedStrategy, "local_step", "fit.joint_step.local")
     rename_attribute(FederatedStrategy, "log_clients", "federation.policy.log_clients")
     rename_attribute(
         FederatedStrategy, "local_rule", "federation.rules", lambda self: next(iter(self.federation.rules), None)
