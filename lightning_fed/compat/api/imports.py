@@ -37,6 +37,12 @@ def new_modules(path: str) -> Iterator[ModuleType]:
             yield from new_modules(target)
 
 
+def is_external(value: Any) -> bool:
+    """Whether a value comes from another package."""
+    origin = value.__name__ if isinstance(value, ModuleType) else getattr(value, "__module__", PREFIX)
+    return not str(origin).startswith(PREFIX)
+
+
 def moved_attribute(path: str, name: str) -> Any:
     """The ``__getattr__`` of a module whose names or submodules have moved."""
     if f"{path}.{name}".removeprefix(PREFIX) in MOVED:
@@ -44,7 +50,8 @@ def moved_attribute(path: str, name: str) -> Any:
     for module in () if name.startswith("__") else new_modules(path):
         if name in vars(module):
             value = vars(module)[name]
-            warn(f"`{path}.{name}`", f"`{getattr(value, 'replaced_by', f'{module.__name__}.{name}')}`")
+            if not is_external(value):  # a star import also asks for what the module itself imports
+                warn(f"`{path}.{name}`", f"`{getattr(value, 'replaced_by', f'{module.__name__}.{name}')}`")
             return value
     raise AttributeError(f"module {path!r} has no attribute {name!r}")
 
