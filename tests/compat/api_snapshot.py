@@ -23,7 +23,7 @@ REQUIRED = "required"
 
 
 def is_ours(value):
-    return (inspect.isclass(value) or inspect.isroutine(value)) and str(value.__module__).startswith("lightning_fed")
+    return callable(value) and str(getattr(value, "__module__", "")).startswith("lightning_fed")
 
 
 def resolve(path):

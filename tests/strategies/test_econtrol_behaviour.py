@@ -346,7 +346,7 @@ def test_settings_that_are_refused(kind: Any, settings: dict[str, Any], expected
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ({"local_steps": 3}, "local_steps=3 is decided .*FedEControlStrategy is for several"),
+        ({"server_optimizer": torch.optim.SGD}, "server_optimizer needs .*FedEControlStrategy"),
         ({"local_epochs": 2}, "local_epochs=2 is decided .*FedEControlStrategy is for several"),
         ({"optimizer_state": "reset"}, "optimizer_state='reset' is decided .*momentum would be forgotten"),
         (

@@ -74,10 +74,11 @@ def translate_econtrol(strategy: Any, old: dict[str, Any], arguments: dict[str, 
     old = given(**old)
     if steps == 1:
         implied = {"local_steps": 1, "local_epochs": 1, "optimizer_state": "keep"}
-        for name, value in old.items():
-            if value != implied.get(name):
-                raise ValueError(f"{name}={value!r} needs rounds of several local steps: use FedEControlStrategy.")
-        if old:
+        if "server_optimizer" in old:
+            raise ValueError("server_optimizer needs rounds of several local steps: use FedEControlStrategy.")
+        if conflicting := {name: value for name, value in old.items() if value != implied[name]}:
+            arguments |= conflicting  # the constructor rejects them with the reason
+        elif old:
             warn(f"Passing {', '.join(old)} to EControlStrategy", "EControlStrategy without them")
         return None
     arguments |= old
