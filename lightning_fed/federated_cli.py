@@ -38,6 +38,7 @@ from lightning_fed.federation.checkpoints.manifest import peek
 OWN_SUBCOMMANDS = {
     "compare": ("lightning_fed.comparison.comparison", "Compare algorithms or settings over several seeds."),
     "configs": ("lightning_fed.example_configs", "Write the example configurations into ./configs."),
+    "doctor": ("lightning_fed.cli.doctor.command", "Check training, resuming and bandwidth on this hardware."),
     "launch": ("lightning_fed.launch", "Start ranks, of which some may die without the others."),
     "merge": ("lightning_fed.merging.merge", "Make one model of several."),
     "report": ("lightning_fed.report.report", "Make one page of a run or a comparison."),
