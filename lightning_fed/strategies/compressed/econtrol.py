@@ -34,6 +34,7 @@ class EControlStrategy(ErrorFeedbackStrategy):
     """
 
     gathers_gradients = one_model = True
+    _skipped_step = False
 
     def __init__(
         self,
@@ -56,13 +57,20 @@ class EControlStrategy(ErrorFeedbackStrategy):
         if self.clock is not None:
             super().pass_time(self.clock, self.cohort, np.ones(len(self.cohort), dtype=np.int64))
         h = self.estimate_mean(gradients)
+        self._skipped_step = h is None
         return None if h is None else h.expand(len(gradients), -1)
 
     def pass_time(self, clock: VirtualClock, cohort: np.ndarray, local_steps: np.ndarray) -> None:
         """It has passed before the gradients were sent."""
 
     def mix(self, rows: Tensor, exchange: Exchange) -> None:
-        self.require_finite(rows[0])  # else there is nothing to do: clients have met at their gradients
+        # Gradients are already aggregated. The check stalls a GPU, where it waits for a skipped step or the last one.
+        ends_epoch = self.round + 1 == self.federation.epoch_start + self.federation.sampler.rounds_per_epoch
+        if rows.is_cpu or self._skipped_step or ends_epoch:
+            self.require_finite(rows[0])
+
+    def finish(self, rows: Tensor, exchange: Exchange) -> None:
+        self.require_finite(rows[0])
 
     def consensus(self, rows: Tensor, exchange: Exchange) -> Tensor:
         return rows[0].clone()
