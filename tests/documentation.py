@@ -20,6 +20,16 @@ def example(page: Path, name: str, language: str = "python") -> list[str]:
     return blocks
 
 
+def marked(prefix: str) -> list[Any]:
+    """Test parameters (page, name, code) for the blocks of all pages whose name starts with the word ``prefix``."""
+    return [
+        pytest.param(page, name, code, id=page.stem)
+        for page in sorted((ROOT / "docs").rglob("*.md"))
+        for name, _, code in MARKED_BLOCK.findall(page.read_text())
+        if name.split()[0] == prefix
+    ]
+
+
 def execute(page: Path, blocks: list[str], **given: Any) -> dict[str, Any]:
     """Run blocks one after another, as the script that a reader would paste together; returns its variables."""
     names: dict[str, Any] = {"__name__": "example", **given}

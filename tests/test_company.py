@@ -118,7 +118,7 @@ def test_an_algorithm_brings_its_own_conditions() -> None:
 
 
 def test_the_page_shows_who_goes_with_whom() -> None:
-    lines = ["| it is needed that | by | which is broken by |", "| --- | --- | --- |"]
+    lines = ["| Constraint | Required by | Violated by |", "|---|---|---|"]
     for promise, says in PROMISES.items():
         by, broken_by = (
             names([member.says for member in MEMBERS if promise in getattr(member, side)])

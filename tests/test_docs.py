@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import re
 import sys
@@ -61,6 +62,7 @@ def test_the_readmes_example_trains_the_federation(in_tmp_path: Path) -> None:
     assert f"{strategy.exchange.total_bytes:,}" in page, "the number of bytes in the README is another one"
 
 
+@pytest.mark.integration
 def test_clients_train_together(in_tmp_path: Path) -> None:
     page = ROOT / "docs/guides/vectorized-clients.md"
     trainer = execute(page, example(page, "vectorized"))["trainer"]
@@ -69,8 +71,9 @@ def test_clients_train_together(in_tmp_path: Path) -> None:
     assert trainer.strategy.round == 2 and trainer.strategy.fit.joint_step.clients_per_step.begin(20) == 10
 
 
+@pytest.mark.integration
 def test_the_example_of_compressed_training_trains(in_tmp_path: Path) -> None:
-    page = ROOT / "docs/strategies/compressors.md"
+    page = ROOT / "docs/strategies/compressed-gossip.md"
     trainer = execute(page, example(page, "compression"))["trainer"]
     trainer.fit_loop.max_epochs = 2
     trainer.fit(Classifier(), *loaders(clients(trainer.strategy.num_clients)))
@@ -80,6 +83,7 @@ def test_the_example_of_compressed_training_trains(in_tmp_path: Path) -> None:
 MODEST = ROOT / "docs/strategies/modest.md"
 
 
+@pytest.mark.integration
 def test_the_example_of_modest_trains(in_tmp_path: Path) -> None:
     names = execute(MODEST, example(MODEST, "modest"))
     assert names["trainer"].callback_metrics["val/acc"] > 0.8
@@ -87,8 +91,9 @@ def test_the_example_of_modest_trains(in_tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", range(4))
+@pytest.mark.integration
 def test_the_settings_of_modest_are_read(number: int, in_tmp_path: Path) -> None:
-    blocks = example(MODEST, "availability", "yaml")
+    blocks = example(MODEST, "availability", "yaml") + example(ROOT / "docs/concepts.md", "availability", "yaml")
     assert len(blocks) == 4
     (trace,) = example(MODEST, "availability.csv", "text")
     Path("availability.csv").write_text(trace)
@@ -106,15 +111,17 @@ def test_the_settings_of_modest_are_read(number: int, in_tmp_path: Path) -> None
 ADDING = ROOT / "docs/development/adding-an-algorithm.md"
 
 
+@pytest.mark.integration
 def test_the_example_of_a_new_algorithm_is_right_in_every_mode() -> None:
     definition, verification = example(ADDING, "scaffold")
-    assert len(definition.splitlines()) < 30
+    assert len(inspect.getsource(lightning_fed.ScaffoldStrategy).splitlines()) < 30
     names = execute(ADDING, [definition, verification])
     assert len(names["report"]) == 7
 
 
+@pytest.mark.integration
 def test_the_example_of_a_local_rule_makes_steps_equally_long() -> None:
-    rule = execute(ADDING, example(ADDING, "rule"), Tensor=torch.Tensor)["UnitGradient"]
+    rule = execute(ADDING, example(ADDING, "rule"))["UnitGradient"]
 
     def equations(problem: Problem) -> np.ndarray:
         x, models = problem.start, []
@@ -129,13 +136,18 @@ def test_the_example_of_a_local_rule_makes_steps_equally_long() -> None:
     check_algorithm(lambda **f: FedAvgStrategy(local_rule=rule(), **f), equations, leave_out=leave_out)
 
 
+def test_the_extension_guide_shows_the_shipped_scaffold() -> None:
+    source = Path(inspect.getfile(lightning_fed.ScaffoldStrategy))
+    assert example(ADDING, "scaffold")[0] == source.read_text(), f"copy {source.name} into {ADDING.name}"
+
+
 def test_the_page_lists_what_a_problem_offers() -> None:
-    table = ADDING.read_text().partition("| `problem.` | is |")[2].partition("\n\n")[0]
+    table = ADDING.read_text().partition("| `Problem` member | Meaning |")[2].partition("\n\n")[0]
     listed = {name for line in table.splitlines() for name in re.findall(r"`(\w+)", line.split(" | ")[0])}
     assert listed == {name for name in dir(Problem()) if not name.startswith("_")}
 
 
-# ------------------------------------------------------------------------- the formulas for bytes in docs/algorithms/
+# ------------------------------------------------------------------------- the formulas for bytes in docs/strategies/
 
 
 @pytest.mark.parametrize("float_buffers", ["mix", "local"])
@@ -229,12 +241,7 @@ PACKAGE = Path(lightning_fed.__file__).parent
 
 
 def test_a_round_passes_through_the_functions_of_the_documented_list() -> None:
-    page = (
-        (ROOT / "docs/development/architecture.md")
-        .read_text()
-        .split("## One round in twelve lines")[1]
-        .split("\n## ")[0]
-    )
+    page = (ROOT / "docs/development/architecture.md").read_text().split("## One round")[1].split("\n## ")[0]
     documented = re.findall(r"^\| `([\w.]+)` \| `([\w/.]+)` \|", page, re.MULTILINE)
     follow = Follow()
     strategy = GossipStrategy(num_clients=4, local_steps=2)
@@ -285,8 +292,13 @@ def test_the_tables_name_every_strategy_and_short_name() -> None:
     ]
     assert "fedavg" in shorts
     for short in shorts:
-        for rows in (readme, page):
-            assert any(f'`"{short}"`' in row for row in rows), f"a table of strategies does not name {short!r}"
+        assert any(f'`"{short}"`' in row for row in page), f"the table of strategies does not name {short!r}"
+    assert {"dfedsam", "modest", "econtrol"} <= set(re.findall(r'`"([\w-]+)"`', "".join(readme))) <= set(shorts)
+
+
+def test_benchmark_commands_name_existing_scripts() -> None:
+    modules = {name for page in LINKING for name in re.findall(r"-m (benchmarks[\w.]+)", page.read_text())}
+    assert modules and [name for name in modules if not (ROOT / f"{name.replace('.', '/')}.py").is_file()] == []
 
 
 def test_every_config_is_named() -> None:

@@ -15,6 +15,8 @@ from lightning_fed import FedAvgStrategy
 from lightning_fed.data import DigitsDataModule
 from lightning_fed.modules import ImageClassifier
 
+pytestmark = pytest.mark.integration
+
 PAGE = ROOT / "docs/extras/adversarial-training.md"
 
 

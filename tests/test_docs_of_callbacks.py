@@ -26,6 +26,7 @@ def test_the_callbacks_of_the_readme_train_together(in_tmp_path: Path) -> None:
     assert list(in_tmp_path.rglob("geometry.png"))
 
 
+@pytest.mark.integration
 def test_the_examples_of_sharpness_aware_minimization_train(in_tmp_path: Path) -> None:
     names = execute(DOCS / "callbacks/sam.md", example(DOCS / "callbacks/sam.md", "sharpness"))
     for trainer in (names["trainer"], names["federated"]):
@@ -34,11 +35,13 @@ def test_the_examples_of_sharpness_aware_minimization_train(in_tmp_path: Path) -
     assert names["trainer"].callback_metrics["sam/sharpness"] > 0
 
 
+@pytest.mark.integration
 def test_the_example_of_schedule_free_optimizers_trains(in_tmp_path: Path) -> None:
     trainer = execute(DOCS / "extras/optimizers.md", example(DOCS / "extras/optimizers.md", "schedule_free"))["trainer"]
     assert trainer.callback_metrics["val/acc"] > 0.9
 
 
+@pytest.mark.integration
 def test_the_example_of_local_learning_trains(in_tmp_path: Path) -> None:
     trainer = execute(DOCS / "extras/local-learning.md", example(DOCS / "extras/local-learning.md", "local_learning"))[
         "trainer"
@@ -46,6 +49,7 @@ def test_the_example_of_local_learning_trains(in_tmp_path: Path) -> None:
     assert trainer.callback_metrics["val/acc"] > 0.85
 
 
+@pytest.mark.integration
 def test_forward_gradients_and_binary_layers_train(in_tmp_path: Path) -> None:
     module = execute(DOCS / "extras/local-learning.md", example(DOCS / "extras/local-learning.md", "forward_gradient"))[
         "module"
@@ -57,6 +61,7 @@ def test_forward_gradients_and_binary_layers_train(in_tmp_path: Path) -> None:
     assert trainer.callback_metrics["val/acc"] > 0.8
 
 
+@pytest.mark.integration
 def test_the_example_of_the_losss_geometry_trains(in_tmp_path: Path) -> None:
     trainer = execute(DOCS / "callbacks/loss-geometry.md", example(DOCS / "callbacks/loss-geometry.md", "geometry"))[
         "trainer"
@@ -66,6 +71,7 @@ def test_the_example_of_the_losss_geometry_trains(in_tmp_path: Path) -> None:
     assert list(in_tmp_path.rglob("geometry.png")) and list(in_tmp_path.rglob("gram.png"))
 
 
+@pytest.mark.integration
 def test_the_monitors_of_the_page_are_drawn(in_tmp_path: Path) -> None:
     trainer = execute(DOCS / "callbacks/monitors.md", example(DOCS / "callbacks/monitors.md", "monitors"))["trainer"]
     trainer.fit(Classifier(), *loaders(clients(4)))
@@ -73,6 +79,7 @@ def test_the_monitors_of_the_page_are_drawn(in_tmp_path: Path) -> None:
     assert list(in_tmp_path.rglob("geometry.png"))
 
 
+@pytest.mark.integration
 def test_the_curvature_of_one_class_is_measured() -> None:
     monitor = execute(DOCS / "callbacks/monitors.md", example(DOCS / "callbacks/monitors.md", "one class"))["monitor"]
     silent_trainer("auto", callbacks=[monitor], max_epochs=1).fit(Classifier(), *loaders(samples(60)))
@@ -80,10 +87,12 @@ def test_the_curvature_of_one_class_is_measured() -> None:
 
 
 @pytest.mark.parametrize("name", ["neural_collapse", "neural_collapse_metrics", "equiangular_head"])
+@pytest.mark.integration
 def test_the_examples_of_neural_collapse_run(name: str, in_tmp_path: Path) -> None:
     execute(DOCS / "callbacks/neural-collapse.md", example(DOCS / "callbacks/neural-collapse.md", name))
 
 
+@pytest.mark.integration
 def test_the_settings_of_the_monitors_are_read(in_tmp_path: Path) -> None:
     (block,) = example(DOCS / "callbacks/loss-geometry.md", "geometry", "yaml")
     Path("config.yaml").write_text(block)
@@ -94,14 +103,16 @@ def test_the_settings_of_the_monitors_are_read(in_tmp_path: Path) -> None:
     assert any(isinstance(callback, GeometryReport) for callback in trainer.callbacks)
 
 
+@pytest.mark.integration
 def test_the_examples_of_losses_train(in_tmp_path: Path) -> None:
     trainer = execute(DOCS / "extras/losses.md", example(DOCS / "extras/losses.md", "losses"))["trainer"]
     assert trainer.callback_metrics["val/acc"] > 0.9
-    module = execute(DOCS / "extras/losses.md", example(DOCS / "extras/losses.md", "mesa"))["Calm"]()
+    module = execute(DOCS / "extras/losses.md", example(DOCS / "extras/losses.md", "mesa"))["Regularized"]()
     Trainer(max_epochs=1, accelerator="cpu", devices=1, limit_train_batches=2).fit(module, DigitsDataModule(1))
     assert module.loss.average is not None
 
 
+@pytest.mark.integration
 def test_the_settings_of_losses_are_read(in_tmp_path: Path) -> None:
     (block,) = example(DOCS / "extras/losses.md", "losses", "yaml")
     Path("config.yaml").write_text(block)
@@ -110,12 +121,13 @@ def test_the_settings_of_losses_are_read(in_tmp_path: Path) -> None:
     assert isinstance(loss, SpectralDecoupling) and loss.lamb == 2 and isinstance(loss.loss, ALDRKL)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_example_of_grokking_generalizes(in_tmp_path: Path) -> None:
     trainer = execute(DOCS / "callbacks/grokfast.md", example(DOCS / "callbacks/grokfast.md", "grokking"))["trainer"]
     assert trainer.callback_metrics["val/acc"] > 0.95
 
 
+@pytest.mark.integration
 def test_the_settings_of_grokking_are_read(in_tmp_path: Path) -> None:
     (block,) = example(DOCS / "callbacks/grokfast.md", "grokking", "yaml")
     Path("config.yaml").write_text(yaml.safe_dump({"trainer": {"accelerator": "cpu", **yaml.safe_load(block)}}))

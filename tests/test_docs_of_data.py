@@ -20,6 +20,8 @@ from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientDataModule
 from lightning_fed.modules import CharacterModel, ImageClassifier
 
+pytestmark = pytest.mark.integration
+
 PAGE = ROOT / "docs/guides/data.md"
 ROWS = 600
 
@@ -57,7 +59,8 @@ def test_small_groups_come_more_often() -> None:
 
 
 def test_batches_that_grow(in_tmp_path: Path) -> None:
-    trainer = run("batch_size")["trainer"]
+    page = ROOT / "docs/extras/optimizers.md"
+    trainer = execute(page, example(page, "batch_size"))["trainer"]
     trainer.fit(Classifier(), DataLoader(samples(200), 8))
     assert 1 < trainer.accumulate_grad_batches <= 512 // 8
 

@@ -13,6 +13,8 @@ from torch import Tensor
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import DigitsDataModule
 
+pytestmark = pytest.mark.integration
+
 PAGE = ROOT / "docs/extras/feature-sharing.md"
 
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import torch
 from documentation import ROOT, example, execute
 
 import lightning_fed
 from lightning_fed.attacks import Attack
 from lightning_fed.robust import RobustMix
+
+pytestmark = pytest.mark.integration
 
 PAGE = ROOT / "docs/guides/byzantine-robustness.md"
 

@@ -28,7 +28,7 @@ from lightning_fed.federation.strategy import FederatedStrategy
 ROOT = Path(__file__).parents[1]
 PAGE = (ROOT / "docs/extras/optimizers.md").read_text()
 BLOCKS = re.findall(r"<!-- test: optimizer (\w+) -->\n```yaml\n(.*?)```", PAGE, re.DOTALL)
-ROWS = re.findall(r"^\| [^|`]+ \| (`[^|]+`) \| (exactly|not exactly) \| (its own|refused) \|", PAGE, re.MULTILINE)
+ROWS = re.findall(r"^\| [^|`]+ \| (`[^|]+`) \| (exactly|not exactly) \| (separate|unsupported) \|", PAGE, re.MULTILINE)
 TABLE = [(path, *verdicts) for paths, *verdicts in ROWS for path in re.findall(r"`([\w.]+)`", paths)]
 SHORT = "--trainer.max_epochs 1 --trainer.devices 1 --trainer.logger false --trainer.enable_model_summary false"
 
@@ -123,8 +123,8 @@ def test_an_optimizer_of_the_table(path: str, resumes: str, state: str, tmp_path
     def make() -> Net:
         return Trained(lambda parameters: kind(parameters, lr=0.01))
 
-    assert goes_on_exactly(make, [ScheduleFree()] if state == "refused" else [], tmp_path) == (resumes == "exactly")
-    if state == "refused":
+    assert goes_on_exactly(make, [ScheduleFree()] if state == "unsupported" else [], tmp_path) == (resumes == "exactly")
+    if state == "unsupported":
         with pytest.raises(ValueError, match=rf"{name} trains at one point and is evaluated at another"):
             assert_apart(make)
     else:

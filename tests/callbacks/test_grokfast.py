@@ -30,7 +30,7 @@ Arrays = dict[str, np.ndarray]
 
 
 def gradfilter_ema(g: Arrays, h: Arrays, alpha: float, lamb: float) -> None:
-    """The card: h_0 is the first gradient; h <- alpha h + (1 - alpha) g, g <- g + lamb h."""
+    """Grokfast-EMA: h_0 is the first gradient; h <- alpha h + (1 - alpha) g, g <- g + lamb h."""
     if not h:
         h.update({name: g[name].copy() for name in g})
     for name in g:
@@ -39,7 +39,7 @@ def gradfilter_ema(g: Arrays, h: Arrays, alpha: float, lamb: float) -> None:
 
 
 def gradfilter_ma(g: Arrays, queues: dict[str, Any], window: int, lamb: float, warmup: int) -> None:
-    """The card: a queue of the last gradients; nothing until it is full (``warmup`` gradients), then their mean."""
+    """Grokfast-MA: a queue of gradients; nothing until it is full (``warmup`` gradients), then their mean."""
     if not queues:
         queues.update({name: deque(maxlen=window) for name in g})
     for name in g:
@@ -90,7 +90,7 @@ def numpy_loop(
     ],
     ids=["ema", "ma", "ma-at-once"],
 )
-def test_the_trajectory_is_that_of_the_card(settings: Any, filter: Any, clip: float | None, accumulate: int) -> None:
+def test_the_trajectory_follows_the_paper(settings: Any, filter: Any, clip: float | None, accumulate: int) -> None:
     ours, looks = net().double(), Looks()
     start = weights(ours)
     w = {name: value.detach().numpy().copy() for name, value in ours.named_parameters()}

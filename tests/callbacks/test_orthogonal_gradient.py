@@ -56,7 +56,7 @@ def fit(module: pl.LightningModule, *callbacks: pl.Callback, **settings: Any) ->
 
 
 def equation(w: np.ndarray, g: np.ndarray, rescale: bool) -> np.ndarray:
-    """The card: by tensor, g - <w, g> / <w, w> w, then the norm of g."""
+    """For each tensor: g - <w, g> / <w, w> w, then the norm of g."""
     g_perp = g - (w * g).sum() / (w * w).sum() * w
     return g_perp * np.linalg.norm(g) / np.linalg.norm(g_perp) if rescale else g_perp
 
