@@ -122,6 +122,13 @@ def test_the_settings_of_losses_are_read(in_tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
+def test_the_example_of_grokfast_filters_gradients(in_tmp_path: Path) -> None:
+    page = DOCS / "callbacks/grokfast.md"
+    trainer = execute(page, [example(page, "grokking")[0].replace("max_epochs=12", "max_epochs=1")])["trainer"]
+    assert trainer.global_step == 100 and trainer.callback_metrics["grokfast/slow_ratio"] > 0
+
+
+@pytest.mark.slow
 def test_the_example_of_grokking_generalizes(in_tmp_path: Path) -> None:
     trainer = execute(DOCS / "callbacks/grokfast.md", example(DOCS / "callbacks/grokfast.md", "grokking"))["trainer"]
     assert trainer.callback_metrics["val/acc"] > 0.95
