@@ -285,4 +285,4 @@ def deeds(num_clients: int, cohort: np.ndarray, facts: RoundFacts) -> bytes:
 
 
 def norm_of_change(before_P: Tensor, after_P: Tensor) -> float:
-    return float(torch.linalg.vector_norm((after_P - before_P).float()))
+    return float(torch.linalg.vector_norm((after_P - before_P.to(after_P.device)).float()))

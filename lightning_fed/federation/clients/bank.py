@@ -310,6 +310,7 @@ class ClientBank:
     def to(self, device: torch.device) -> None:
         """Follow the module to another device."""
         self.placement.compute = device
+        self.own.to(device)
         self._idle_counters = moved(self._idle_counters, self.placement.storage)
         self._initial_counters = self._initial_counters.to(self.placement.storage)
         for rows in self.matrices:
@@ -342,7 +343,7 @@ class ClientBank:
         if is_bound:
             self.own.keep(client)
         state = {"own": self.own.state_of(client), **self.training.saved(client, is_bound)}
-        return state
+        return {**state, "own_on_host": self.own.host_masks(client)} if self._is_accelerated else state
 
     def load_states(self, rows: Mapping[int, int], state: dict[str, Any]) -> None:
         """Inverse of :meth:`state_of`, for several clients.
@@ -357,4 +358,4 @@ class ClientBank:
     def load_own_values(self, rows: Mapping[int, int], state: dict[str, Any]) -> None:
         """The same without what only training needs."""
         for client, own in zip(rows, parts_of(state["own"], rows.values())):
-            self.own.load_state_of(client, own)
+            self.own.load_state_of(client, own, state.get("own_on_host", {}), self.placement.compute)

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torchmetrics import Metric
 
+from lightning_fed.federation.clients.placement import host_mask, moved, placed
 from lightning_fed.federation.clients.seal import INTEGERS
 from lightning_fed.federation.clients.values import (
     ABSENT,
@@ -52,12 +53,14 @@ class Place:
         store: ``_parameters``, ``_buffers`` or ``__dict__`` of a part of the module.
         key: in it.
         is_frozen: a parameter, which stays the same object: only its ``data`` are a client's.
+        is_registered: a parameter or a buffer, which ``Module.to`` moves.
     """
 
     name: str
     store: dict[str, Any]
     key: str
     is_frozen: bool = False
+    is_registered: bool = False
 
     def get(self) -> Any:
         value = self.store.get(self.key, ABSENT)
@@ -142,7 +145,7 @@ class OwnValues:
                 for key, value in store.items():
                     is_missing = value is None and (is_frozen or isinstance(part, _NormBase))  # for good
                     if id(value) not in self._in_rows and not is_missing:
-                        yield Place(name_in(prefix, key), store, key, is_frozen)
+                        yield Place(name_in(prefix, key), store, key, is_frozen, is_registered=True)
 
     # ------------------------------------------------------------------------------------------------ a client's turn
 
@@ -386,8 +389,20 @@ class OwnValues:
         self.take_written()
         return {name: to_plain(value) for name, value in self._of.get(client, {}).items() if value is not ABSENT}
 
-    def load_state_of(self, client: int, state: dict[str, Any]) -> None:
-        """Inverse of :meth:`state_of`."""
+    def host_masks(self, client: int) -> dict[str, Any]:
+        """Which parts of a client's attributes are on the host. Buffers and parameters always follow the module."""
+        own = self._of.get(client, {})
+        return {name: host_mask(value) for name, value in own.items() if not self.places[name].is_registered}
+
+    def load_state_of(self, client: int, state: dict[str, Any], on_host: dict[str, Any], device: torch.device) -> None:
+        """Inverse of :meth:`state_of`.
+
+        Args:
+            client: whose values.
+            state: the saved values.
+            on_host: the saved :meth:`host_masks`. A CPU run has none, and the module's initial values decide.
+            device: the module's device.
+        """
         if not state:
             return
         known = {place.name: place for place in self._find_tensors()}
@@ -395,7 +410,16 @@ class OwnValues:
             prefix, _, key = name.rpartition(".")
             place = known.get(name) or Place(name, self._parts[prefix].__dict__, key)
             self.places[name], self._begin[name] = place, copied(place.get())
-        self._of[client] = {name: from_plain(value) for name, value in state.items()}
+        self._of[client] = {
+            name: placed(from_plain(value, device), on_host.get(name, host_mask(self._begin[name])), device)
+            for name, value in state.items()
+        }
+
+    def to(self, device: torch.device) -> None:
+        """Move all clients' buffers and frozen parameters. Like ``Module.to``, this leaves plain attributes alone."""
+        registered = {name for name, place in self.places.items() if place.is_registered}
+        for values in (self._begin, self._of_all, *self._of.values()):
+            values.update({name: moved(values[name], device) for name in registered & values.keys()})
 
 
 def few_of(tensor: Tensor) -> Tensor:

@@ -120,10 +120,12 @@ class TrainingStates:
             self.entries.put([state.pop(ADDED, {}) for state in states])
 
     def _bind_scale(self, scaler: torch.amp.GradScaler, client: int) -> None:
-        if scaler._scale is None or scaler._growth_tracker is None:
+        if not scaler.is_enabled():
             return
         if (stepper := self._stepper(client)) in self._scales:
             scaler._scale, scaler._growth_tracker = (value.clone() for value in self._scales[stepper])
+        elif scaler._scale is None or scaler._growth_tracker is None:  # Lightning may have restored another client's
+            scaler._init_scale, scaler._init_growth_tracker = self._initial_scale, 0
         else:  # a client's first step: the initial scale, not what its predecessor on this rank has reached
             scaler._scale = torch.full_like(scaler._scale, self._initial_scale)
             scaler._growth_tracker = torch.zeros_like(scaler._growth_tracker)

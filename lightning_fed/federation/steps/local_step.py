@@ -262,11 +262,22 @@ class LocalStep:
         step = part.index // self.module.trainer.accumulate_grad_batches
         phase = self.federation.algorithm.phases[self.joint.phase if self.joint is not None else 0]
         local = Local(clients, self._slots(clients), step, phase, lambda: bank.rates.to(g.device), has_gradient)
+        scale = self._pending_loss_scale(optimizer)
+        if scale is not None:
+            g /= scale
         for correct in self._corrections:
             correct(g, y, local)
+        if scale is not None:
+            g *= scale
         for parameter, view, has in zip(shared, g.split(sizes, dim=1), found):
             if has:
                 parameter.grad = view.view(parameter.shape)
+
+    def _pending_loss_scale(self, optimizer: Optimizer) -> Tensor | None:
+        """The loss scale, if gradients still carry it: fused optimizers and gradient exchange unscale later."""
+        scaler = self.bank.training.scaler
+        unscales_later = self.gradient_step is not None or getattr(optimizer, "_step_supports_amp_scaling", False)
+        return scaler._scale if scaler is not None and unscales_later else None
 
     def direct_step(self, optimizer: Optimizer) -> Callable[..., Any]:
         """How one client, or a wave, steps an optimizer with a ``closure`` by the shortest way; ask each joint step.

@@ -204,7 +204,7 @@ class MoDeSTStrategy(FederatedStrategy):
         if self._live and self._is_under_way() and not torch.equal(self._live.first_model, self._model_of_module()):
             raise ValueError(UNDER_WAY)
         self._simulation = None
-        model, buffers, _ = self.bank.consensus
+        model, buffers, _ = (vector.to(rows.device) for vector in self.bank.consensus)
         self.models = Models([model[: rows.shape[1]].clone(), buffers.clone()])
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
