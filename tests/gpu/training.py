@@ -40,7 +40,7 @@ class Net(pl.LightningModule):
 
     def training_step(self, batch, batch_idx):
         loss = cross_entropy(self(batch[0]), batch[1])
-        self.log("train/loss", loss, on_epoch=True)
+        self.log("train/loss", loss, on_step=False, on_epoch=True)
         return loss
 
     def validation_step(self, batch, batch_idx):
