@@ -67,9 +67,19 @@ def test_the_table_tells_what_a_target_costs() -> None:
     head, good, slow = Results(histories, "acc", "max", target=0.7).table()
     assert good == ["good", "0.9250 ± 0.0354", "", "3", "300", "2", "150"]
     assert slow[:2] == ["slow", "0.5750 ± 0.0354"] and slow[-2:] == ["never", "never"]
-    assert slow[2] == "0.3500 (0.3000 to 0.4000)" and len(head) == len(slow)
+    assert slow[2] == "0.3500 (-0.2853 to 0.9853)" and len(head) == len(slow)
     assert Results(histories, "acc", "min").ranking() == ["slow", "good"]
     assert r"0.9250 $\pm$ 0.0354 &" in as_latex([head, good])
+
+
+@pytest.mark.parametrize("seeds", [3, 5])
+def test_the_interval_separates_equal_methods_at_its_nominal_rate(seeds: int) -> None:
+    separated = []
+    for draw in np.random.default_rng(0).normal(size=(2000, 2, seeds)):
+        histories = {name: [*map(history, ends)] for name, ends in zip("AB", draw)}
+        interval = Results(histories, "acc", "max").table()[-1][2]
+        separated.append(float(interval.split()[1].lstrip("(")) > 0)
+    assert 0.03 <= np.mean(separated) <= 0.06
 
 
 def test_the_axis_of_what_some_spend_tenfold_is_logarithmic() -> None:

@@ -116,15 +116,15 @@ class Results:
         return row
 
     def _behind(self, variant: str, best: str) -> str:
-        """The mean difference seed by seed, and where 95 % of its bootstrapped means lie."""
-        from scipy.stats import bootstrap
+        """The mean difference, paired by seed, and its 95 % confidence interval by Student's t."""
+        from scipy.stats import t
 
         count = min(len(self.ends(variant)), len(self.ends(best)))
         gaps = (self.ends(best)[:count] - self.ends(variant)[:count]) * (1 if self.mode == "max" else -1)
         if count < 2 or np.ptp(gaps) == 0:
             return f"{gaps.mean():.4f}"
-        drawn = bootstrap((gaps,), np.mean, method="percentile", rng=np.random.default_rng(0)).confidence_interval
-        return f"{gaps.mean():.4f} ({drawn.low:.4f} to {drawn.high:.4f})"
+        mean, margin = gaps.mean(), t.ppf(0.975, count - 1) * gaps.std(ddof=1) / np.sqrt(count)
+        return f"{mean:.4f} ({mean - margin:.4f} to {mean + margin:.4f})"
 
     def write(self, folder: Path) -> None:
         """``results.csv``, ``table.md``, ``table.tex``, ``curves.png``, and in ``metric.json`` what is compared."""
