@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import inspect
+import pkgutil
 import platform
 import sys
 import warnings
@@ -144,9 +146,11 @@ class FederatedCLI(LightningCLI):
         path = self.config[command].get("ckpt_path") if command else None
         if not path or not Path(path).is_file():
             return
-        checkpoint = upgrade_checkpoint(peek(Path(path)), path)
+        saved = upgrade_checkpoint(peek(Path(path)), path).get("hyper_parameters", {})
+        if model := self.config[command].get("model.class_path"):
+            saved = accepted_by(model, saved)
         with NamedTemporaryFile() as file:  # Lightning reads them from a file only
-            torch.save({"hyper_parameters": checkpoint.get("hyper_parameters", {})}, file.name)
+            torch.save({"hyper_parameters": saved}, file.name)
             self.config[command]["ckpt_path"] = file.name
             super()._parse_ckpt_path()
         self.config[command]["ckpt_path"] = path
@@ -177,6 +181,15 @@ class ReadyToFit(FederatedCLI):
 
     def _run_subcommand(self, subcommand: str) -> None:
         pass
+
+
+def accepted_by(class_path: str, hyperparameters: dict[str, Any]) -> dict[str, Any]:
+    """Drop saved hyperparameters that are not arguments of the class, as ``load_from_checkpoint`` does."""
+    parameters = inspect.signature(pkgutil.resolve_name(class_path)).parameters
+    is_other_class = hyperparameters.get("_class_path", class_path).split(".")[-1] != class_path.split(".")[-1]
+    if is_other_class or any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+        return hyperparameters
+    return {name: value for name, value in hyperparameters.items() if name in parameters or name == "_class_path"}
 
 
 def unknown_strategy(name: str) -> str:

@@ -256,7 +256,9 @@ def unsafe_call(call: ast.Call) -> list[str]:
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: path.name)
 def test_no_source_file_unpickles(path: Path) -> None:
-    assert unsafe_parts(path.read_text()) == []
+    # This override of Lightning's method passes on its caller's `weights_only`.
+    forwarded = ["super().load_from_checkpoint"] if path.name == "diffusion_module.py" else []
+    assert unsafe_parts(path.read_text()) == forwarded
 
 
 @pytest.mark.parametrize(

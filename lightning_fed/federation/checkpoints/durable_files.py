@@ -98,7 +98,7 @@ def read_mapped(path: Path) -> dict[str, Any]:
         ValueError: if it holds other objects, or is damaged.
     """
     if isinstance(path, UrlPath):
-        return DurableCheckpointIO().load_checkpoint(path, "cpu")
+        return DurableCheckpointIO().load_checkpoint(path, "cpu", weights_only=True)
     with plain_values(path):
         return torch.load(path, map_location="cpu", weights_only=True, mmap=True)
 

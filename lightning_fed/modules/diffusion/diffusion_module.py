@@ -389,7 +389,7 @@ class DiffusionModule(LightningModule):
         **kwargs: Any,
     ) -> Self:
         """As in Lightning; checkpoints of earlier formats are migrated first."""
-        source = with_current_hyperparameters(checkpoint_path, weights_only)
+        source = with_current_hyperparameters(checkpoint_path)
         return super().load_from_checkpoint(source, map_location, hparams_file, strict, weights_only, **kwargs)
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:

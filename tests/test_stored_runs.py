@@ -1,0 +1,261 @@
+"""What each format has stored opens and resumes; unreadable and newer files are reported and kept."""
+
+import json
+import shutil
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import torch
+import yaml
+from ranks import run_ranks
+from stored_runs import CHECKPOINT, RUNS, Model, compare, fit, unpack
+
+from lightning_fed import UserLevelPrivacy, client_models, newest_complete_checkpoint
+from lightning_fed.callbacks.federation.federation_summary import FederationSummary
+from lightning_fed.compat.storage import FORMAT, FORMAT_KEY, NewerFormatError
+from lightning_fed.compression import TopK
+from lightning_fed.federated_cli import ReadyToFit
+from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
+from lightning_fed.federation.checkpoints.manifest import begin_change, hash_of, tidy
+from lightning_fed.federation.checkpoints.saving import remove_checkpoint
+from lightning_fed.federation.checkpoints.settings import plain, require_equal
+from lightning_fed.modules import DiffusionTraining, FDistill
+from lightning_fed.modules.diffusion import load_denoiser
+from lightning_fed.report import write_report
+
+FORMATS = range(1, FORMAT + 1)
+NEWER = f"has format {FORMAT + 1}, which is newer"
+
+
+@pytest.fixture
+def enter(tmp_path, monkeypatch):
+    """Unpacks a format, and makes the folder of one of its runs the working directory."""
+
+    def enter(version, name):
+        unpack(version, tmp_path / str(version))
+        monkeypatch.chdir(tmp_path / str(version) / name)
+        return Path.cwd()
+
+    return enter
+
+
+def assert_resumed(outcome, batches):
+    expected = torch.load("expected.pt")
+    assert 0 < batches < expected["batches"]
+    for name, value in expected["outcome"].items():
+        got, wanted = (torch.tensor(each, dtype=torch.float64) for each in (outcome[name], value))
+        torch.testing.assert_close(got, wanted, rtol=0, atol=2e-5, msg=lambda text, name=name: f"{name}: {text}")
+
+
+def contents(folder):
+    files = [path for path in Path(folder).rglob("[!.]*") if path.is_file()]
+    return {path.relative_to(folder): path.read_bytes() for path in files}
+
+
+@pytest.mark.parametrize("name", RUNS)
+@pytest.mark.parametrize("version", FORMATS)
+def test_resumes_to_the_uninterrupted_result(version, name, enter):
+    folder = enter(version, name)
+    if RUNS[name].strategy and name != "plugin":
+        assert newest_complete_checkpoint("checkpoints").samefile(CHECKPOINT)
+    # In format 1 the default `eta` was the fraction that TopK keeps, here 1 of 35 parameters.
+    changes = {"eta": 1 / 35} if (version, name) == (1, "fed_econtrol") else {}
+    assert_resumed(*fit(name, folder, CHECKPOINT, **changes))
+
+
+def resume_all(folders):
+    return [fit(folder.name, folder, CHECKPOINT, ranks=2) for folder in folders]
+
+
+@pytest.mark.integration
+def test_resumes_on_two_ranks(enter, monkeypatch):
+    names = ("choco_two_ranks", "fedavg_two_ranks", "modest")
+    folders = [enter(version, name) for version in FORMATS for name in names]
+    for folder, result in zip(folders, run_ranks(2, resume_all, folders)[0], strict=True):
+        monkeypatch.chdir(folder)
+        assert_resumed(*result)
+
+
+@pytest.mark.parametrize("name", ["modest", "plugin"])
+def test_a_migrated_run_saves_and_resumes_again(name, enter):
+    folder = enter(1, name)
+    _, first = fit(name, folder, CHECKPOINT, step=10)
+    outcome, second = fit(name, folder, CHECKPOINT)
+    assert second < first
+    assert_resumed(outcome, second)
+
+
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [
+        ("choco", {"topology": "complete"}),
+        ("choco", {"compressor": TopK(0.5)}),
+        ("fed_econtrol", {"compressor": TopK(0.5)}),
+        ("privacy", {"cohort_size": 3}),
+        ("privacy", {"privacy": None}),
+        ("privacy", {"privacy": UserLevelPrivacy(clip=0.3, noise_multiplier=2.0, delta=1e-2)}),
+        ("modest", {"num_aggregators": 1}),
+    ],
+)
+def test_settings_of_format_1_are_still_compared(name, changes, enter):
+    with pytest.raises(ValueError, match=f"has {next(iter(changes))}=.*but this run has"):
+        fit(name, enter(1, name), CHECKPOINT, **changes)
+
+
+def test_client_models_are_equal_in_all_formats(enter):
+    for name, module in (("choco_two_ranks", None), ("unusual_module", Model(unusual=True))):
+        first, *others = (dict(client_models(enter(version, name) / CHECKPOINT, module=module)) for version in FORMATS)
+        assert len(first) == 4
+        for other in others:
+            torch.testing.assert_close(first, other)
+    with pytest.raises(ValueError, match="pass the module"):
+        client_models(enter(1, "unusual_module") / CHECKPOINT)
+
+
+def test_checkpoints_of_several_formats_are_ordered_by_progress(enter):
+    later = enter(1, "rounds_per_epoch") / CHECKPOINT
+    later = later.rename(later.with_name("later.ckpt"))
+    shutil.copytree(enter(2, "fedavg") / "checkpoints", later.parent, dirs_exist_ok=True)
+    assert newest_complete_checkpoint(later.parent) == later
+
+
+@pytest.mark.parametrize("version", FORMATS)
+def test_generators_sample_as_they_did(version, enter):
+    for name, kind in (("diffusion", DiffusionTraining), ("distillation", FDistill)):
+        enter(version, name)
+        module = kind.load_from_checkpoint(CHECKPOINT)
+        torch.testing.assert_close(module.sample(2, seed=1), torch.load("expected.pt")["samples"], rtol=0, atol=2e-3)
+        assert load_denoiser(CHECKPOINT).parametrisation == "consistency"
+    assert (module.rates.lr, module.gan.weight, module.hparams.discriminator["features"]) == (3e-4, 0.1, "fake")
+    with pytest.raises(ValueError, match="one-step"):
+        FDistill(CHECKPOINT)
+    with pytest.raises(ValueError, match="parametrisation='consistency'"):
+        DiffusionTraining.load_from_checkpoint(f"../diffusion/{CHECKPOINT}", parametrisation="edm")
+
+
+def test_the_command_line_reads_migrated_hyperparameters(enter):
+    enter(1, "distillation")
+    checkpoint, model = torch.load(CHECKPOINT), "lightning_fed.modules.FDistill"
+    checkpoint["hyper_parameters"]["_class_path"] = model  # as the command line records it
+    torch.save(checkpoint, CHECKPOINT)
+    config = {"model": {"class_path": model, "init_args": {"teacher": f"../diffusion/{CHECKPOINT}"}}}
+    config |= {"data": {"class_path": "lightning_fed.data.DigitsDataModule"}, "ckpt_path": CHECKPOINT}
+    cli = ReadyToFit([json.dumps(config)])
+    assert (cli.model.rates.lr, cli.model.teacher.parametrisation) == (3e-4, "consistency")
+    assert cli.config.fit.ckpt_path == CHECKPOINT
+
+
+def make_newer(manifest=True):
+    torch.save({**torch.load(CHECKPOINT), FORMAT_KEY: FORMAT + 1}, CHECKPOINT)
+    for path in Path().rglob("manifest.json") if manifest else ():
+        text = json.dumps({FORMAT_KEY: FORMAT + 1}).encode()
+        path.write_bytes(text + b"\n" + hash_of(text) + b"\n")
+        begin_change(path.parent)
+
+
+@pytest.mark.parametrize("manifest", [True, False])
+def test_a_newer_checkpoint_is_reported_and_untouched(manifest, enter):
+    folder = enter(FORMAT, "choco")
+    make_newer(manifest)
+    before = contents(folder)
+    for use in (
+        lambda: newest_complete_checkpoint("checkpoints"),
+        lambda: client_models(CHECKPOINT),
+        lambda: fit("choco", folder, CHECKPOINT),
+        lambda: fit("choco", folder),
+    ):
+        with pytest.raises(ValueError, match=NEWER):
+            use()
+    with pytest.warns(UserWarning, match=NEWER):
+        remove_checkpoint(Path(CHECKPOINT), DurableCheckpointIO())
+    assert contents(folder) == before
+
+
+def test_a_newer_checkpoint_is_reported_without_a_federation(enter):
+    enter(FORMAT, "diffusion")
+    make_newer()
+    for load in (load_denoiser, DiffusionTraining.load_from_checkpoint):
+        with pytest.raises(NewerFormatError, match=NEWER):
+            load(CHECKPOINT)
+    folder = enter(FORMAT, "grokfast_ema")
+    make_newer()
+    with pytest.raises(NewerFormatError, match=NEWER):
+        fit("grokfast_ema", folder, CHECKPOINT)
+
+
+@pytest.mark.parametrize("file", ["last.ckpt", "manifest.json", "algorithm.pt"])
+@pytest.mark.parametrize("version", [1, FORMAT])
+def test_a_damaged_checkpoint_is_reported_and_kept(version, file, enter):
+    folder = enter(version, "choco")
+    (path,) = folder.rglob(file)
+    path.write_bytes(path.read_bytes()[:100])
+    before = contents("checkpoints")
+    with pytest.raises(ValueError, match=f"is damaged .*{file}"):
+        newest_complete_checkpoint("checkpoints")
+    with pytest.warns(UserWarning, match="was moved to"):
+        fit("choco", folder)
+    (kept,) = folder.glob("checkpoints/damaged-*")
+    assert contents(kept) == before
+    assert newest_complete_checkpoint("checkpoints").samefile(CHECKPOINT)
+
+
+def test_cleanup_keeps_a_directory_with_an_unreadable_manifest(enter):
+    (manifest,) = enter(FORMAT, "choco").rglob("manifest.json")
+    manifest.write_text("unreadable")
+    begin_change(manifest.parent)
+    before = contents("checkpoints")
+    tidy(Path("checkpoints"))
+    assert contents("checkpoints") == before
+
+
+def test_a_new_argument_with_a_default_keeps_checkpoints_valid():
+    class Rule:
+        def __init__(self, inner=None, added="a"):
+            self.inner, self.added = inner, added
+
+    saved = {"rules": ["Rule(inner=[1, 2])", "Rule(inner=Rule(inner=None))"]}
+    require_equal(saved, {"rules": plain([Rule([1, 2]), Rule(Rule())]), "added": 1}, "last.ckpt")
+    for rules in ([Rule([1, 3]), Rule(Rule())], [Rule([1, 2]), Rule(Rule(added="c"))], [Rule([1, 2])]):
+        with pytest.raises(ValueError, match="has rules="):
+            require_equal(saved, {"rules": plain(rules)}, "last.ckpt")
+
+
+@pytest.mark.parametrize("version", FORMATS[1:])
+def test_a_comparison_is_not_repeated_after_arguments_were_added(version, enter):
+    (path,) = enter(version, "comparison").rglob("config.yaml")
+    config, table = yaml.safe_load(path.read_text()), Path("out/table.md").read_text()
+    del config["trainer"]["strategy"]["init_args"]["mu"], config["model"]["init_args"]["momentum"]
+    path.write_text(yaml.safe_dump(config))
+    assert write_report("out").exists()
+    with patch("lightning_fed.comparison.runs.Run.begin", side_effect=AssertionError("ran again")):
+        compare(overwrite=True)
+    assert Path("out/table.md").read_text() == table
+    with pytest.raises(ValueError, match="other settings"):
+        compare(variants={"FedAvg": {"trainer.strategy.init_args.mu": 0.1}})
+
+
+@pytest.mark.parametrize(
+    ("file", "problem"),
+    [("format.json", NEWER), ("FedAvg/seed=0/format.json", NEWER), ("FedAvg/seed=0/config.yaml", "is damaged")],
+)
+def test_an_unreadable_comparison_is_not_overwritten(file, problem, enter):
+    enter(FORMAT, "comparison")
+    Path("out", file).write_text(json.dumps({FORMAT_KEY: FORMAT + 1}) if problem == NEWER else "{")
+    before = contents("out")
+    with pytest.raises(ValueError, match=problem):
+        compare(overwrite=True, budget={"rounds": 1})
+    assert contents("out") == before
+
+
+def test_the_summary_of_a_run_is_versioned(tmp_path):
+    summary, path = FederationSummary("run", 1, [8]), tmp_path / "federation.json"
+    path.write_text(json.dumps(vars(summary)))
+    assert FederationSummary.read(path) == summary
+    summary.write(tmp_path)
+    assert json.loads(path.read_text())[FORMAT_KEY] == FORMAT and FederationSummary.read(path) == summary
+    path.write_text(json.dumps({FORMAT_KEY: FORMAT + 1}))
+    with pytest.warns(UserWarning, match=NEWER):
+        summary.write(tmp_path)
+    with pytest.raises(NewerFormatError):
+        FederationSummary.read(path)
