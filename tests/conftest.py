@@ -73,6 +73,17 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def seed_generators() -> None:
+    random.seed(0)
+    np.random.seed(0)
+    torch.manual_seed(0)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    seed_generators()  # for fixtures of a wider scope, which are set up before the one below
+
+
 @pytest.fixture(autouse=True)
 def leave_the_process_as_it_was() -> Iterator[None]:
     """Whatever ran before, in whichever worker, a test finds the same environment, generators and default dtype.
@@ -81,14 +92,13 @@ def leave_the_process_as_it_was() -> Iterator[None]:
     for a rank, and wait for the others.
     """
     dtype = torch.get_default_dtype()
-    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    seed_generators()
     yield
     # As it was before all tests: fixtures of a module come before this one, and may have left PL_GLOBAL_SEED.
     for name in os.environ.keys() - ENVIRONMENT.keys() - {"PYTEST_CURRENT_TEST"}:
         del os.environ[name]
     os.environ.update(ENVIRONMENT)
     torch.set_default_dtype(dtype)
-    random.setstate(states[0]), np.random.set_state(states[1]), torch.set_rng_state(states[2])
 
 
 @pytest.fixture
