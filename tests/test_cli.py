@@ -20,6 +20,8 @@ from lightning_fed.data import DigitsDataModule
 from lightning_fed.federated_cli import without_secrets
 from lightning_fed.modules import ImageClassifier
 
+pytestmark = pytest.mark.integration
+
 
 class BrightOrDark(LightningDataModule):
     """Two classes of 8x8 images that any network tells apart.

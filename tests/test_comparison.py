@@ -35,6 +35,7 @@ def test_changes_are_nested_or_have_dots() -> None:
     assert nested(changes) == {"a": {"b": 1, "c": {"d": 2, "e": 3}}, "f": [4]}
 
 
+@pytest.mark.integration
 def test_a_variant_keeps_what_it_does_not_change(tmp_path: Path) -> None:
     config = read_config([BASE], {"trainer.strategy.class_path": "lightning_fed.GossipStrategy"}, "gossip")
     run = config_of_run(config, tmp_path, 7, {"local_steps": 30, "bytes": 1e6})
@@ -45,6 +46,7 @@ def test_a_variant_keeps_what_it_does_not_change(tmp_path: Path) -> None:
     assert run["trainer"]["callbacks"][-1]["init_args"] == {"folder": str(tmp_path), "max_bytes": 1e6}
 
 
+@pytest.mark.integration
 def test_the_configuration_that_a_run_has_saved_is_a_base(tmp_path: Path) -> None:
     saved = tmp_path / "config.yaml"
     config = read_config([BASE], {}, "first")
@@ -52,6 +54,7 @@ def test_the_configuration_that_a_run_has_saved_is_a_base(tmp_path: Path) -> Non
     assert "ckpt_path" in config and read_config([str(saved)], {}, "again") == config
 
 
+@pytest.mark.integration
 def test_the_variants_of_the_example_are_what_fit_takes() -> None:
     file = str(ROOT / "configs" / "comparison" / "digits.yaml")
     settings = comparison.parser_of_settings().parse_args(["--config", file]).as_dict()
@@ -89,6 +92,7 @@ def test_the_axis_of_what_some_spend_tenfold_is_logarithmic() -> None:
     assert [axes.get_xscale() for axes in results.draw().axes] == ["linear", "log"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
@@ -159,6 +163,7 @@ def test_a_failed_run_tells_its_traceback(tmp_path: Path) -> None:
         assert run.failure().splitlines()[0] == told
 
 
+@pytest.mark.integration
 def test_a_folder_with_results_of_other_settings_is_refused(tmp_path: Path) -> None:
     place = tmp_path / "A" / "seed=0"
     place.mkdir(parents=True)
@@ -168,7 +173,7 @@ def test_a_folder_with_results_of_other_settings_is_refused(tmp_path: Path) -> N
     assert not Run("A", 0, place, {}).is_done
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_an_interrupted_comparison_goes_on(tmp_path: Path) -> None:
     spec = {
         "base": BASE,

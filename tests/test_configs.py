@@ -14,6 +14,8 @@ from lightning_fed import AsynchronousStrategy, FALDStrategy, ServerStrategy
 from lightning_fed.cli import FederatedCLI
 from lightning_fed.federation.strategy import FederatedStrategy
 
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:LightningCLI's args parameter")]
+
 CONFIGS = Path(__file__).parents[1] / "configs"
 SMALL = ("DigitsDataModule", "ModularArithmeticDataModule", "TextDataModule")
 ON_A_CPU = sorted(path.name for path in CONFIGS.glob("*.yaml") if any(data in path.read_text() for data in SMALL))
@@ -29,7 +31,9 @@ OTHER_SERVERS = [
 
 
 @pytest.mark.parametrize("name", ON_A_CPU)
-def test_a_configuration_trains(name: str, in_tmp_path: Path) -> None:
+def test_a_configuration_trains(name: str, in_tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if name != "quickstart.yaml":  # figures are still built, but rendering them takes longer than the training
+        monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda self, path, **_: Path(path).touch())
     short = "--trainer.max_epochs 1 --trainer.devices 1 --trainer.enable_model_summary false"
     logger = "--trainer.logger CSVLogger --trainer.logger.save_dir runs"
     cli = FederatedCLI(["fit", "--config", str(CONFIGS / name), *short.split(), *logger.split()])

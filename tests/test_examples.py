@@ -30,12 +30,13 @@ def run(script: str, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> None:
     runpy.run_path(str(EXAMPLES / script), run_name="__main__")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("script", ["own_module.py", "callbacks_alone.py", "timm_network.py", "lora.py"])
 def test_a_script_runs(script: str, short: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run(script, monkeypatch)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_own_images_become_a_generator_for_diffusers(short: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = short / "pictures" / "train" / "digits"
     folder.mkdir(parents=True)
@@ -45,7 +46,7 @@ def test_own_images_become_a_generator_for_diffusers(short: Path, monkeypatch: p
     assert (short / "image.png").is_file()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_torchrun_starts_two_processes(short: Path) -> None:
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     subprocess.run(
@@ -56,7 +57,7 @@ def test_torchrun_starts_two_processes(short: Path) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_notebook_trains_on_one_device_and_on_two(in_tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     notebook = nbformat.read(EXAMPLES / "notebook.ipynb", as_version=4)

@@ -125,6 +125,7 @@ def trained(kind: type[Sorts], data: pl.LightningDataModule, seed: int) -> dict[
     return {name: value.clone() for name, value in module.state_dict().items()}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("kind", "data"),
     [

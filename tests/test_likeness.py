@@ -40,6 +40,7 @@ def test_a_field_ends_with_the_difference_of_the_logits() -> None:
     torch.testing.assert_close(gradient_field(smooth, x, labels, steps=20)[:, -1].sum(dim=1), gained)
 
 
+@pytest.mark.integration
 def test_the_example_of_the_documentation_runs() -> None:
     page = ROOT / "docs/guides/merging.md"
     given = {"images": torch.randn(9, 5).double(), "labels": torch.arange(9) % 3}

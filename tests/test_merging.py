@@ -247,6 +247,7 @@ def test_batch_normalization_gets_the_statistics_of_the_merged_model() -> None:
     assert torch.equal(judge.module.net[1].running_var, first)
 
 
+@pytest.mark.integration
 def test_the_picture_shows_the_mean_and_the_models_at_their_values(place: Path) -> None:
     models = lightning_fed.client_models(place / "alone.ckpt")
     judge = Judge(ImageClassifier("mlp"), DigitsDataModule(num_clients=4), "val/loss", "min")
@@ -270,6 +271,7 @@ def run(*arguments: Any) -> int:
     return ended.value.code  # type: ignore[return-value]
 
 
+@pytest.mark.integration
 def test_the_command_writes_a_checkpoint_like_any_other(place: Path, tmp_path: Path, capsys: Any) -> None:
     out = tmp_path / "new" / "soup.ckpt"
     assert run("--checkpoints", place / "alone.ckpt", "--out", out) == 0
@@ -291,6 +293,7 @@ def test_the_command_writes_a_checkpoint_like_any_other(place: Path, tmp_path: P
 JUDGED = ["--out", "soup.ckpt", "--config", "config.yaml"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -314,6 +317,7 @@ def test_the_command_says_what_is_missing(
     assert not Path("soup.ckpt").exists()
 
 
+@pytest.mark.integration
 def test_the_example_of_the_page_runs(place: Path, monkeypatch: Any) -> None:
     monkeypatch.chdir(place)
     page = ROOT / "docs/guides/merging.md"

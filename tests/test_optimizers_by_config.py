@@ -33,6 +33,8 @@ TABLE = [(path, *verdicts) for paths, *verdicts in ROWS for path in re.findall(r
 SHORT = "--trainer.max_epochs 1 --trainer.devices 1 --trainer.logger false --trainer.enable_model_summary false"
 
 
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:LightningCLI's args parameter")
 @pytest.mark.parametrize("number", range(3))
 def test_the_optimizer_of_the_page_trains(number: int, in_tmp_path: Path) -> None:
     assert len(BLOCKS) == 3
@@ -114,7 +116,7 @@ def test_the_table_is_read() -> None:
     assert len(ROWS) == PAGE.count("exactly |") and len(TABLE) == len(set(TABLE)) > 20
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(("path", "resumes", "state"), TABLE)
 def test_an_optimizer_of_the_table(path: str, resumes: str, state: str, tmp_path: Path) -> None:
     library, name = path.rsplit(".", 1)

@@ -19,7 +19,7 @@ import lightning_fed
 
 # What is added to the commands of the README, so that each takes seconds.
 SHORTER = {
-    "fit": ["--trainer.max_epochs=1"],
+    "fit": ["--trainer.max_epochs=1", "--trainer.limit_train_batches=2"],
     "compare": ["--seeds=1", "--grid=null", "--baselines=null", '--variants={"FedAvg": {}}', '--budget={"rounds": 1}'],
     "report": [],
     "sample": ["--num=4"],
@@ -35,7 +35,7 @@ def run(*command: str | Path, cwd: Path) -> str:
     return result.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_an_installed_wheel_runs_every_command_of_the_readme(tmp_path: Path) -> None:
     source, built, environment = tmp_path / "source", tmp_path / "built", tmp_path / "environment"
     for folder in ("lightning_fed", "configs"):

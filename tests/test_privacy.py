@@ -121,6 +121,7 @@ def test_a_missing_accountant_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 PAGE = ROOT / "docs/guides/privacy.md"
 
 
+@pytest.mark.integration
 def test_the_example_of_the_docs_states_its_epsilon(capsys: pytest.CaptureFixture[str], in_tmp_path: Path) -> None:
     names = execute(PAGE, [block.replace("max_epochs=40", "max_epochs=2") for block in example(PAGE, "privacy")])
     private = names["strategy"]

@@ -27,6 +27,8 @@ from lightning_fed.report.report import main
 from lightning_fed.report.run_folder import RunFolder, history_of
 from lightning_fed.report.run_page import run_page
 
+pytestmark = pytest.mark.integration
+
 N = 5
 BROWSER = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 # A frame may be as narrow as a phone, a window may not. It shows what the page in it says of itself.

@@ -23,6 +23,8 @@ from lightning_fed.cli import main
 from lightning_fed.modules.diffusion import DiffusionModule, DiffusionTraining
 from lightning_fed.sample import diffusion_modules, from_folder, load_module, save_grid
 
+pytestmark = pytest.mark.integration
+
 
 class OfAUser(DiffusionTraining):
     """A module that is not of this package."""
@@ -194,7 +196,6 @@ def test_a_module_of_the_users_own_is_found_once_it_is_imported(tmp_path: Path) 
     assert all(issubclass(kind, DiffusionModule) for kind in diffusion_modules().values())
 
 
-@pytest.mark.slow
 def test_the_program(place: Path, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "lightning_fed", "sample", "--checkpoint", str(place / "run.ckpt")]
     root = Path(__file__).parents[1]

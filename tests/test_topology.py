@@ -322,6 +322,7 @@ def test_restrict_refuses_directed_weights_and_wrong_shapes():
         restrict(Ring().weights(5), np.ones(4, dtype=bool))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("topology", [Ring(), OnePeerExponential(), NeverRepeating()])
 def test_plot_needs_no_global_figure(topology):
     pyplot = importlib.import_module("matplotlib.pyplot")

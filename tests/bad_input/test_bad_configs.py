@@ -10,6 +10,8 @@ import yaml
 
 from lightning_fed.cli import FederatedCLI
 
+pytestmark = pytest.mark.integration
+
 QUICKSTART = Path(__file__).parents[2] / "configs/quickstart.yaml"
 
 

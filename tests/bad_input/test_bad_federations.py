@@ -34,6 +34,7 @@ def more_ranks_than_clients() -> str:
     return refusal(GossipStrategy(num_clients=1), devices=2)
 
 
+@pytest.mark.integration
 def test_more_ranks_than_clients() -> None:
     for message in run_ranks(2, more_ranks_than_clients):
         assert "num_clients=1 is smaller than the 2 hosts" in message and "lower `devices`" in message
@@ -43,6 +44,7 @@ def replicas_that_do_not_divide() -> str:
     return refusal(GossipStrategy(ranks_per_client=2), devices=3)
 
 
+@pytest.mark.integration
 def test_ranks_per_client_that_do_not_divide_the_ranks() -> None:
     for message in run_ranks(3, replicas_that_do_not_divide):
         assert "ranks_per_client=2 does not divide the 3 ranks" in message
@@ -242,6 +244,7 @@ def test_a_row_that_is_not_finite_is_named_and_nothing_is_mixed(strategy: Any) -
 def test_a_dropped_client_restarts_from_the_others(strategy: Any) -> None:
     strategy = strategy(num_clients=4, on_nonfinite="drop")
     trainer = silent_trainer(strategy)
-    trainer.fit(Exploding(), *loaders(clients(4)))
+    with pytest.warns(UserWarning, match=r"clients \[2\]"):
+        trainer.fit(Exploding(), *loaders(clients(4)))
     assert torch.isfinite(strategy.bank.rows.matrix).all()
     assert torch.isfinite(trainer.callback_metrics["val/loss"])

@@ -79,7 +79,6 @@ def is_own(module: ModuleType, name: str, value: Any) -> bool:
     return inspect.isclass(value) and value.__module__ == module.__name__ and not name.startswith("_")
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("kind", public_classes(), ids=lambda kind: kind.__name__)
 def test_every_setting_is_in_the_catalogue(kind: type) -> None:
     case = CATALOGUE.get(kind, Case())

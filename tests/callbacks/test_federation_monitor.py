@@ -118,7 +118,11 @@ def test_every_round_is_logged_with_what_it_did(tmp_path):
     rows = Rows()
     strategy = GossipStrategy(num_clients=N, rounds_per_epoch=2)
     trainer = trainer_of(
-        strategy, FederationMonitor(), rows, logger=CSVLogger(tmp_path, flush_logs_every_n_steps=1), log_every_n_steps=3
+        strategy,
+        FederationMonitor(plots=False),
+        rows,
+        logger=CSVLogger(tmp_path, flush_logs_every_n_steps=1),
+        log_every_n_steps=3,
     )
     trainer.fit(Linear(), *loaders())
 
@@ -209,12 +213,16 @@ def test_early_stopping_and_checkpoints_can_monitor_a_round_from_the_first_one_o
 
 def test_every_n_rounds(tmp_path):
     trainer = trainer_of(
-        GossipStrategy(num_clients=N), FederationMonitor(every_n_rounds=2), logger=CSVLogger(tmp_path), max_epochs=5
+        GossipStrategy(num_clients=N),
+        FederationMonitor(every_n_rounds=2, plots=False),
+        logger=CSVLogger(tmp_path),
+        max_epochs=5,
     )
     trainer.fit(Linear(), *loaders())
     assert column(rows_of(Path(trainer.log_dir) / "metrics.csv"), "fed/round") == [2, 4]
 
 
+@pytest.mark.integration
 def test_pictures_lie_in_the_loggers_directory(tmp_path):
     trainer = trainer_of(GossipStrategy(num_clients=N), FederationMonitor(), logger=CSVLogger(tmp_path))
     trainer.fit(Linear(), *loaders())
@@ -223,6 +231,7 @@ def test_pictures_lie_in_the_loggers_directory(tmp_path):
     assert all(map(is_a_picture, pictures))
 
 
+@pytest.mark.integration
 def test_without_labels_topology_or_validation_the_other_pictures_are_drawn(tmp_path, caplog):
     class Regression(Linear):
         def training_step(self, batch: Any, batch_idx: int) -> Tensor:
@@ -242,6 +251,7 @@ def test_nothing_is_written_by_a_fast_dev_run_or_without_plots(in_tmp_path):
     assert not list(in_tmp_path.iterdir())
 
 
+@pytest.mark.integration
 def test_label_counts_of_a_data_module_are_drawn(tmp_path, monkeypatch):
     drawn = []
     monkeypatch.setattr(
@@ -261,15 +271,16 @@ def curves_of(monitor: FederationMonitor) -> dict[str, Any]:
     return {name: value for name, value in monitor.state_dict().items() if name != "model"}
 
 
+@pytest.mark.integration
 def test_a_resumed_run_draws_whole_curves(tmp_path):
     checkpoint = tmp_path / "half.ckpt"
-    monitor = FederationMonitor(str(tmp_path))
+    monitor = FederationMonitor(plots=False)
     trainer = trainer_of(GossipStrategy(num_clients=N, seed=1), monitor, max_epochs=2)
     trainer.fit(Linear(), *loaders())
     trainer.save_checkpoint(checkpoint)
     torch.load(checkpoint, weights_only=True)
 
-    resumed, whole = FederationMonitor(str(tmp_path)), FederationMonitor(str(tmp_path))
+    resumed, whole = FederationMonitor(str(tmp_path)), FederationMonitor(plots=False)
     settings: dict[str, Any] = {"max_epochs": 4}
     trainer_of(GossipStrategy(num_clients=N, seed=1), resumed, **settings).fit(
         Linear(), *loaders(), ckpt_path=checkpoint
@@ -287,6 +298,7 @@ def modest(**settings: Any) -> MoDeSTStrategy:
     return MoDeSTStrategy(**{**defaults, **settings})
 
 
+@pytest.mark.integration
 def test_the_rounds_of_modest_are_logged(tmp_path):
     strategy = modest(clock=VirtualClock(seconds_per_step=0.5))
     trainer = trainer_of(strategy, FederationMonitor(), logger=CSVLogger(tmp_path), max_epochs=6)
@@ -328,6 +340,7 @@ def test_who_trained_when_is_recorded():
     assert np.argwhere(deeds & OFFLINE).tolist() == [[0, 4], [2, 0], [2, 1], [3, 0], [3, 1], [4, 1], [5, 1]]
 
 
+@pytest.mark.integration
 def test_a_sampled_cohort_is_recorded_and_drawn(tmp_path):
     monitor, strategy = FederationMonitor(str(tmp_path)), FedAvgStrategy(num_clients=N, cohort_size=2)
     trainer_of(strategy, monitor).fit(Linear(), *loaders())
@@ -337,6 +350,7 @@ def test_a_sampled_cohort_is_recorded_and_drawn(tmp_path):
     assert is_a_picture(tmp_path / "participation.png")
 
 
+@pytest.mark.integration
 def test_what_arrives_at_a_server_that_does_not_wait_is_drawn(tmp_path):
     def fit(monitor: FederationMonitor, epochs: int, **resume: Any) -> pl.Trainer:
         strategy = FedBuffStrategy(buffer_size=2, num_clients=N, seed=1, clock=VirtualClock(Uniform(0.1, 0.5)))
@@ -367,6 +381,7 @@ def test_a_resumed_run_draws_who_trained_from_the_first_round(tmp_path):
     assert curves_of(resumed) == curves_of(whole)
 
 
+@pytest.mark.integration
 def test_a_thousand_clients_and_many_rounds_are_a_raster_in_which_every_crash_is_seen(tmp_path):
     deeds = np.zeros((1000, 1500), dtype=np.uint8)
     deeds[np.random.default_rng(0).integers(0, 1000, (13, 1500)), np.arange(1500)] = TRAINED
@@ -390,6 +405,7 @@ def test_a_second_federation_begins_new_curves():
         assert [point[0] for point in monitor.accuracies["val_acc"]] == [1, 2, 3]
 
 
+@pytest.mark.integration
 def test_wandb_is_shown_the_pictures(tmp_path):
     logger = create_autospec(WandbLogger, instance=True, save_dir=str(tmp_path))
     trainer_of(GossipStrategy(num_clients=N), FederationMonitor(), logger=logger).fit(Linear(), *loaders())
@@ -410,6 +426,7 @@ def test_clients_are_a_band_and_bytes_are_those_of_who_sends():
         assert band.get_datalim(axes.transData).intervaly.tolist() == [0.1, 0.9]
 
 
+@pytest.mark.integration
 def test_a_hundred_clients_keep_readable_pictures(tmp_path):
     counts = np.random.default_rng(0).integers(0, 50, (100, 10))
     for name, figure in (("labels", draw_labels(counts)), ("topology", draw_topology(Ring(), 100))):

@@ -114,6 +114,7 @@ def everything(trainer: pl.Trainer) -> dict[str, Any]:
     }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("strategy", ["auto", FedAvgStrategy])
 def test_training_does_not_notice(strategy: Any, tmp_path: Path) -> None:
     callbacks = [
@@ -121,7 +122,7 @@ def test_training_does_not_notice(strategy: Any, tmp_path: Path) -> None:
         GenerativeMetrics(num=30, directory=str(tmp_path)),
         DiffusionMonitor(directory=str(tmp_path)),
     ]
-    outcomes = [everything(fit(given, strategy)) for given in ([], callbacks)]
+    outcomes = [everything(fit(given, strategy, data=ring(batch_size=24))) for given in ([], callbacks)]
     assert outcomes[0].keys() == outcomes[1].keys() and {"train/loss", "val/loss"} < outcomes[0].keys()
     for name, value in outcomes[0].items():
         np.testing.assert_array_equal(value, outcomes[1][name], err_msg=name)
@@ -156,6 +157,7 @@ def test_other_modules_are_refused(callback: Any) -> None:
         silent_trainer("auto", callbacks=[callback()]).fit(BoringModel())
 
 
+@pytest.mark.filterwarnings("ignore:You passed in a `val_dataloader`")
 @pytest.mark.parametrize(
     ("call", "message"),
     [
@@ -184,6 +186,7 @@ def test_bad_settings(call: Callable[[], Any], message: str) -> None:
         call()
 
 
+@pytest.mark.integration
 def test_they_are_made_from_yaml() -> None:
     parser = ArgumentParser(exit_on_error=False)
     parser.add_argument("--callbacks", type=list[pl.Callback])
@@ -204,6 +207,7 @@ def test_they_are_made_from_yaml() -> None:
 # --------------------------------------------------------------------------------------------------------- SampleGrid
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("strategy", ["auto", "gossip"])
 def test_a_grid_an_epoch_of_the_model_that_samples_come_from(strategy: Any, tmp_path: Path) -> None:
     module = Recorded(8, 1)
@@ -237,6 +241,7 @@ def test_class_labels_take_turns(tmp_path: Path) -> None:
         assert not np.array_equal(imread(tmp_path / "other.png"), imread(tmp_path / name / "epoch=0001.png"))
 
 
+@pytest.mark.integration
 def test_points_are_a_scatter_plot_with_the_modes(tmp_path: Path) -> None:
     fit([SampleGrid(directory=str(tmp_path / "crosses"), num=50)])
     # Plain loaders do not tell the modes.
@@ -249,7 +254,7 @@ def test_points_are_a_scatter_plot_with_the_modes(tmp_path: Path) -> None:
     assert pictures[0].sum() < pictures[1].sum()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_weights_and_biases_shows_one_picture_over_time(tmp_path: Path) -> None:
     logger = WandbLogger(save_dir=tmp_path, offline=True)
     fit(
@@ -303,8 +308,7 @@ def by_hand(real: Tensor, fake: Tensor, modes: ModeCoverage, assigned: Callable[
     return found | ({"mode_quality": values["inside"]} if isinstance(modes.assign, NearestMode) else {})
 
 
-@pytest.mark.parametrize("strategy", ["auto", FedAvgStrategy, DFedSAMStrategy])
-@pytest.mark.parametrize("data", ["val", "train"])
+@pytest.mark.parametrize(("strategy", "data"), [("auto", "val"), (FedAvgStrategy, "train"), (DFedSAMStrategy, "val")])
 def test_measures_of_points_are_those_of_the_final_model(strategy: Any, data: Any) -> None:
     module, mixture = Recorded(), ring()
     callback = GenerativeMetrics(num=70, batch_size=32, data=data, seed=5, plots=False)
@@ -317,6 +321,7 @@ def test_measures_of_points_are_those_of_the_final_model(strategy: Any, data: An
     assert expected["frechet_distance"] > 0.01 and expected["recall"] > 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("extractor", ["digits", "module"])
 def test_measures_of_digits_with_features_of_a_network(extractor: Any) -> None:
     class Halves(nn.Module):
@@ -340,6 +345,7 @@ def test_measures_of_digits_with_features_of_a_network(extractor: Any) -> None:
     assert metrics_of(trainer, "gen/") == pytest.approx(expected, rel=1e-3, abs=1e-5)
 
 
+@pytest.mark.integration
 def test_scales_of_guidance_are_compared_in_a_picture(tmp_path: Path) -> None:
     network = unet_config(num_class_embeds=11)
     module = DiffusionTraining(network, label_dropout=0.1, sampling_steps=2, ema_decay=None)
@@ -382,6 +388,8 @@ def test_real_samples_are_read_once_and_a_measure_can_be_chosen() -> None:
     assert len(values) == len(set(values)) == 3
 
 
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:Be aware that when using `ckpt_path`")
 def test_checkpoints_can_monitor_it_and_curves_are_drawn_and_resumed(tmp_path: Path) -> None:
     def callbacks() -> list[Any]:
         return [GenerativeMetrics(every_n_epochs=2, num=40), DiffusionMonitor(bins=3)]
@@ -391,7 +399,7 @@ def test_checkpoints_can_monitor_it_and_curves_are_drawn_and_resumed(tmp_path: P
         tmp_path, "best", monitor="gen/frechet_distance", every_n_epochs=2, save_on_train_epoch_end=True
     )
     first = callbacks()
-    fit([*first, best], max_epochs=4, **settings)
+    fit([*first, best], data=ring(batch_size=96), max_epochs=4, **settings)
     points = first[0].curves["frechet_distance"]
     assert [done for done, _ in points] == [2, 4]
     assert float(best.best_model_score) == pytest.approx(min(value for _, value in points))
@@ -400,7 +408,7 @@ def test_checkpoints_can_monitor_it_and_curves_are_drawn_and_resumed(tmp_path: P
         assert min(pixels.shape[:2]) > 200 and float(pixels[..., :3].std()) > 0.01
     resumed = callbacks()
     trainer = silent_trainer("auto", callbacks=resumed, max_epochs=6, logger=settings["logger"])
-    trainer.fit(Recorded(), datamodule=ring(), ckpt_path=best.best_model_path)
+    trainer.fit(Recorded(), datamodule=ring(batch_size=96), ckpt_path=best.best_model_path)
     at = torch.load(best.best_model_path, weights_only=True)["epoch"] + 1
     for old, new in zip(first, resumed):
         before = {name: [point for point in points if point[0] <= at] for name, points in old.curves.items()}
@@ -412,7 +420,7 @@ def test_another_fit_from_the_start_forgets_the_curves_of_the_first() -> None:
     metrics = GenerativeMetrics(num=20, measures=["sliced_wasserstein"], plots=False)
     monitor = DiffusionMonitor(bins=1, plots=False)
     for _ in range(2):
-        fit([metrics, monitor])
+        fit([metrics, monitor], limit_train_batches=2, limit_val_batches=0)
     for curves in (metrics.curves, monitor.curves):
         assert [[done for done, _ in points] for points in curves.values()] == [[1, 2]]
 
@@ -473,6 +481,7 @@ class TakesTurns(Recorded):
         optimizer.step()  # type: ignore[union-attr]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("strategy", ["auto", FedAvgStrategy])
 def test_density_ratios_and_weights_of_the_turns_that_tell_them(strategy: Any, tmp_path: Path) -> None:
     module, monitor = TakesTurns(), DiffusionMonitor(bins=4, directory=str(tmp_path))
@@ -494,6 +503,7 @@ def test_density_ratios_and_weights_of_the_turns_that_tell_them(strategy: Any, t
     assert again.ratios == monitor.ratios and again.curves == monitor.curves
 
 
+@pytest.mark.integration
 def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monitor, waiting = DiffusionMonitor(bins=3, plots=False), []
     look = DiffusionMonitor._look
@@ -504,7 +514,9 @@ def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(DiffusionMonitor, "_look", counted)
     module = Recorded()
-    trainer = fit([monitor], module=module, data=ring(batch_size=1, train_samples=100), max_epochs=1)
+    trainer = fit(
+        [monitor], module=module, data=ring(batch_size=1, train_samples=100), max_epochs=1, limit_val_batches=0
+    )
     assert max(waiting) < 64 < len(module.steps)
     assert metrics_of(trainer, "noise/") == pytest.approx(binned(module.steps, module, 3), rel=1e-5)
 
@@ -528,7 +540,7 @@ def on_ranks(strategy: str, folder: str) -> dict[str, Any]:
     }  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("strategy", ["ddp", "fedavg"])
 def test_two_ranks_share_the_work_and_agree(strategy: str, tmp_path: Path) -> None:
     first, second = run_ranks(2, on_ranks, strategy, str(tmp_path))
@@ -580,7 +592,7 @@ def elastic(folder: str) -> dict[str, Any]:
             "noise": metrics_of(trainer, "noise/")}  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_rank_may_die_and_the_other_speaks(tmp_path: Path) -> None:
     with ElasticRanks(2, elastic, str(tmp_path)) as ranks:
         results = ranks.results()

@@ -28,6 +28,7 @@ def fit(*callbacks: pl.Callback, **settings: Any) -> pl.Trainer:
     return trainer
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("collapse", [True, False])
 def test_the_report_is_drawn_whatever_the_order_of_callbacks(collapse: bool, tmp_path: Path) -> None:
     drawn = []
@@ -67,6 +68,7 @@ class Shown(WandbLogger):
     def finalize(self, status: str) -> None: ...
 
 
+@pytest.mark.integration
 def test_wandb_is_shown_the_report_and_the_directory_can_be_set(tmp_path: Path) -> None:
     logger = Shown()
     fit(Quick(), GeometryReport(str(tmp_path / "here")), logger=logger)

@@ -21,8 +21,12 @@ def block(language: str) -> str:
     return code
 
 
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:LightningCLI's args parameter")
 def test_the_settings_of_the_page_are_read(in_tmp_path: Path) -> None:
-    Path("config.yaml").write_text(yaml.safe_dump({"trainer": {"accelerator": "cpu", **yaml.safe_load(block("yaml"))}}))
+    Path("config.yaml").write_text(
+        yaml.safe_dump({"trainer": {"accelerator": "cpu", "logger": False, **yaml.safe_load(block("yaml"))}})
+    )
     data = ["--data", "ModularArithmeticDataModule"]
     trainer = FederatedCLI(["--config", "config.yaml", "--model", "ModularClassifier", *data], run=False).trainer
     filters = [callback for callback in trainer.callbacks if isinstance(callback, (Grokfast, OrthogonalGradient))]
@@ -43,6 +47,7 @@ def row(rows: list[Row], name: str) -> Row:
     return found
 
 
+@pytest.mark.slow
 def test_the_full_batch_generalizes_around_step_one_thousand() -> None:
     steps = first_reach(row(FULL_BATCH, "Grokfast-EMA 0.98/2, L2 0.005"), seed=0).step
     assert steps is not None and abs(steps - 1000) <= 100

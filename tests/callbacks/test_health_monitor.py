@@ -90,7 +90,7 @@ def test_the_classifier_is_found_or_named() -> None:
     silent_trainer("auto", callbacks=[found, named]).fit(module, *loaders(samples(60)))
     inputs = samples(60).tensors[0]
     for monitor, layers in ((found, module.net.eval()), (named, module.net[0])):
-        assert monitor.curves["logit_norm"][-1][1] == pytest.approx(float(layers(inputs).norm(dim=1).mean()))
+        assert monitor.curves["logit_norm"][-1][1] == pytest.approx(layers(inputs).norm(dim=1).mean().item())
 
 
 def test_a_head_that_the_loss_does_not_depend_on_is_refused() -> None:

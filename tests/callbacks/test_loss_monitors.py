@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -107,33 +107,39 @@ WITH_SAM = partial(DFedSAMStrategy, num_clients=4, optimizer_state="keep")
 IN_WAVES = partial(GossipStrategy, num_clients=4, clients_per_step=4)
 
 
+@cache
+def outcome(strategy: Callable[[], Any], *names: str) -> dict[str, Any]:
+    module, data = (Vectorizable, clients(4)) if strategy is IN_WAVES else (Counting, Noisy())
+    torch.manual_seed(0)
+    fresh = module()
+    return trained([MONITORS[name]() for name in names], strategy(), fresh, data)
+
+
 @pytest.mark.parametrize("name", MONITORS)
 @pytest.mark.parametrize("strategy", [ALONE, ONE_BY_ONE, WITH_SAM, IN_WAVES], ids=["alone", "clients", "sam", "waves"])
 def test_training_does_not_notice(strategy: Callable[[], Any], name: str) -> None:
-    module, data = (Vectorizable, clients(4)) if strategy is IN_WAVES else (Counting, Noisy())
+    plain = outcome(strategy)
+    np.testing.assert_equal(outcome(strategy, name), plain)
+    assert {"train/acc", "val/acc"} <= plain["metrics"].keys() and len(plain["epochs"]) == 9
+
+
+@cache
+def outcome_and_scale(*names: str) -> tuple[dict[str, Any], float]:
+    monitors = [MONITORS[name]() for name in names]
+    scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=3)
+    half = {"plugins": [MixedPrecision("16-mixed", "cpu", scaler)], "accumulate_grad_batches": 4}
     torch.manual_seed(0)
-    start = module().state_dict()
-    outcomes = []
-    for monitors in ([], [MONITORS[name]()]):
-        fresh = module()
-        fresh.load_state_dict(start)
-        outcomes.append(trained(monitors, strategy(), fresh, data))
-    np.testing.assert_equal(*outcomes)
-    assert {"train/acc", "val/acc"} <= outcomes[0]["metrics"].keys() and len(outcomes[0]["epochs"]) == 9
+    return trained(monitors, "auto", Counting(), Noisy(), **half), scaler.get_scale()
 
 
 @pytest.mark.parametrize("name", MONITORS)
 def test_nor_does_it_with_accumulation_and_a_loss_scaler(name: str) -> None:
-    outcomes = []
-    for monitors in ([], [MONITORS[name]()]):
-        scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=3)
-        half = {"plugins": [MixedPrecision("16-mixed", "cpu", scaler)], "accumulate_grad_batches": 4}
-        torch.manual_seed(0)
-        outcomes.append([trained(monitors, "auto", Counting(), Noisy(), **half), scaler.get_scale()])
-    np.testing.assert_equal(*outcomes)
-    assert outcomes[0][1] > 1024
+    plain = outcome_and_scale()
+    np.testing.assert_equal(outcome_and_scale(name), plain)
+    assert plain[1] > 1024
 
 
+@pytest.mark.filterwarnings("ignore:Be aware that when using `ckpt_path`")
 @pytest.mark.parametrize("name", MONITORS)
 def test_a_resumed_run_goes_on_to_the_bit(name: str, tmp_path: Path) -> None:
     def fit(seed: int, **resume: Any) -> list[Any]:

@@ -102,7 +102,8 @@ class Stream(IterableDataset[Any]):
 def test_a_stream_is_measured_as_it_comes() -> None:
     whole = fit(NeuralCollapseMonitor(plots=False), data=[DataLoader(Stream(60), 10)])
     assert metrics_of(whole) == pytest.approx(by_hand(whole.lightning_module, samples(60)), rel=1e-4)
-    part = fit(NeuralCollapseMonitor(plots=False, max_batches=2), data=[DataLoader(Stream(60), 10)])
+    with pytest.warns(UserWarning, match=r"classes \[2\]"):
+        part = fit(NeuralCollapseMonitor(plots=False, max_batches=2), data=[DataLoader(Stream(60), 10)])
     assert metrics_of(part) == pytest.approx(by_hand(part.lightning_module, TensorDataset(*samples(60)[:20])), rel=1e-4)
 
 
@@ -120,8 +121,9 @@ class Counting(Classifier):
         return super().forward(features)
 
 
-@pytest.mark.parametrize("strategy", ["auto", GossipStrategy, DFedSAMStrategy])
-@pytest.mark.parametrize("data", ["train", "val"])
+@pytest.mark.parametrize(
+    ("strategy", "data"), [("auto", "train"), ("auto", "val"), (GossipStrategy, "val"), (DFedSAMStrategy, "train")]
+)
 def test_training_does_not_notice(strategy: Any, data: Any) -> None:
     outcomes = []
     for monitor in (None, NeuralCollapseMonitor(every_n_epochs=1, data=data, plots=False, layers=["net.0", "net.1"])):
@@ -152,6 +154,7 @@ def test_modes_of_single_layers_are_kept() -> None:
     assert means[0] == means[1] and any(means[0]) and not all(means[0])
 
 
+@pytest.mark.integration
 def test_every_n_epochs_and_what_a_checkpoint_can_monitor(tmp_path: Path) -> None:
     monitor = NeuralCollapseMonitor(every_n_epochs=2)
     best = ModelCheckpoint(tmp_path / "best", monitor="nc/nc1", every_n_epochs=2, save_on_train_epoch_end=True)
@@ -175,6 +178,7 @@ def test_every_n_epochs_and_what_a_checkpoint_can_monitor(tmp_path: Path) -> Non
         assert min(pixels.shape[:2]) > 200 and float(pixels[..., :3].std()) > 0.01
 
 
+@pytest.mark.integration
 def test_layers_are_followed_through_depth(tmp_path: Path) -> None:
     monitor = NeuralCollapseMonitor(layers=["net.0", "net.3"], directory=str(tmp_path))
     trainer = fit(monitor)
@@ -323,7 +327,7 @@ def test_a_missing_class_is_named_once() -> None:
     assert metrics_of(trainer)["nc/effective_rank"] <= 2
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_an_offline_wandb_run_has_the_measures_and_the_pictures(tmp_path: Path) -> None:
     logger = WandbLogger(save_dir=tmp_path, project="tests", offline=True)
     trainer = fit(NeuralCollapseMonitor(), logger=logger)

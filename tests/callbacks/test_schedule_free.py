@@ -80,6 +80,7 @@ def test_a_fit_is_a_plain_loop_however_often_it_is_validated(kind: Any) -> None:
     assert module.losses[-3:] == [loss for _, loss in ends]  # the sanity check's is before them
 
 
+@pytest.mark.filterwarnings("ignore:Be aware that when using `ckpt_path`")
 @parametrize_optimizers
 @pytest.mark.parametrize("every", [{"every_n_train_steps": 2 * BATCHES}, {"every_n_epochs": 2}])
 def test_checkpoints_hold_the_average_and_go_on_to_the_bit(kind: Any, every: dict[str, int], tmp_path: Path) -> None:

@@ -114,7 +114,7 @@ def test_under_mixed_precision_the_loss_is_not_autocast(precision: Any, dtype: t
     assert last(monitor)["top_eigenvalue"] == pytest.approx(exact["top_eigenvalue"], rel=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_compiled_module_is_measured_as_it_is() -> None:
     data = [DataLoader(samples(60), 20)]
     plain, compiled = Quick(), Quick()

@@ -280,6 +280,7 @@ def vision_root(tmp_path, monkeypatch):
     return tmp_path
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "shape", "train", "val", "test", "num_classes"),
     [
@@ -303,6 +304,7 @@ def test_vision_datasets(vision_root, name, shape, train, val, test, num_classes
     assert data.label_counts.shape == (3, num_classes) and data.label_counts.sum() == train
 
 
+@pytest.mark.integration
 def test_cifar_training_images_are_augmented_and_held_out_ones_are_not(vision_root):
     data = VisionDataModule("cifar10", vision_root, num_clients=2, client_eval_split=0.5)
     train = data.train_dataset

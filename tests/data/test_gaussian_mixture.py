@@ -83,6 +83,7 @@ def test_it_is_made_from_yaml() -> None:
     assert len(data.means) == 9 and data.std == 0.1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("strategy", ["auto", FedAvgStrategy])
 def test_a_network_of_diffusers_trains_on_it(strategy: Any) -> None:
     pl.seed_everything(0, verbose=False)

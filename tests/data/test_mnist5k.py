@@ -8,7 +8,7 @@ import torch
 from lightning_fed.data import MNIST5kDataModule
 
 
-@pytest.mark.slow  # the images are a text file
+@pytest.mark.integration
 def test_every_class_is_there_and_clients_share_the_training_images() -> None:
     data = MNIST5kDataModule(num_clients=10)
     assert [len(part) for part in data.datasets[:3]] == [4000, 500, 500]

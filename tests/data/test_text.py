@@ -41,6 +41,7 @@ def test_documents_stay_together_unless_they_are_mixed() -> None:
     assert (np.count_nonzero(mixed, axis=0) > 5).any() and mixed.sum() == data.label_counts.sum()
 
 
+@pytest.mark.slow
 def test_the_next_character_is_learned_better_than_from_the_last_one_alone() -> None:
     seed_everything(0, verbose=False)
     data = TextDataModule(num_clients=20)
@@ -48,7 +49,9 @@ def test_the_next_character_is_learned_better_than_from_the_last_one_alone() -> 
     pairs = torch.bincount((256 * characters + following).flatten(), minlength=256**2).view(256, 256)
     shown, wanted = data.datasets.val.tensors
     from_the_last_one = (pairs.argmax(dim=1)[shown] == wanted).float().mean()
-    trainer = silent_trainer(FedAvgStrategy(num_clients=20, cohort_size=5), max_epochs=8, gradient_clip_val=1.0)
+    trainer = silent_trainer(
+        FedAvgStrategy(num_clients=20, cohort_size=5), max_epochs=8, check_val_every_n_epoch=8, gradient_clip_val=1.0
+    )
     trainer.fit(CharacterModel(lr=10.0), data)
     assert trainer.callback_metrics["val/acc"] > from_the_last_one + 0.05 > 0.3
 

@@ -137,6 +137,7 @@ def test_gradients_and_dtypes_of_what_comes_in(kind: type[Metric]) -> None:
     assert all(number.isfinite().all() for number in numbers(value))
 
 
+@pytest.mark.integration
 @every_metric
 def test_results_can_be_drawn(kind: type[Metric]) -> None:
     metric = new(kind)
@@ -183,6 +184,7 @@ def on_a_rank() -> list[list[list[Any]]]:
     return found
 
 
+@pytest.mark.integration
 def test_two_ranks_measure_all_batches_and_both_of_a_step_if_asked() -> None:
     for found in run_ranks(2, on_a_rank):
         for kind, results in zip(METRICS, found):

@@ -305,6 +305,7 @@ def test_a_mode_is_kept_from_its_least_share_on_and_due_what_real_samples_say() 
     assert found(given(1, 2, 9), given(2, 4, 6))["total_variation"] == pytest.approx((1 + 2 + 3) / 12 / 2)
 
 
+@pytest.mark.integration
 def test_classes_of_digits_by_a_classifier() -> None:
     images, labels = DigitsDataModule().datasets.test.tensors
     classifier = DigitsFeatures().classifier
@@ -318,6 +319,7 @@ def test_classes_of_digits_by_a_classifier() -> None:
 # ------------------------------------------------------------------------------------------- features and Frechet
 
 
+@pytest.mark.integration
 def test_digits_features_are_the_same_in_every_process_and_leave_no_trace() -> None:
     torch.manual_seed(7)
     before = torch.get_rng_state()
@@ -334,6 +336,7 @@ def test_digits_features_are_the_same_in_every_process_and_leave_no_trace() -> N
     assert float((first.classifier(images).argmax(1) == labels).float().mean()) > 0.97
 
 
+@pytest.mark.integration
 def test_features_of_a_network_of_timm() -> None:
     features, grey = TimmFeatures("resnet10t", pretrained=False), torch.rand(2, 1, 8, 8)
     found = features(grey)
@@ -341,6 +344,7 @@ def test_features_of_a_network_of_timm() -> None:
     assert torch.equal(features(grey.expand(-1, 3, -1, -1)), found)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("extractor", [PixelFeatures(64), DigitsFeatures])
 def test_torchmetrics_frechet_distance_takes_our_features(extractor: Any) -> None:
     extractor = extractor() if isinstance(extractor, type) else extractor
@@ -383,6 +387,7 @@ def over_ranks() -> list[dict[str, float]]:
     return found
 
 
+@pytest.mark.integration
 def test_two_ranks_with_uneven_batches_measure_what_one_does() -> None:
     x, y = samples(40).float(), samples(30, seed=1, shift=0.6).float()
     alone = [measured(metric, x, y) for metric in (*(kind() for kind in TWO_SAMPLES), ModeCoverage(First(), 3))]

@@ -74,6 +74,7 @@ def test_a_checkpoint_brings_its_own_prototypes(tmp_path: Path) -> None:
         EquiangularHead(7, 6).prototypes.set_extra_state(saved.prototypes.get_extra_state())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "attribute"),
     [("resnet10t", "fc"), ("mobilenetv3_small_050", "classifier"), ("vit_tiny_patch16_224", "head")],

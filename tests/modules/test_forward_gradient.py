@@ -38,6 +38,7 @@ def test_a_step_is_along_the_direction_as_far_as_the_loss_falls() -> None:
     assert float(drawn.square().sum(dim=1).mean() / g.square().sum()) == pytest.approx(len(g) + 2, rel=0.25)
 
 
+@pytest.mark.integration
 def test_it_trains_alone_and_with_clients() -> None:
     for strategy in ("auto", FedAvgStrategy(num_clients=2, local_steps=5)):
         torch.manual_seed(0)

@@ -42,6 +42,7 @@ def test_small_networks_have_the_documented_size(network, size):
     assert network(torch.rand(3, 1, 8, 8)).shape == (3, 10)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("settings", "shape"),
     [
@@ -58,6 +59,7 @@ def test_networks_map_images_to_logits(settings, shape):
     assert ImageClassifier(num_classes=7, **settings)(torch.rand(2, *shape)).shape == (2, 7)
 
 
+@pytest.mark.integration
 def test_small_convnet_learns_the_digits(digits, tmp_path):
     seed_everything(0)
     module = ImageClassifier("small_convnet", lr=0.05, momentum=0.9)

@@ -202,6 +202,7 @@ def ddp() -> Iterator[DDPStrategy]:
     dist.destroy_process_group()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_sum_of_losses_trains_under_ddp(kind: str, ddp: DDPStrategy) -> None:
     """Whose reducer waits for each parameter once a step."""
@@ -210,6 +211,7 @@ def test_the_sum_of_losses_trains_under_ddp(kind: str, ddp: DDPStrategy) -> None
     assert torch.equal(state(wrapped), state(plain))
 
 
+@pytest.mark.integration
 def test_backpropagating_each_alone_under_ddp_is_refused(ddp: DDPStrategy) -> None:
     with pytest.raises(ValueError, match="backward_each=True under DDP"):
         fit(module("pool", backward_each=True), strategy=ddp)
@@ -226,6 +228,7 @@ def test_what_needs_automatic_optimization_is_refused(settings: Any) -> None:
 # --------------------------------------------------------------------------------------------------------- networks
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     ("name", "settings", "blocks"),
@@ -266,6 +269,7 @@ def test_blocks_that_cannot_be_found() -> None:
 # ------------------------------------------------------------------------------------------------------ federations
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", KINDS)
 def test_clients_learn_locally_one_by_one_and_in_waves(kind: str) -> None:
     def rows(backward_each: bool = False, **settings: Any) -> Tensor:
@@ -285,6 +289,7 @@ def test_clients_learn_locally_one_by_one_and_in_waves(kind: str) -> None:
         torch.testing.assert_close(rows(clients_per_step=3), alone, rtol=0, atol=1e-4)
 
 
+@pytest.mark.integration
 def test_auxiliary_networks_may_stay_with_their_clients() -> None:
     sent = []
     for own in (None, "auxiliary.*"):

@@ -34,6 +34,8 @@ from lightning_fed.federation.elastic.secret import MOST_COUNT
 from lightning_fed.federation.elastic.store import STORE_VARIABLE
 from lightning_fed.federation.plan.layout import Layout
 
+pytestmark = pytest.mark.integration
+
 many = settings(max_examples=max(80, settings.default.max_examples), suppress_health_check=[HealthCheck.too_slow])
 
 ODD_NUMBERS = [0, 1, -1, 1.0, True, 2**31, 2**63, 10**400, 1e-300, 1e308, float("inf"), float("nan")]

@@ -116,7 +116,7 @@ def of_timm() -> list[str]:
     return timm.optim.list_optimizers(exclude_filters=["*lookahead*", "fused*", "bnb*"])
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("name", of_timm())
 def test_timms_optimizers_keep_what_is_each_clients_own(name: str) -> None:
     import timm.optim
@@ -134,7 +134,7 @@ def of_pytorch_optimizer() -> list[str]:
     return sorted(pytorch_optimizer.get_supported_optimizers())
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("name", of_pytorch_optimizer())
 def test_what_other_optimizers_keep_is_each_clients_own(name: str) -> None:
     import pytorch_optimizer

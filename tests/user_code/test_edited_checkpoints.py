@@ -92,7 +92,7 @@ def resume_on_ranks(path: str) -> None:
     trainer.fit(editing(edit_all), *loaders(clients(N)), ckpt_path=path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_ranks_that_may_die_refuse_it(tmp_path: Path) -> None:
     resumed("elastic", tmp_path, Edits())
     refused = pytest.raises(AssertionError, match="on_load_checkpoint has changed weights")

@@ -124,6 +124,7 @@ def test_sparse_gradients_are_as_good_as_others_or_refused(name: str) -> None:
         trained(lambda: Texts(optimizer=torch.optim.SparseAdam), **settings())
 
 
+@pytest.mark.integration
 def test_replicas_of_a_client_average_sparse_gradients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(PARENT_VARIABLE, "1")  # as in a script that has trained on several ranks before
 

@@ -350,6 +350,6 @@ def check_all(directory: Path) -> None:
         check(2)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_same_on_two_ranks(tmp_path: Path) -> None:
     run_ranks(2, check_all, tmp_path)

@@ -154,7 +154,7 @@ def test_callbacks_may_log_names_of_the_module() -> None:
         assert run(strategy, LogsIt(), callbacks=[LogsTheSame()])[1]["both_ways"] == 1
 
 
-class Tested(Logs):
+class WithTestStep(Logs):
     def test_step(self, batch: Any, batch_idx: int, dataloader_idx: int) -> None:
         self.log("loss", nn.functional.cross_entropy(self(batch[0]), batch[1]), on_step=True, on_epoch=True)
         self.log("number", float(dataloader_idx), reduce_fx="avg")
@@ -166,7 +166,7 @@ class Tested(Logs):
 
 
 def test_each_loader_has_its_own_results() -> None:
-    module, data = Tested(), [DataLoader(samples(9), 4), DataLoader(samples(7), 4)]
+    module, data = WithTestStep(), [DataLoader(samples(9), 4), DataLoader(samples(7), 4)]
     plain, federated = (
         silent_trainer(strategy).test(module, data, verbose=False) for strategy in ("auto", FEDERATIONS["gossip"]())
     )

@@ -9,6 +9,8 @@ from clients_apart import assert_apart
 from module_zoo import Net
 from torch import Tensor
 
+pytestmark = pytest.mark.integration
+
 
 class Sentences(Net):
     """Has dropout, layers by name, and outputs that are no tensors."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -90,11 +90,15 @@ STRATEGIES = {
 }
 
 
+@cache
+def final_weights(kind: type[Plain], name: str) -> Tensor:
+    return vector(fit(STRATEGIES[name](), seeded(kind)))
+
+
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.parametrize("kind", [Reassigns, Rebuilds, SteppedSo])
 def test_other_storage_with_the_same_numbers_changes_nothing(kind: type[Plain], name: str) -> None:
-    plain, other = (fit(STRATEGIES[name](), seeded(one)) for one in (Plain, kind))
-    torch.testing.assert_close(vector(other), vector(plain), rtol=0, atol=1e-6)
+    torch.testing.assert_close(final_weights(kind, name), final_weights(Plain, name), rtol=0, atol=1e-6)
 
 
 class Clipped(Plain):
@@ -199,6 +203,7 @@ def load_on_rank_zero() -> Any:
     return vector(fit(strategy, seeded(Still), callbacks=[LoadsOnRankZero("on_fit_start")], devices=2)).tolist()
 
 
+@pytest.mark.integration
 def test_weights_that_rank_zero_has_loaded_are_everybodys() -> None:
     for found in run_ranks(2, load_on_rank_zero):
         assert set(found) == {0.25}
@@ -288,7 +293,7 @@ class Shrinks(Plain):
         self.net[0].weight.data *= 0.5
 
 
-@pytest.mark.every_case
+@pytest.mark.filterwarnings("ignore:Be aware that when using `ckpt_path`")
 @pytest.mark.parametrize("precision", ["32-true", "64-true"])
 @pytest.mark.parametrize("algorithm", [FedAvgStrategy, GossipStrategy, partial(MoDeSTStrategy, sample_size=3)])
 def test_what_was_written_last_counts_when_a_run_goes_on(algorithm: Any, precision: str, tmp_path: Path) -> None:

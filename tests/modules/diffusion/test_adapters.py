@@ -17,6 +17,8 @@ from small_distillations import fit, teacher, weights
 from lightning_fed.modules.diffusion import DiffusionTraining, FDistill, load_denoiser
 from lightning_fed.modules.diffusion.denoisers.adapters import adapter_layers, merged_copy
 
+pytestmark = pytest.mark.integration
+
 LAYERS = ["conv1", "conv2", "time_emb_proj"]
 
 

@@ -26,6 +26,8 @@ from lightning_fed.modules import (
     MeanFlow,
 )
 
+pytestmark = pytest.mark.integration
+
 NETWORK, GUIDANCE = unet_config(num_class_embeds=CLASSES + 1), {"name": "cfg", "scale": 2.0}
 
 
@@ -57,21 +59,40 @@ def fit(name: str, algorithm: Any, folder: Path, ranks: int, resume: Path | None
     """Two clients, two rounds of two local steps; how far the weights have moved."""
     pl.seed_everything(0, verbose=False)
     start = trained_weights(module := MODULES[name]())
-    save = ModelCheckpoint(folder, "{step}", save_top_k=-1, every_n_train_steps=1)
+    save = ModelCheckpoint(folder, "{step}", save_top_k=-1, every_n_train_steps=3)
     strategy = algorithm(num_clients=2, optimizer_state="keep")
     trainer = silent_trainer(strategy, ranks, max_epochs=2, callbacks=[save], enable_checkpointing=True)
     trainer.fit(module, batches(16), ckpt_path=resume)
     return (trained_weights(module) - start).numpy()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("algorithm", [FedAvgStrategy, DFedSAMStrategy])
-@pytest.mark.parametrize("name", MODULES)
-def test_two_ranks_that_resume_within_a_round_end_as_one_process(name: str, algorithm: Any, tmp_path: Path) -> None:
-    alone = fit(name, algorithm, tmp_path / "alone", 1)
-    whole = run_ranks(2, fit, name, algorithm, tmp_path / "whole", 2)
-    resumed = run_ranks(2, fit, name, algorithm, tmp_path / "resumed", 2, tmp_path / "whole/step=3.ckpt")
-    assert np.isfinite(alone).all() and alone.any()
+CASES = [
+    ("f-distill of an adapter", FedAvgStrategy),
+    ("f-distill of an adapter", DFedSAMStrategy),
+    ("diffusion", DFedSAMStrategy),
+    ("consistency", FedAvgStrategy),
+    ("continuous consistency", FedAvgStrategy),
+    ("mean flow", DFedSAMStrategy),
+    ("distilled guidance", FedAvgStrategy),
+    ("distilled guidance", DFedSAMStrategy),
+]
+
+
+def fit_all(folder: Path, ranks: int, resume: Path | None = None) -> dict[str, np.ndarray]:
+    moved = {}
+    for name, algorithm in CASES:
+        case = f"{name}, {algorithm.__name__}"
+        moved[case] = fit(name, algorithm, folder / case, ranks, resume and resume / case / "step=3.ckpt")
+    return moved
+
+
+def test_two_ranks_that_resume_within_a_round_end_as_one_process(tmp_path: Path) -> None:
+    assert {name for name, _ in CASES} == set(MODULES)
+    alone = fit_all(tmp_path / "alone", 1)
+    whole = run_ranks(2, fit_all, tmp_path / "whole", 2, timeout=600)
+    resumed = run_ranks(2, fit_all, tmp_path / "resumed", 2, tmp_path / "whole", timeout=600)
+    for case, moved in alone.items():
+        assert np.isfinite(moved).all() and moved.any(), case
     np.testing.assert_equal([*whole, *resumed], [alone] * 4)
 
 

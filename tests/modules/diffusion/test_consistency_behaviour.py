@@ -34,6 +34,7 @@ from lightning_fed.modules.diffusion.generators.noise_pairs import NoisePair
 # ------------------------------------------------------------------------------------------------ a run with Lightning
 
 
+@pytest.mark.integration
 def test_resume_goes_on_bitwise_with_the_schedule(tmp_path: Path) -> None:
     def module() -> Records:
         torch.manual_seed(0)
@@ -102,6 +103,7 @@ def test_the_loss_is_in_float32_under_autocast() -> None:
     assert sum(float(gradient.abs().sum()) for gradient in gradients if gradient is not None) > 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("precision", ["bf16-mixed", "bf16-true", "32-true"])
 def test_classes_and_precisions_train(precision: Any) -> None:
     module = ConsistencyTraining(unet(num_class_embeds=3), sigma_data=0.75)
@@ -114,6 +116,7 @@ def test_classes_and_precisions_train(precision: Any) -> None:
     assert torch.equal(one[1], other[1])
 
 
+@pytest.mark.integration
 def test_lightning_finds_a_learning_rate(in_tmp_path: Path) -> None:
     """Its finders train before a fit starts."""
     module = ConsistencyTraining(unet())
@@ -121,6 +124,7 @@ def test_lightning_finds_a_learning_rate(in_tmp_path: Path) -> None:
     assert found is not None and len(found.results["loss"]) > 1
 
 
+@pytest.mark.integration
 def test_the_schedule_needs_an_end() -> None:
     class Stream(IterableDataset[Any]):
         def __iter__(self) -> Any:
@@ -188,6 +192,7 @@ def test_a_generator_is_no_teacher(tmp_path: Path) -> None:
         ConsistencyTraining(teacher)  # but one to go on from
 
 
+@pytest.mark.integration
 def test_a_checkpoint_samples_when_its_teacher_is_gone(teacher_folder: Path, tmp_path: Path) -> None:
     settings: dict[str, Any] = {"parametrisation": "edm", "pairs": "fixed", "sampling_sigmas": (2.0, 0.5)}
     module = ConsistencyTraining(teacher=teacher_folder, **settings)
@@ -240,6 +245,7 @@ def test_what_is_held_frozen_follows_its_module() -> None:
     assert holder.teacher.weight.dtype == torch.float64
 
 
+@pytest.mark.integration
 def test_plain_diffusers_draws_the_same_images(tmp_path: Path) -> None:
     torch.manual_seed(0)
     module = ConsistencyTraining(unet(), sigma_data=0.75, lr=1e-2, ema_decay=0.5, sampling_sigmas=(0.821, 0.1))

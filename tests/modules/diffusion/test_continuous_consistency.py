@@ -111,6 +111,7 @@ def test_the_teacher_may_be_guided(kind: Any, tmp_path: Path) -> None:
         kind(network, guidance=guidance)
 
 
+@pytest.mark.integration
 def test_a_student_of_a_file_learns_comes_back_and_is_exported(tmp_path: Path) -> None:
     torch.manual_seed(0)
     DiffusionTraining(unet_config(), ema_decay=None).save_pretrained(tmp_path / "teacher")
@@ -155,6 +156,7 @@ def test_bad_settings_are_refused(settings: dict[str, Any], says: str) -> None:
         ContinuousConsistencyTraining(**{"network": unet_config(), **settings})
 
 
+@pytest.mark.integration
 def test_a_student_trains_in_half_precision(tmp_path: Path) -> None:
     teacher = DiffusionTraining(unet_config(), parametrisation="edm")
     module = ContinuousConsistencyTraining(teacher=teacher)

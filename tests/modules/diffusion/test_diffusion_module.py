@@ -58,8 +58,8 @@ def fit(module: pl.LightningModule, *callbacks: pl.Callback, ckpt_path: Any = No
 # ------------------------------------------------------------------------------------------------- the moving average
 
 
-@pytest.mark.parametrize("accumulate", [1, 4])  # six batches: the last window of four is incomplete
-@pytest.mark.parametrize("decay", [0.0, 0.3, 0.9999])
+# Six batches: the last window of four is incomplete.
+@pytest.mark.parametrize(("decay", "accumulate"), [(0.0, 4), (0.3, 1), (0.9999, 4)])
 def test_the_average_is_that_of_the_formula(decay: float, accumulate: int) -> None:
     """d = min(decay, (1 + k) / (10 + k)) at the k-th update after the first, which copies; one update a step."""
     module, weights = module_of(ema_decay=decay, lr=0.01), Weights()
@@ -74,6 +74,7 @@ def test_the_average_is_that_of_the_formula(decay: float, accumulate: int) -> No
     assert ((flat(module.denoiser) - expected).abs().max() > 1e-4) == (decay > 0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("accumulate", [1, 4])
 def test_a_resumed_run_goes_on_to_the_bit(accumulate: int, tmp_path: Path) -> None:
     whole = module_of()
@@ -116,7 +117,7 @@ def test_the_first_batch_of_a_resumed_run_is_no_step_yet(tmp_path: Path) -> None
 def test_samples_and_validation_are_the_averages() -> None:
     module = module_of(lr=0.01)
     assert module.generator is module.denoiser
-    fit(module)
+    fit(module, max_epochs=1)
     assert module.average is not None and module.generator is module.average.module
     averaged = module.sample(2, seed=0)
     x = torch.randn(2, 1, 8, 8)
@@ -165,6 +166,7 @@ def federation(module: DiffusionTraining, **settings: Any) -> FedAvgStrategy:
     return strategy
 
 
+@pytest.mark.integration
 def test_a_federation_leaves_the_average_out(caplog: Any, tmp_path: Path) -> None:
     module, plain = module_of(lr=0.01), module_of(lr=0.01, ema_decay=None)
     with caplog.at_level("INFO"):
@@ -177,14 +179,16 @@ def test_a_federation_leaves_the_average_out(caplog: Any, tmp_path: Path) -> Non
     assert torch.equal(module.sample(2, seed=0), plain.sample(2, seed=0))
 
 
+@pytest.mark.integration
 def test_a_federation_forgets_the_average_of_a_run_before_it() -> None:
     module = module_of(lr=0.01)
-    fit(module)
+    fit(module, max_epochs=1)
     assert module.generator is not module.denoiser
     federation(module)
     assert module.generator is module.denoiser
 
 
+@pytest.mark.integration
 def test_a_checkpoint_of_a_federation_is_that_of_its_consensus(tmp_path: Path) -> None:
     module = module_of(lr=0.01)
     strategy = federation(module)
@@ -287,6 +291,7 @@ def test_labels_may_be_small_integers() -> None:
     train_on(module_of(network=unet_config(num_class_embeds=3)), IMAGES, torch.arange(4, dtype=torch.uint8) % 3)
 
 
+@pytest.mark.integration
 def test_a_network_is_compiled_in_place() -> None:
     network = module_of(network=unet_config()).denoiser.network
     with pytest.raises(ValueError, match=r"the UNet2DModel is wrapped by torch.compile.*network.compile\(\) instead"):

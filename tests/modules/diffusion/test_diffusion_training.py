@@ -136,6 +136,7 @@ def test_validation_has_the_same_noise_in_every_epoch_and_leaves_no_trace() -> N
         assert after[epoch] == torch.rand(1).item()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("precision", ["bf16-mixed", "16-mixed", "bf16-true", "64-true"])
 def test_precisions(precision: Any) -> None:
     torch.manual_seed(0)
@@ -158,6 +159,7 @@ def test_precisions(precision: Any) -> None:
     assert module.sample(2, seed=0).dtype == torch.float32
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "network", [unet_config(num_class_embeds=CLASSES), dit_config(), dit_config(num_embeds_ada_norm=0)]
 )
@@ -242,6 +244,7 @@ SHORT = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("config", [BY_NAME, BY_CLASS])
 def test_a_config_is_trained_and_its_checkpoint_loads_safely(
     config: str, in_tmp_path: Path, monkeypatch: Any, capsys: Any
@@ -261,6 +264,7 @@ def test_a_config_is_trained_and_its_checkpoint_loads_safely(
     assert torch.equal(repeated.sample(2, seed=0), module.sample(2, seed=0))
 
 
+@pytest.mark.integration
 def test_a_module_of_a_network_object_comes_back_from_its_checkpoint(tmp_path: Path) -> None:
     torch.manual_seed(0)
     module = DiffusionTraining(DiffusionTraining(unet_config()).denoiser.network, noise=LogNormal(-1.0, 1.5), lr=0.01)
@@ -317,6 +321,7 @@ def test_the_exact_denoiser_of_clean_images_is_the_best_for_noisy_ones(held: flo
     assert float(found) == pytest.approx(variance * 0.5**2 / (variance + 0.5**2), rel=0.01)
 
 
+@pytest.mark.integration
 def test_a_few_clean_images_and_many_noisy_ones_train() -> None:
     images, labels = coloured(24)[:]
     held = torch.where(torch.arange(24) % 3 == 0, 0.0, 0.3)

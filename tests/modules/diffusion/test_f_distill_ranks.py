@@ -21,6 +21,8 @@ from lightning_fed import DFedSAMStrategy, FedAvgStrategy, GossipStrategy
 from lightning_fed.data import FederatedDataset
 from lightning_fed.modules.diffusion.distillation.f_distill import FDistill, Noise
 
+pytestmark = pytest.mark.integration
+
 WORLD, BATCH = 2, 4
 SETTINGS: dict[str, Any] = {"student_every": 2, "gan": {"weight": 0.01}, "ema_decay": 0.9}
 
@@ -44,13 +46,31 @@ def replica(settings: dict[str, Any]) -> dict[str, np.ndarray]:
     return {"weights": flat(made), "bins": made.ratio.bin_means.numpy().copy(), "steps": made.steps_done}
 
 
-@pytest.mark.parametrize(
-    "settings", [{"divergence": "forward_kl"}, {"divergence": "jensen_shannon", "objective": "uni"}]
-)
-def test_two_ranks_are_one_with_twice_the_batch(settings: dict[str, Any]) -> None:
+OBJECTIVES = {"vsd": {"divergence": "forward_kl"}, "uni": {"divergence": "jensen_shannon", "objective": "uni"}}
+
+
+def all_fits() -> dict[str, Any]:
+    return {
+        "two clients": federation(WORLD, 2),
+        "one client": federation(WORLD, 1, 2),
+        **{name: replica(settings) for name, settings in OBJECTIVES.items()},
+        "noise": drawing(),
+        "error": refused(),
+    }
+
+
+@pytest.fixture(scope="module")
+def by_rank() -> dict[str, list[Any]]:
+    """Each rank's result of each fit. One pair of processes runs all of them."""
+    ranks = run_ranks(WORLD, all_fits, timeout=600)
+    return {name: [rank[name] for rank in ranks] for name in ranks[0]}
+
+
+@pytest.mark.parametrize("name", OBJECTIVES)
+def test_two_ranks_are_one_with_twice_the_batch(name: str, by_rank: Any) -> None:
     """Exactly so only if the mean ratios of noise levels, and the mean weight, are those of both ranks."""
-    one, other = run_ranks(WORLD, replica, settings)
-    whole = distillation(Keyed, **SETTINGS, **settings).double()
+    one, other = by_rank[name]
+    whole = distillation(Keyed, **SETTINGS, **OBJECTIVES[name]).double()
     start = flat(whole)
     trainer = silent_trainer("auto", max_epochs=1, precision="64-true")
     trainer.fit(whole, DataLoader(doubles(), WORLD * BATCH))
@@ -78,9 +98,9 @@ def drawing() -> list[list[float]]:
     return made.drawn
 
 
-def test_ranks_draw_different_noise() -> None:
+def test_ranks_draw_different_noise(by_rank: Any) -> None:
     """Though Lightning seeds them alike."""
-    one, other = run_ranks(WORLD, drawing)
+    one, other = by_rank["noise"]
     assert len(one) == 3 and not np.isclose(one, other).any()
 
 
@@ -92,8 +112,8 @@ def refused() -> str:
     return str(error.value)
 
 
-def test_ddp_has_to_look_for_unused_parameters() -> None:
-    assert all("FDistill trains its networks in turns" in message for message in run_ranks(WORLD, refused))
+def test_ddp_has_to_look_for_unused_parameters(by_rank: Any) -> None:
+    assert all("FDistill trains its networks in turns" in message for message in by_rank["error"])
 
 
 # --------------------------------------------------------------------------------------------------------- federations
@@ -145,8 +165,8 @@ def test_every_client_of_fedavg_distils_for_itself() -> None:
     torch.testing.assert_close(trained, seen[-1].mean(dim=0), rtol=0, atol=1e-6)
 
 
-def test_clients_do_not_talk_and_where_they_live_does_not_matter() -> None:
-    one, other = run_ranks(WORLD, federation, WORLD, 2)
+def test_clients_do_not_talk_and_where_they_live_does_not_matter(by_rank: Any) -> None:
+    one, other = by_rank["two clients"]
     alone = federation(1, 2)
     assert set(one["sums"]) == set(other["sums"]) == set(alone["sums"]) == {1.0}
     for found in (one, other):
@@ -156,8 +176,8 @@ def test_clients_do_not_talk_and_where_they_live_does_not_matter() -> None:
     assert one["metrics"]["train/h_mean"] == pytest.approx(alone["metrics"]["train/h_mean"], rel=1e-4)
 
 
-def test_the_ranks_of_one_client_share_their_sums() -> None:
-    one, other = run_ranks(WORLD, federation, WORLD, 1, 2)
+def test_the_ranks_of_one_client_share_their_sums(by_rank: Any) -> None:
+    one, other = by_rank["one client"]
     assert set(one["sums"]) == set(other["sums"]) == {2.0}
     assert (one["consensus"] == other["consensus"]).all()
 

@@ -60,6 +60,7 @@ def test_clipping_is_that_of_each_network() -> None:
     assert [norm for turn in norms for norm in turn] == pytest.approx([1e-3] * 3, rel=2e-2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("scale", [1024.0, 65536.0])
 def test_loss_scaling_leaves_no_trace(scale: float) -> None:
     """Everything but the scale is float32 here: a power of two comes and goes exactly, also through clipping."""
@@ -77,6 +78,7 @@ def test_loss_scaling_leaves_no_trace(scale: float) -> None:
     assert equal(*found)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("precision", ["bf16-mixed", "16-mixed", "64-true"])
 def test_precisions(precision: Any) -> None:
     module = distillation(optimizers={"lr": 1e-3, "gradient_clip": 1.0})
@@ -94,6 +96,7 @@ def test_precisions(precision: Any) -> None:
 # --------------------------------------------------------------------------------------------------------- checkpoints
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("epochs", "shuffle"), [(1, False), (2, True)])
 def test_a_run_resumes_bit_by_bit(epochs: int, shuffle: bool, tmp_path: Path) -> None:
     """An epoch has four batches, and three are a cycle: after one epoch and after two it stops within one."""
@@ -134,6 +137,7 @@ def teacher_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.integration
 def test_a_checkpoint_samples_when_the_teacher_is_gone(teacher_folder: Path, tmp_path: Path) -> None:
     source = tmp_path / "teacher.ckpt"
     source.write_bytes((teacher_folder / "teacher.ckpt").read_bytes())
@@ -163,6 +167,7 @@ def test_a_checkpoint_samples_when_the_teacher_is_gone(teacher_folder: Path, tmp
     assert all(torch.equal(value, average[name]) for name, value in weights(network).items())
 
 
+@pytest.mark.integration
 def test_a_teacher_given_as_an_object_has_to_be_given_again(tmp_path: Path) -> None:
     given = teacher()
     state, modes = weights(given), given.training
@@ -193,6 +198,7 @@ def test_modules_of_ones_own_have_to_be_given_again(tmp_path: Path) -> None:
         module.to_pipeline()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("embedding", "error"), [("consistency", 1e-5), ("edm", 2e-5)])
 def test_a_student_draws_in_one_step_what_its_pipeline_draws(embedding: Any, error: float) -> None:
     """With ``"edm"`` diffusers takes numbers of up to 400 from each other, in float32."""

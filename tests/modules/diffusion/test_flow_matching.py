@@ -91,6 +91,7 @@ def test_the_mean_image_is_that_of_training() -> None:
     assert not torch.equal(module.sample(3, seed=0), plain)
 
 
+@pytest.mark.integration
 def test_a_flow_is_drawn_by_diffusers(tmp_path: Path) -> None:
     torch.manual_seed(0)
     module = DiffusionTraining(unet_config(), parametrisation="flow", sampler="euler", sampling_steps=6, ema_decay=0.5)

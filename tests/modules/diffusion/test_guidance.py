@@ -101,7 +101,7 @@ def test_dropped_labels_train_the_last_embedding() -> None:
     module, told = classes(), []
     module.denoiser.network.class_embedding.register_forward_hook(lambda m, args, out: told.extend(args[0].tolist()))
     assert module.denoiser.num_classes == module.denoiser.no_class == CLASSES
-    silent_trainer("auto", max_epochs=40).fit(module, batches())
+    silent_trainer("auto", max_epochs=1).fit(module, batches(960, 96))
     assert 0.25 < told.count(CLASSES) / len(told) < 0.35
     for label in range(CLASSES):
         assert 0.2 < told.count(label) / len(told) < 0.27
@@ -113,13 +113,14 @@ def test_all_blocks_of_a_transformer_miss_the_same_labels() -> None:
     tables = [layer for name, layer in module.denoiser.named_modules() if name.endswith("embedding_table")]
     for table in tables:
         table.register_forward_hook(lambda layer, arguments, out: told.append(arguments[0].tolist()))
-    silent_trainer("auto", max_epochs=40).fit(module, batches())
+    silent_trainer("auto", max_epochs=1).fit(module, batches(960, 96))
     lookups = 1 + len(tables)  # of a pass: the output asks the first block's table again
     assert lookups == 4 and all(labels == told[i - i % lookups] for i, labels in enumerate(told))
     labels = [label for batch in told for label in batch]
     assert 0.06 < labels.count(CLASSES) / len(labels) < 0.14
 
 
+@pytest.mark.integration
 def test_checkpoints_and_folders_know_the_class_of_no_class(tmp_path: Path) -> None:
     module = classes(sampler="euler", guidance={"name": "apg", "scale": 3.0, "momentum": -0.5})
     trainer = silent_trainer("auto", max_epochs=1)

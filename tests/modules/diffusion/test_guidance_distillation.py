@@ -54,6 +54,7 @@ def test_a_flow_learns_its_first_step_as_well() -> None:
     torch.testing.assert_close(loss[:2], apart.square().flatten(1).mean(dim=1), rtol=1e-3, atol=0)
 
 
+@pytest.mark.integration
 def test_one_evaluation_then_comes_nearer_to_guided_samples(tmp_path: Path) -> None:
     guided = teacher()
     module = GuidanceDistillation(guided, GUIDANCE, sampling_steps=4, lr=3e-3, ema_decay=None)

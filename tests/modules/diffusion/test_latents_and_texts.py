@@ -24,6 +24,8 @@ from lightning_fed.modules.diffusion import (
 )
 from lightning_fed.modules.diffusion.pipelines import saved_calls
 
+pytestmark = pytest.mark.integration
+
 NUM, SEED = 3, 7
 
 

@@ -127,6 +127,7 @@ def test_the_trajectory_is_that_of_the_transcription() -> None:
 # ---------------------------------------------------------------------------------------------------- with a real U-Net
 
 
+@pytest.mark.integration
 def test_a_unet_learns_comes_back_and_is_exported_for_one_step(tmp_path: Path) -> None:
     torch.manual_seed(0)
     module = MeanFlow(unet_config(dropout=0.1), lr=3e-3, ema_decay=0.5)
@@ -148,7 +149,7 @@ def test_a_unet_learns_comes_back_and_is_exported_for_one_step(tmp_path: Path) -
     assert (theirs - ours).abs().max() <= 1e-5 and ours.std() > 0.05
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_guided_flow_of_classes_learns_and_comes_back(tmp_path: Path) -> None:
     torch.manual_seed(0)
     settings = {"label_dropout": 0.2, "guidance_scale": 2.0, "ema_decay": None}
@@ -199,9 +200,12 @@ def test_the_guided_velocity_is_learned_and_carries_the_derivative(monkeypatch: 
     ],
 )
 def test_bad_settings_are_refused(settings: dict[str, Any], says: str) -> None:
-    made = {name: value() if value is diffusers.UNet2DModel else value for name, value in settings.items()}
+    small = unet_config()
+    made = {
+        name: value.from_config(small) if value is diffusers.UNet2DModel else value for name, value in settings.items()
+    }
     with pytest.raises(ValueError, match=says):
-        MeanFlow(**{"network": unet_config(), **made})
+        MeanFlow(**{"network": small, **made})
 
 
 def test_a_unet_in_another_precision_is_refused_before_the_first_step() -> None:
@@ -209,6 +213,7 @@ def test_a_unet_in_another_precision_is_refused_before_the_first_step() -> None:
         silent_trainer("auto", max_epochs=1, precision="bf16-true").fit(MeanFlow(unet_config()), batches())
 
 
+@pytest.mark.integration
 def test_a_compiled_module_is_refused_with_the_way_out() -> None:
     compiled: Any = torch.compile(MeanFlow(unet_config()), backend="eager")
     with pytest.raises(ValueError, match=r"torch\.compile\(MeanFlow\) .*: fit the module itself, after .*compile\(\)"):
@@ -220,6 +225,7 @@ def test_no_steps_are_refused() -> None:
         exact().sample(1, steps=0, shape=(1, 2, 2))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("classes", [None, 3])
 def test_another_one_goes_on_from_a_module_and_from_its_checkpoint(classes: int | None, tmp_path: Path) -> None:
     first = MeanFlow(unet_config(num_class_embeds=classes))

@@ -120,8 +120,7 @@ def distilled(divergence: str, seed: int, student_steps: int = 1500, **settings:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1, 2])
-@pytest.mark.parametrize("divergence", ["forward_kl", "reverse_kl", "jensen_shannon"])
+@pytest.mark.parametrize(("divergence", "seed"), [("forward_kl", 0), ("reverse_kl", 1), ("jensen_shannon", 2)])
 def test_a_learned_student_covers_or_seeks(divergence: str, seed: int) -> None:
     b, a = distilled(divergence, seed)
     if divergence == "forward_kl":

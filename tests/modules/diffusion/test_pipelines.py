@@ -32,6 +32,8 @@ from lightning_fed.modules.diffusion.pipelines import (
     saved_calls,
 )
 
+pytestmark = pytest.mark.integration
+
 NUM, SEED = 5, 3
 
 
@@ -121,7 +123,6 @@ assert not [name for name in sys.modules if name.startswith("lightning")]
 """
 
 
-@pytest.mark.slow
 def test_a_process_that_has_only_diffusers_draws_the_same_images(tmp_path: Path) -> None:
     modules = {
         "euler": trained(),

@@ -26,6 +26,8 @@ from lightning_fed.modules.diffusion import (
 )
 from lightning_fed.modules.diffusion.pretrained import network_setting
 
+pytestmark = pytest.mark.integration
+
 LEVELS = {"sigma_data": 0.6, "sigma_min": 0.01, "sigma_max": 20.0}
 
 

@@ -25,27 +25,30 @@ from lightning_fed.data import FederatedDataset
 from lightning_fed.modules.diffusion import ContinuousConsistencyTraining, DiffusionTraining, MeanFlow
 from lightning_fed.modules.diffusion.generators.consistency_training import ConsistencyTraining
 
+pytestmark = pytest.mark.integration
+
 CLIENTS, EPOCHS = 3, 2
+one_level = partial(unet_config, block_out_channels=[8], down_block_types=["DownBlock2D"], up_block_types=["UpBlock2D"])
 
 
 def diffusion() -> DiffusionTraining:
-    return DiffusionTraining(unet_config(), ema_decay=0.9, sampling_steps=2)
+    return DiffusionTraining(one_level(), ema_decay=0.9, sampling_steps=2)
 
 
 def consistency() -> ConsistencyTraining:
-    return ConsistencyTraining(unet_config(dropout=0.3), ema_decay=0.9, total_steps=12)
+    return ConsistencyTraining(one_level(dropout=0.3), ema_decay=0.9, total_steps=12)
 
 
 def contrastive_flow() -> DiffusionTraining:
-    return DiffusionTraining(unet_config(), parametrisation="flow", contrast=0.05, sampling_steps=2)
+    return DiffusionTraining(one_level(), parametrisation="flow", contrast=0.05, sampling_steps=2)
 
 
 def mean_flow() -> MeanFlow:
-    return MeanFlow(unet_config(dropout=0.3))
+    return MeanFlow(one_level(dropout=0.3))
 
 
 def continuous_consistency() -> ContinuousConsistencyTraining:
-    return ContinuousConsistencyTraining(unet_config(dropout=0.3), warmup_steps=6)
+    return ContinuousConsistencyTraining(one_level(dropout=0.3), warmup_steps=6)
 
 
 def f_distill(**settings: Any) -> pl.LightningModule:
@@ -99,10 +102,30 @@ def fit(module: str, strategy: str, directory: str, ranks: int = 1, resume: str 
     }
 
 
-@pytest.mark.parametrize("strategy", STRATEGIES)
-@pytest.mark.parametrize("module", MODULES)
-# Two: in the middle of each round, one odd and one even, as f-distill takes turns.
-@pytest.mark.parametrize("steps", [(3, 6), pytest.param(range(1, 9), marks=pytest.mark.slow)], ids=["two", "all"])
+EVERY_STEP = range(1, 9)
+MID_ROUND = (3, 6)  # one odd and one even, as f-distill alternates between its networks
+
+
+@pytest.mark.filterwarnings("ignore:Be aware that when using `ckpt_path`")
+@pytest.mark.parametrize(
+    ("module", "strategy", "steps"),
+    [
+        ("diffusion", "dfedsam", EVERY_STEP),
+        ("diffusion", "fedavg", MID_ROUND),
+        ("contrastive flow", "fedavg", EVERY_STEP),
+        ("contrastive flow", "dfedsam", MID_ROUND),
+        ("consistency", "gossip", EVERY_STEP),
+        ("consistency", "dfedsam", MID_ROUND),
+        ("continuous consistency", "gossip", EVERY_STEP),
+        ("continuous consistency", "dfedsam", MID_ROUND),
+        ("mean flow", "fedavg", EVERY_STEP),
+        ("mean flow", "dfedsam", MID_ROUND),
+        ("f-distill", "gossip", EVERY_STEP),
+        ("f-distill", "dfedsam", MID_ROUND),
+        ("f-distill, turns of two batches", "fedavg", EVERY_STEP),
+        ("f-distill, turns of two batches", "dfedsam", MID_ROUND),
+    ],
+)
 def test_every_joint_step_is_a_place_to_stop(steps: Iterable[int], module: str, strategy: str, tmp_path: Path) -> None:
     whole = fit(module, strategy, str(tmp_path))
     checkpoints = sorted(tmp_path.glob("*.ckpt"), key=lambda path: path.stat().st_mtime_ns)

@@ -64,6 +64,7 @@ def test_half_precision_leaves_the_last_step_its_gradient() -> None:
     assert all(not torch.equal(old, new) for old, new in zip(before, module.denoiser.parameters()))
 
 
+@pytest.mark.integration
 def test_a_folder_draws_the_same_images_in_each_number_of_steps(tmp_path: Path) -> None:
     module = student()
     fit(module).save_checkpoint(tmp_path / "student.ckpt")
@@ -94,6 +95,7 @@ def test_levels_that_are_no_steps(settings: dict[str, Any], says: str) -> None:
         student(**settings)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("steps", [3, 8])
 @pytest.mark.parametrize("parametrisation", ["flow", "consistency", "v_prediction", "sample"])
 def test_evenly_spaced_steps_are_those_of_the_folder(parametrisation: Any, steps: int, tmp_path: Path) -> None:
@@ -109,11 +111,13 @@ def test_evenly_spaced_steps_are_those_of_the_folder(parametrisation: Any, steps
         FDistill(tmp_path / "folder")
 
 
+@pytest.mark.integration
 def test_four_steps_of_stable_diffusion_are_those_of_dmd2() -> None:
     module = FDistill(small_pipelines.stable_diffusion().unet, parametrisation="epsilon", sampling_steps=4)
     assert module.pipeline_calls()[4] == {"timesteps": [999, 749, 499, 249]}
 
 
+@pytest.mark.integration
 def test_a_pipeline_that_counts_its_steps_takes_no_others(tmp_path: Path) -> None:
     flow = load_denoiser(unet_config(), parametrisation="flow")
     with pytest.raises(ValueError, match=r"takes evenly spaced steps only\. Ask for sampling_steps=3"):
@@ -128,6 +132,7 @@ def test_edms_parametrisation_has_no_pipeline_of_several_steps() -> None:
         FDistill(load_denoiser(unet_config()), sampling_sigmas=SIGMAS)
 
 
+@pytest.mark.integration
 def test_students_of_ddpm_begin_where_their_pipelines_do() -> None:
     with pytest.raises(ValueError, match="pipelines of parametrisation='epsilon' always begin at the last step"):
         FDistill(DiffusionTraining(unet_config(), parametrisation="epsilon"), student_sigma=2.5)

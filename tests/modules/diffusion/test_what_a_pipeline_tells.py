@@ -23,6 +23,8 @@ from lightning_fed.modules.diffusion import (
     load_denoiser,
 )
 
+pytestmark = pytest.mark.integration
+
 
 def test_an_adapter_on_the_teacher_begins_as_the_teacher() -> None:
     teacher = DiffusionTraining(unet_config(num_class_embeds=3), parametrisation="v_prediction", label_dropout=0.1)
@@ -95,7 +97,6 @@ def test_adapters_that_have_no_sum_are_refused() -> None:
         average([saved(peft.LoHaConfig(target_modules=["conv1"]))] * 2)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("shared", ["denoiser.network.pos_embed.pos_embed", "fake_score.network.weight"])
 def test_what_unrelated_generators_share_is_no_common_start(shared: str) -> None:
     with pytest.raises(ValueError, match="not been trained from one start"):

@@ -116,6 +116,7 @@ def test_some_are_refused_in_waves_by_name(loss: Any, reason: str) -> None:
         train(loss, clients_per_step=4)
 
 
+@pytest.mark.filterwarnings("ignore:Be aware that when using `ckpt_path`")
 @pytest.mark.parametrize(
     "loss",
     [MESA, lambda net: SAF(48, CLASSES, epochs_back=1, start_epoch=1), lambda net: BalancedSoftmax(CLASSES)],
