@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import time
@@ -147,6 +148,7 @@ def _run_rank(
 ) -> None:
     import torch
 
+    gc.freeze()  # a collection would copy every page inherited from the fork server
     torch.set_num_threads(1)
     os.environ.update(
         {

@@ -100,6 +100,16 @@ class Classifier(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=self.hparams["lr"], momentum=self.hparams["momentum"])
 
 
+class FastClassifier(Classifier):
+    """Trains to the same weights but logs only ``val/loss``: logging costs more than the step itself."""
+
+    def training_step(self, batch, batch_idx):
+        return nn.functional.cross_entropy(self(batch[0]), batch[1])
+
+    def validation_step(self, batch, batch_idx):
+        self.log("val/loss", nn.functional.cross_entropy(self(batch[0]), batch[1]))
+
+
 def silent_trainer(strategy: Any, devices: int = 1, **settings: Any) -> pl.Trainer:
     """A Trainer on CPU that writes and prints nothing unless asked to."""
     defaults: dict[str, Any] = {

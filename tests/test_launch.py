@@ -12,6 +12,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from ranks import context
 
 from lightning_fed.launch import main, parse
 
@@ -63,20 +64,52 @@ atexit.register(pathlib.Path("exits").touch)  # just before it waits for the oth
 """
 
 
+def run_launcher(arguments, directory, environment, stderr):
+    os.chdir(directory)
+    os.environ.clear()
+    os.environ.update(environment)
+    os.dup2(stderr.fileno(), 2)
+    sys.exit(main(arguments))
+
+
+class ForkedLauncher:
+    """The launcher as a child of the fork server, which saves its imports; has the part of ``Popen`` that tests use."""
+
+    def __init__(self, arguments, directory, environment):
+        reader, writer = context.Pipe(duplex=False)
+        with reader, writer:
+            self.process = context.Process(target=run_launcher, args=(arguments, directory, environment, writer))
+            self.process.start()
+            self.stderr = os.fdopen(os.dup(reader.fileno()))
+        self.kill, self.terminate = self.process.kill, self.process.terminate
+
+    def poll(self):
+        return self.process.exitcode
+
+    returncode = property(poll)
+
+    def send_signal(self, number):
+        os.kill(self.process.pid, number)
+
+    def communicate(self, timeout=None):
+        self.process.join(timeout)
+        assert self.returncode is not None, f"the launcher did not end within {timeout} s"
+        os.set_blocking(self.stderr.fileno(), False)  # an orphaned rank would keep the pipe open
+        return None, (self.stderr.buffer.read() or b"").decode()
+
+
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen]]:
     """Starts a command in tmp_path; it and all that it has started are killed after the test."""
     started: list[subprocess.Popen] = []
 
-    def start(*command: str, **environment: str) -> subprocess.Popen:
+    def start(*command: str, fork: bool = True, **environment: str) -> subprocess.Popen:
         inherited = {name: value for name, value in os.environ.items() if name != "LOCAL_RANK"}
-        process = subprocess.Popen(
-            command,
-            cwd=tmp_path,
-            env={**inherited, "PYTHONPATH": str(ROOT), "TEST_PLACE": str(tmp_path), **environment},
-            stderr=subprocess.PIPE,
-            text=True,
-        )
+        env = {**inherited, "PYTHONPATH": str(ROOT), "TEST_PLACE": str(tmp_path), **environment}
+        if fork and list(command[:3]) == launch():
+            process = ForkedLauncher(list(command[3:]), tmp_path, env)
+        else:
+            process = subprocess.Popen(command, cwd=tmp_path, env=env, stderr=subprocess.PIPE, text=True)
         started.append(process)
         return process
 
@@ -85,6 +118,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen]]:
         process.kill()
     for process in started:
         process.communicate()
+        process.stderr.close()
 
 
 def descendants(place: Path) -> list[psutil.Process]:
@@ -123,8 +157,9 @@ def ranks(num_ranks: int, *arguments: str) -> list[str]:
     return launch("--ranks", str(num_ranks), *arguments, "--", sys.executable, "-c", RANK)
 
 
+@pytest.mark.integration
 def test_survivors_go_on_after_rank_0_was_killed(start: Callable[..., subprocess.Popen], tmp_path: Path) -> None:
-    launcher = start(*ranks(3))
+    launcher = start(*ranks(3), fork=False)
     pids = await_pids(tmp_path, "0-0", "1-0", "2-0")
     os.kill(pids[0], signal.SIGKILL)
     time.sleep(0.3)
@@ -136,7 +171,7 @@ def test_survivors_go_on_after_rank_0_was_killed(start: Callable[..., subprocess
     assert not descendants(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_crashed_rank_starts_again_as_often_as_allowed(
     start: Callable[..., subprocess.Popen], tmp_path: Path
 ) -> None:
@@ -149,7 +184,7 @@ def test_a_crashed_rank_starts_again_as_often_as_allowed(
     assert done(tmp_path) == {"1": "1 0"} and log.count("rank 0 was ended by SIGKILL") == 2
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_launcher_fails_if_no_rank_ended_well(start: Callable[..., subprocess.Popen], tmp_path: Path) -> None:
     (tmp_path / "go").touch()
     launcher = start(*ranks(2), EXIT_CODE="7")
@@ -157,7 +192,7 @@ def test_the_launcher_fails_if_no_rank_ended_well(start: Callable[..., subproces
     assert launcher.returncode == 1 and log.count("failed with exit code 7") == 2
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_launcher_leaves_no_orphan(
     start: Callable[..., subprocess.Popen], tmp_path: Path, number: signal.Signals
@@ -170,7 +205,7 @@ def test_an_interrupted_launcher_leaves_no_orphan(
     assert not descendants(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_second_interrupt_kills_ranks_that_do_not_end(start: Callable[..., subprocess.Popen], tmp_path: Path) -> None:
     launcher = start(*ranks(2))
     for pid in await_pids(tmp_path, "0-0", "1-0"):
@@ -183,7 +218,7 @@ def test_a_second_interrupt_kills_ranks_that_do_not_end(start: Callable[..., sub
     assert not descendants(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_two_machines_and_a_store_of_its_own(start: Callable[..., subprocess.Popen], tmp_path: Path) -> None:
     store = start(*launch("--ranks", "0"))
     assert store.stderr is not None
@@ -200,7 +235,7 @@ def test_two_machines_and_a_store_of_its_own(start: Callable[..., subprocess.Pop
     assert store.returncode == 0
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_machine_with_the_store_waits_for_the_other(start: Callable[..., subprocess.Popen], tmp_path: Path) -> None:
     (tmp_path / "go").touch()
     first = start(*ranks(2, "--ranks-of-this-machine", "0-0"))
@@ -247,7 +282,7 @@ def script(tmp_path: Path) -> Path:
     return path
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_script_ranks_outlive_rank_0_and_take_the_store_with_them(
     start: Callable[..., subprocess.Popen], tmp_path: Path, script: Path
 ) -> None:
@@ -261,7 +296,7 @@ def test_script_ranks_outlive_rank_0_and_take_the_store_with_them(
     assert sorted(done(tmp_path)) == ["1", "2"]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_rank_0_of_a_script_waits_for_the_others(
     start: Callable[..., subprocess.Popen], tmp_path: Path, script: Path
 ) -> None:
@@ -278,7 +313,7 @@ def test_rank_0_of_a_script_waits_for_the_others(
     wait_until(lambda: not descendants(tmp_path))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_an_interrupt_ends_the_ranks_for_which_rank_0_waits(
     start: Callable[..., subprocess.Popen], tmp_path: Path, script: Path
 ) -> None:

@@ -31,6 +31,7 @@ def leaving_no_trace() -> Iterator[Path]:
             "ignore", module=r"(lightning|torch)\."
         )  # workers, deprecations; not what this package says
         warnings.filterwarnings("ignore", ".* is multi-threaded, use of fork", DeprecationWarning)  # see ranks.py
+        warnings.filterwarnings("ignore", "a checkpoint within a round")  # the check saves one on purpose
         for logger in loggers:
             logger.setLevel(logging.WARNING)
         torch.set_num_threads(1)  # more of them only get into each other's way

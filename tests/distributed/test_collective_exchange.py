@@ -9,12 +9,15 @@ import pytest
 import torch
 import torch.distributed as dist
 from exchange_contract import check_exchange
+from marks import each_value
 from ranks import run_ranks
 
 from lightning_fed.federation.exchange import collective
 from lightning_fed.federation.exchange.collective import CollectiveExchange
 from lightning_fed.federation.exchange.mixing import COLUMNS_PER_BLOCK
 from lightning_fed.federation.plan.layout import Layout
+
+pytestmark = pytest.mark.integration
 
 
 def contract_on_this_rank(dtype: torch.dtype) -> None:
@@ -26,8 +29,7 @@ def contract_on_this_rank(dtype: torch.dtype) -> None:
         check_exchange(exchange, width, dtype)
 
 
-@pytest.mark.parametrize("world_size", [2, 4])
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16], ids=str)
+@each_value(world_size=[2, 4], dtype=[torch.float32, torch.float64, torch.bfloat16])
 def test_ranks_keep_the_contract(dtype: torch.dtype, world_size: int) -> None:
     run_ranks(world_size, contract_on_this_rank, dtype)
 
@@ -64,6 +66,5 @@ def mix_a_star_in_blocks():
     dist.barrier()
 
 
-@pytest.mark.integration
 def test_ranks_of_different_degree_split_large_models_alike():
     run_ranks(3, mix_a_star_in_blocks)

@@ -10,7 +10,8 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, all_rows, clients, gather_objects, loaders, outcome, silent_trainer
+from federations import Classifier, FastClassifier, all_rows, clients, gather_objects, loaders, outcome, silent_trainer
+from marks import ignore_checkpoint_notices
 from ranks import run_ranks
 
 from lightning_fed import (
@@ -24,6 +25,8 @@ from lightning_fed import (
 from lightning_fed.compression import LowRank, Quantize, RandK, ScaledSign, TopK
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.proximal import L1Norm
+
+pytestmark = [pytest.mark.integration, ignore_checkpoint_notices]
 
 STEP = {"local_steps": 1, "rounds_per_epoch": 4, "optimizer_state": "keep"}
 SERVER_SGD = partial(torch.optim.SGD, lr=0.9, momentum=0.5)
@@ -173,7 +176,6 @@ def test_two_ranks_equal_one(name: str, alone: dict[str, Any], on_two_ranks: lis
         assert_same(alone[name], results[name])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_four_ranks_equal_one(name: str, alone: dict[str, Any], on_four_ranks: list[dict[str, Any]]) -> None:
     for results in on_four_ranks:
@@ -199,7 +201,7 @@ def test_three_clients_on_two_ranks() -> None:
             assert_same(expected[name], results[name])
 
 
-class NotANumber(Classifier):
+class NotANumber(FastClassifier):
     """Client 4's features are not numbers in round 3."""
 
     def training_step(self, batch: Any, batch_idx: int) -> torch.Tensor:
@@ -239,6 +241,7 @@ def with_a_bad_gradient(world_size: int) -> dict[str, Any]:
     return results
 
 
+@pytest.mark.filterwarnings("ignore:.*a gradient is not finite")
 def test_all_ranks_leave_out_a_step_with_a_gradient_that_is_not_finite() -> None:
     expected = with_a_bad_gradient(1)
     for results in run_ranks(2, with_a_bad_gradient, 2):
@@ -263,13 +266,12 @@ class TwoRanksAClient:
             strategy = kind(num_clients=2, ranks_per_client=self.ranks_per_client, **settings)
             trainer = silent_trainer(strategy, devices=2 * self.ranks_per_client, max_epochs=2)
             # Neither dropout nor BatchNorm: both differ between two half batches and a whole one, by definition.
-            module = Classifier(norm=False, dropout=0.0, momentum=0.5)
+            module = FastClassifier(norm=False, dropout=0.0, momentum=0.5)
             trainer.fit(module, *loaders(clients(2, smallest=21, step=4), batch_size=8 // self.ranks_per_client))
             results[name] = all_rows(strategy), strategy.exchange.sent_bytes
         return results
 
 
-@pytest.mark.slow
 def test_two_ranks_a_client_equal_one_with_the_doubled_batch() -> None:
     whole = run_ranks(2, TwoRanksAClient(1))[0]
     for halves in run_ranks(4, TwoRanksAClient(2)):
@@ -314,7 +316,7 @@ def run(name: str, world_size: int, resume: str | None, precision: Any = "32-tru
     kind, settings = STRATEGIES[name]
     strategy = kind(num_clients=6, **settings)
     trainer = silent_trainer(strategy, world_size, precision=precision, max_epochs=2, **changed)
-    trainer.fit(Classifier(momentum=0.5), *loaders(clients(6)), ckpt_path=resume)
+    trainer.fit(FastClassifier(momentum=0.5), *loaders(clients(6)), ckpt_path=resume)
     exported = torch.nn.utils.parameters_to_vector(trainer.lightning_module.parameters()).detach()
     result = {
         "rows": all_rows(strategy) if precision == "32-true" else strategy.bank.rows.matrix.float().numpy(),
@@ -381,7 +383,6 @@ def test_resuming_on_one_rank_what_two_have_saved(checkpoint: str, saved: Any, s
         assert_goes_on(saved[1][name], resumed, tolerance=1e-6)
 
 
-@pytest.mark.slow
 def test_resuming_on_one_rank_what_four_have_saved(saved: Any, tmp_path: Path) -> None:
     names = RESUMED[:4]
     run_ranks(4, runs, names, 4, str(tmp_path), None)

@@ -6,6 +6,7 @@ from typing import Any
 
 import lightning.pytorch as pl
 import numpy as np
+import pytest
 import torch
 from federations import silent_trainer
 from ranks import run_ranks
@@ -14,6 +15,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed.modules.diffusion import EDMDenoiser
 from lightning_fed.modules.diffusion.generators.consistency_training import ConsistencyTraining
+
+pytestmark = pytest.mark.integration
 
 WORLD, BATCH, BATCHES = 2, 4, 4
 

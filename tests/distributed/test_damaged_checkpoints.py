@@ -11,12 +11,15 @@ from typing import Any
 import lightning.pytorch as pl
 import numpy as np
 import pytest
-from federations import Classifier, all_rows, clients, loaders, silent_trainer
+from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
+from marks import ignore_checkpoint_notices
 from ranks import run_ranks
 
 from lightning_fed import GossipStrategy
 from lightning_fed.federation.checkpoints.manifest import damage, newest_complete_checkpoint
+
+pytestmark = [pytest.mark.integration, ignore_checkpoint_notices]
 
 CLIENTS = 4
 
@@ -26,7 +29,7 @@ def fit(directory: Path, resume: Path | None = None, epochs: int = 2, **settings
     strategy = GossipStrategy(num_clients=CLIENTS, optimizer_state="keep")
     keep = ModelCheckpoint(directory, "{epoch}", save_top_k=-1, save_last=True, save_on_train_epoch_end=True)
     trainer = silent_trainer(strategy, max_epochs=epochs, enable_checkpointing=True, callbacks=[keep], **settings)
-    trainer.fit(Classifier(momentum=0.9), *loaders(clients(CLIENTS), batch_size=16), ckpt_path=resume)
+    trainer.fit(FastClassifier(momentum=0.9), *loaders(clients(CLIENTS), batch_size=16), ckpt_path=resume)
     return all_rows(strategy)
 
 
@@ -86,6 +89,7 @@ def test_a_file_that_does_not_belong_is_damage_too(saved: Path, tmp_path: Path) 
     assert damage(tmp_path / "epoch=1.ckpt") == [f"{directory.name}/more.pt is not in its manifest"]
 
 
+@pytest.mark.filterwarnings("ignore:.*is passed over")
 def test_last_is_the_newest_complete_one(saved: Path, tmp_path: Path) -> None:
     shutil.copytree(saved, tmp_path, dirs_exist_ok=True)
     whole = fit(tmp_path / "whole", epochs=3)
@@ -101,7 +105,7 @@ def test_a_directory_from_which_nothing_is_complete(tmp_path: Path) -> None:
         flip(path)
     with pytest.raises(ValueError, match="no complete one beside it"):
         fit(tmp_path, tmp_path / "epoch=0.ckpt")
-    with pytest.raises(ValueError, match="no checkpoint in .* is complete"):
+    with pytest.raises(ValueError, match=r"no checkpoint in .* is complete"):
         newest_complete_checkpoint(tmp_path)
 
 
@@ -124,7 +128,7 @@ def fit_without_room(directory: Path, world_size: int, rank: int) -> str:
         strategy, world_size, max_epochs=2, enable_checkpointing=True, callbacks=[last, NoRoom(rank)]
     )
     try:
-        trainer.fit(Classifier(), *loaders(clients(CLIENTS), batch_size=16))
+        trainer.fit(FastClassifier(), *loaders(clients(CLIENTS), batch_size=16))
     except OSError as error:
         return str(error)
     return ""

@@ -7,6 +7,7 @@ from typing import Any
 
 import lightning.pytorch as pl
 import numpy as np
+import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch.strategies import DDPStrategy
@@ -16,6 +17,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from lightning_fed.modules.diffusion import DiffusionTraining
+
+pytestmark = pytest.mark.integration
 
 WORLD, BATCH, STEPS = 2, 4, 6
 

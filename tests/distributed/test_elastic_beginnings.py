@@ -19,7 +19,8 @@ from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from lightning_fed import FedAvgStrategy, GossipStrategy, MoDeSTStrategy, newest_complete_checkpoint
 from lightning_fed.federation.checkpoints import folders
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
+
 
 ELASTIC: dict[str, Any] = {"num_clients": 4, "on_peer_loss": "drop", "ping_timeout": 2.0}
 STRATEGIES: dict[str, Any] = {

@@ -17,6 +17,7 @@ import pytest
 import torch
 from elastic_ranks import FIRST_FIT, ElasticRanks
 from exchange_contract import TOLERANCE, check_mixing, check_server
+from marks import each_value
 from torch import Tensor
 
 from lightning_fed.federation.elastic.exchange import ElasticExchange
@@ -27,6 +28,8 @@ from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.exchange.mixing import COLUMNS_PER_BLOCK
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.topology import Complete, Ring
+
+pytestmark = pytest.mark.integration
 
 # Short where ranks die; long where none does, and a busy machine must not be taken for a dead rank.
 PING_TIMEOUT, PATIENCE = 0.5, 20.0
@@ -162,8 +165,7 @@ def await_round(ranks: ElasticRanks, rank: int, round: int) -> None:
         time.sleep(0.005)
 
 
-@pytest.mark.parametrize("victim", [0, 2])
-@pytest.mark.parametrize("name", ["ring", "complete"])
+@each_value(victim=[0, 2], name=["ring", "complete"])
 def test_survivors_of_a_killed_rank_mix_with_a_doubly_stochastic_matrix(name: str, victim: int) -> None:
     with ElasticRanks(4, mix_rounds, 12, name, 0.1) as ranks:
         await_round(ranks, victim, 2)

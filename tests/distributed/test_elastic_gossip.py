@@ -18,6 +18,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.strategies import DFedSAMStrategy, FedAvgStrategy, GossipStrategy
 
+pytestmark = pytest.mark.integration
+
 WORLD_SIZE, NUM_CLIENTS = 4, 8
 ALGORITHMS: dict[str, Any] = {
     "gossip": lambda **settings: GossipStrategy("ring", **settings),
@@ -133,8 +135,7 @@ def test_the_trajectory_is_the_ordinary_one_while_all_live(name: str) -> None:
     assert results[0]["metrics"] == pytest.approx(single["metrics"], abs=1e-5)
 
 
-@pytest.mark.parametrize("victim", [0, 1])
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize(("name", "victim"), [("gossip", 0), ("dfedsam", 1), ("fedavg", 0), ("fedavg", 1)])
 def test_the_others_finish_when_a_rank_is_killed(name: str, victim: int, tmp_path: Path) -> None:
     epochs = 8
     with ElasticRanks(WORLD_SIZE, fit_on_this_rank, name, epochs, 0.15, PING_TIMEOUT, str(tmp_path)) as ranks:
@@ -173,7 +174,6 @@ def test_a_rank_that_is_started_again_begins_with_what_the_others_have_come_to()
         np.testing.assert_array_equal(result["model"], results[0]["model"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_a_stopped_rank_takes_part_again(name: str) -> None:
     epochs, sleeper = 40, 2

@@ -22,6 +22,8 @@ from lightning.pytorch.loggers import CSVLogger
 from lightning_fed import MoDeSTStrategy, RandomChurn, VirtualClock
 from lightning_fed.federation.elastic.store import connect_store, store_address
 
+pytestmark = pytest.mark.integration
+
 PING, RESTART = 0.5, 3.0
 SETTINGS: dict[str, Any] = {
     "sample_size": 6,
@@ -145,9 +147,7 @@ def fit_again(num_clients: int, epochs: tuple[int, int], settings: dict[str, Any
     """One rank's two fits with one Trainer; the last model."""
     pl.seed_everything(1, verbose=False)
     strategy = MoDeSTStrategy(num_clients=num_clients, **settings)
-    trainer = silent_trainer(
-        strategy, devices=int(os.environ["WORLD_SIZE"]), max_epochs=epochs[0], precision="64-true"
-    )
+    trainer = silent_trainer(strategy, devices=int(os.environ["WORLD_SIZE"]), max_epochs=epochs[0], precision="64-true")
     module, (train, val) = Classifier(), loaders(clients(num_clients, 6, 0))
     trainer.fit(module, train, val)
     trainer.fit_loop.max_epochs = epochs[1]

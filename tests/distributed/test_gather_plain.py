@@ -13,6 +13,8 @@ from ranks import run_ranks
 from lightning_fed.federation.exchange import ranks
 from lightning_fed.federation.exchange.ranks import SHORT_TEXT, gather_texts
 
+pytestmark = pytest.mark.integration
+
 
 def texts_of(rank: int) -> list[str]:
     """Short and long ones, on the edge, beyond ASCII, and of one rank alone."""

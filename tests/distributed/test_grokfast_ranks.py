@@ -10,7 +10,7 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import CLASSES, FEATURES, Classifier, all_rows, clients, loaders, samples, silent_trainer
+from federations import CLASSES, FEATURES, FastClassifier, all_rows, clients, loaders, samples, silent_trainer
 from lightning.pytorch.plugins.precision import MixedPrecision
 from lightning.pytorch.strategies import DDPStrategy
 from ranks import run_ranks
@@ -19,6 +19,8 @@ from torch.utils.data import DataLoader, Subset
 
 from lightning_fed import GossipStrategy
 from lightning_fed.callbacks import Grokfast
+
+pytestmark = pytest.mark.integration
 
 WORLD, BATCH, BATCHES = 2, 4, 7
 SAMPLES = WORLD * BATCH * BATCHES
@@ -135,7 +137,7 @@ def federation(world_size: int, directory: str, resume: str | None, max_epochs: 
     strategy = GossipStrategy(num_clients=6, optimizer_state="keep")
     callback = Grokfast("ma", window=4, lamb=2.0)
     trainer = silent_trainer(strategy, world_size, callbacks=[callback], max_epochs=max_epochs)
-    trainer.fit(Classifier(momentum=0.9), *loaders(clients(6)), ckpt_path=resume)
+    trainer.fit(FastClassifier(momentum=0.9), *loaders(clients(6)), ckpt_path=resume)
     trainer.save_checkpoint(f"{directory}/{max_epochs}.ckpt")
     return all_rows(strategy)
 

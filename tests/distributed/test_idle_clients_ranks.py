@@ -10,10 +10,13 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, clients, loaders, silent_trainer
+from federations import FastClassifier, clients, loaders, silent_trainer
+from marks import ignore_checkpoint_notices
 from ranks import run_ranks
 
 from lightning_fed import FedAvgStrategy
+
+pytestmark = [pytest.mark.integration, ignore_checkpoint_notices]
 
 N, COHORT = 7, 3
 
@@ -42,7 +45,7 @@ def fit(
     policy: Any = "keep" if leaves_something else "reset"
     strategy = FedAvgStrategy(num_clients=N, cohort_size=COHORT, optimizer_state=policy, rows_device=place)
     trainer = silent_trainer(strategy, world_size, max_epochs=4, callbacks=[save], precision="64-true")
-    module = Classifier(norm=leaves_something, momentum=0.5)
+    module = FastClassifier(norm=leaves_something, momentum=0.5)
     trainer.fit(module, *loaders(clients(N)), ckpt_path=resume)
     counters = np.array([int(strategy.bank.counters_of(client).sum()) for client in strategy.exchange.clients])
     return {

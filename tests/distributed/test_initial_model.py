@@ -8,6 +8,8 @@ from ranks import run_ranks
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.trainer.initial_model import broadcast_module
 
+pytestmark = pytest.mark.integration
+
 
 def model_of(rank):
     torch.manual_seed(rank)
@@ -27,6 +29,5 @@ def check_broadcast():
     torch.testing.assert_close(model.state_dict(), expected, rtol=0, atol=0)
 
 
-@pytest.mark.integration
 def test_dense_and_sparse_tensors_come_from_rank_zero():
     run_ranks(2, check_broadcast)

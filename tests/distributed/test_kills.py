@@ -13,11 +13,14 @@ from pathlib import Path
 
 import pytest
 import torch
+from marks import each_value
 
 from benchmarks.fault_tolerance.chaos_case import SECONDS_TO_END, Case, outcome_of, run_whole
 from benchmarks.fault_tolerance.chaos_ranks import Ranks
 from benchmarks.fault_tolerance.chaos_run import SAVE_EVERY, STRATEGIES, Run, complete_files, differences, fit
 from lightning_fed.federation.checkpoints.durable_files import StagedFile
+
+pytestmark = pytest.mark.integration
 
 
 def assert_kills_lose_nothing(run: Run, kills: int, seed: str, slowdown: float = 1.0) -> None:
@@ -47,8 +50,7 @@ def test_kills_happen_even_if_the_reference_run_was_slower(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("name", STRATEGIES)
+@each_value(name=STRATEGIES, ranks=[2, 1])
 def test_kills_lose_nothing(name: str, ranks: int, tmp_path: Path) -> None:
     assert_kills_lose_nothing(Run(name, str(tmp_path / "run"), ranks), 2, f"{name} {ranks}")
 

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 CONFIG = Path(__file__).parents[2] / "configs" / "quickstart.yaml"
 SHORT = ["--config", str(CONFIG), "--trainer.max_epochs", "2"]
 
@@ -35,7 +37,6 @@ def logged(directory: Path, name: str) -> list[str]:
         return [row[name] for row in csv.DictReader(file) if row[name]]
 
 
-@pytest.mark.slow
 def test_torchrun_and_lightnings_launcher_train_the_same_federation(tmp_path: Path) -> None:
     one, two = tmp_path / "lightning", tmp_path / "torchrun"
     one.mkdir(), two.mkdir()

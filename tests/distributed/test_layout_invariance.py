@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 import lightning.pytorch as pl
 import numpy as np
 import pytest
 from federations import Classifier, all_rows, clients, loaders, outcome, silent_trainer
+from marks import integration_except
 from ranks import run_ranks
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy, GossipStrategy
@@ -40,9 +42,16 @@ def federation(name: str, world_size: int, **trainer: Any) -> dict[str, Any]:
     return outcome(strategy, trainer_)
 
 
-@pytest.mark.parametrize("name", [name for name in STRATEGIES if not name.startswith("fedavg")])
+@cache
+def on_one_rank(name):
+    return federation(name, 1)
+
+
+@pytest.mark.parametrize(
+    "name", integration_except([name for name in STRATEGIES if not name.startswith("fedavg")], "gossip-full")
+)
 def test_gossip_is_the_same_to_the_bit(name: str) -> None:
-    alone = federation(name, 1)
+    alone = on_one_rank(name)
     for result in run_ranks(3, federation, name, 3):
         np.testing.assert_array_equal(result["rows"], alone["rows"])
 
@@ -60,17 +69,19 @@ def assert_same(one: dict[str, Any], other: dict[str, Any]) -> None:
         assert one["metrics"][name] == pytest.approx(other["metrics"][name], abs=2e-6), name
 
 
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize("name", integration_except(STRATEGIES, "fedavg-cohort", "dfedsam"))
 def test_two_ranks_equal_one(name: str) -> None:
-    alone = federation(name, 1)
+    alone = on_one_rank(name)
     results = run_ranks(2, federation, name, 2)
     for result in results:
         assert_same(alone, result)
 
 
-@pytest.mark.parametrize("name", ["fedavg-full", "fedavg-cohort", "gossip-cohort", "dfedsam"])
+@pytest.mark.parametrize(
+    "name", integration_except(["fedavg-full", "fedavg-cohort", "gossip-cohort", "dfedsam"], "fedavg-full")
+)
 def test_four_ranks_equal_one(name: str) -> None:
-    alone = federation(name, 1)
+    alone = on_one_rank(name)
     for result in run_ranks(4, federation, name, 4):
         assert_same(alone, result)
 
@@ -79,10 +90,11 @@ def watched(world_size: int) -> dict[str, Any]:
     return federation("fedavg-cohort", world_size, callbacks=[FederationMonitor(plots=False)])
 
 
+@pytest.mark.integration
 def test_what_is_logged_of_a_round_does_not_know_the_layout() -> None:
     alone = watched(1)
     assert 1 < alone["metrics"]["fed/update_coherence"] < 4
-    np.testing.assert_array_equal(alone["rows"], federation("fedavg-cohort", 1)["rows"])
+    np.testing.assert_array_equal(alone["rows"], on_one_rank("fedavg-cohort")["rows"])
     for result in run_ranks(2, watched, 2):
         assert_same(alone, result)
 
@@ -91,6 +103,7 @@ def accumulated(world_size: int) -> dict[str, Any]:
     return federation("gossip-full", world_size, accumulate_grad_batches=2, gradient_clip_val=0.5)
 
 
+@pytest.mark.integration
 def test_accumulation_and_clipping_do_not_know_the_layout() -> None:
     alone = accumulated(1)
     for result in run_ranks(2, accumulated, 2):
@@ -113,16 +126,23 @@ class DoubledBatch:
         return all_rows(strategy), strategy.exchange.sent_bytes, strategy.exchange.wire_bytes
 
 
+@cache
+def on_two_ranks_per_client():
+    return run_ranks(4, DoubledBatch(2))
+
+
+@pytest.mark.integration
 def test_two_ranks_a_client_equal_one_with_the_doubled_batch() -> None:
     whole = run_ranks(2, DoubledBatch(1))
-    halves = run_ranks(4, DoubledBatch(2))
+    halves = on_two_ranks_per_client()
     for rows, sent_bytes, _ in halves:
         np.testing.assert_allclose(rows, whole[0][0], rtol=0, atol=1e-6)
         np.testing.assert_array_equal(sent_bytes, whole[0][1])
 
 
+@pytest.mark.integration
 def test_only_mixing_crosses_clients() -> None:
     """Per round, a rank's wire carries its row to the one other client, and nothing else."""
     row_bytes = 4 * sum(parameter.numel() for parameter in Classifier(norm=False).parameters())
-    for _, _, wire_bytes in run_ranks(4, DoubledBatch(2)):
+    for _, _, wire_bytes in on_two_ranks_per_client():
         assert wire_bytes == 3 * row_bytes

@@ -21,6 +21,8 @@ from lightning_fed.compression import TopK
 from lightning_fed.data import FederatedDataset
 from lightning_fed.federation.strategy import FederatedStrategy
 
+pytestmark = pytest.mark.integration
+
 N, SAMPLES, BATCH = 4, 24, 4
 STRATEGIES: dict[str, Callable[[], FederatedStrategy]] = {
     "FedAvg": lambda: FedAvgStrategy(num_clients=N, cohort_size=3, seed=0),
@@ -90,7 +92,6 @@ def test_a_client_alone_on_its_rank_resumes_counts_and_is_averaged_like_others(t
             assert (total, mean) == (steps, pytest.approx(level))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_the_zoo_trains_alike_on_one_rank_and_on_two(strategy: str) -> None:
     alone = trained(strategy, 1)

@@ -20,6 +20,8 @@ from lightning_fed import FedAvgStrategy, GossipStrategy
 from lightning_fed.callbacks import NeuralCollapseMonitor
 from lightning_fed.metrics import ClassMoments, NearestCentreAgreement, NeuralCollapse
 
+pytestmark = pytest.mark.integration
+
 BATCHES = [1, 40, 300, 7, 64, 5, 95]
 
 

@@ -13,14 +13,17 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 from documentation import ROOT, example, execute
-from federations import Classifier, all_rows, clients, loaders, silent_trainer
+from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.environments import SLURMEnvironment
+from marks import ignore_checkpoint_notices
 from ranks import run_ranks
 
 from lightning_fed import GossipStrategy
 from lightning_fed.federation.checkpoints import preemption
 from lightning_fed.federation.checkpoints.manifest import newest_complete_checkpoint
+
+pytestmark = [pytest.mark.integration, ignore_checkpoint_notices]
 
 CLIENTS, EPOCHS = 4, 3
 
@@ -39,7 +42,7 @@ class At(pl.Callback):
             os.kill(os.getpid(), getattr(signal, self.happening))
 
 
-class Failing(Classifier):
+class Failing(FastClassifier):
     """Fails in the middle of a joint step."""
 
     def training_step(self, batch: Any, batch_idx: int) -> Any:
@@ -52,7 +55,7 @@ def fit(
     directory: Path,
     world_size: int = 1,
     resume: Path | None = None,
-    module: Any = Classifier,
+    module: Any = FastClassifier,
     timeout: float = 60.0,
     save_on_exception: bool = True,
     **settings: Any,
@@ -189,12 +192,12 @@ def test_the_documented_script_resumes_where_it_was_stopped(in_tmp_path: Path) -
         def val_dataloader(self) -> Any:
             return val
 
-    class Stopping(Classifier):
+    class Stopping(FastClassifier):
         def on_train_epoch_end(self) -> None:
             if self.current_epoch == 2:
                 os.kill(os.getpid(), signal.SIGTERM)
 
     with pytest.raises(SystemExit):
         execute(page, example(page, "resume"), module=Stopping(), data=Data())
-    resumed = execute(page, example(page, "resume"), module=Classifier(), data=Data())["strategy"]
+    resumed = execute(page, example(page, "resume"), module=FastClassifier(), data=Data())["strategy"]
     assert resumed.round == 4

@@ -7,10 +7,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from federations import Classifier, clients, loaders, silent_trainer
+from federations import FastClassifier, clients, loaders, silent_trainer
 from ranks import run_ranks
 
 from lightning_fed import FedAvgStrategy, UserLevelPrivacy
+
+pytestmark = pytest.mark.integration
 
 
 def fit(
@@ -21,7 +23,7 @@ def fit(
         num_clients=5, cohort_size=cohort_size, weighting="uniform", privacy=privacy, evaluate="clients", seed=1
     )
     trainer = silent_trainer(strategy, world_size, max_epochs=4 if resume else 3)
-    trainer.fit(Classifier(norm=False), *loaders(clients(5)), ckpt_path=resume)
+    trainer.fit(FastClassifier(norm=False), *loaders(clients(5)), ckpt_path=resume)
     if directory:
         trainer.save_checkpoint(Path(directory) / "three.ckpt")
     return {

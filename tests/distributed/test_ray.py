@@ -16,8 +16,9 @@ from lightning_fed import GossipStrategy, client_models
 from lightning_fed.data import DigitsDataModule
 from lightning_fed.modules import ImageClassifier
 
+pytestmark = pytest.mark.integration
+
 ray = pytest.importorskip("ray", reason="needs Ray Train: pip install 'lightning_fed[ray]'")
-pytestmark = pytest.mark.slow
 PAGE = ROOT / "docs/guides/ray.md"
 
 

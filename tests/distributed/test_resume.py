@@ -12,10 +12,13 @@ import torch
 from federations import Classifier, all_rows, clients, loaders, silent_trainer
 from lightning.fabric.plugins.io.torch_io import TorchCheckpointIO
 from lightning.pytorch.callbacks import ModelCheckpoint
+from marks import ignore_checkpoint_notices
 from ranks import run_ranks
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy, GossipStrategy
 from lightning_fed.federation.strategy import FederatedStrategy
+
+pytestmark = ignore_checkpoint_notices
 
 ROUNDS = 4
 
@@ -111,6 +114,7 @@ def fit_with_plugin(world_size: int, directory: str, resume: str | None) -> dict
     return fit("gossip", world_size, directory, resume, plugins=[OneFile()])
 
 
+@pytest.mark.integration
 def test_a_plugin_of_ones_own_gets_the_clients_of_all_ranks(tmp_path: Path) -> None:
     whole = run_ranks(2, fit_with_plugin, 2, str(tmp_path / "whole"), None)
     assert {path.suffix for path in (tmp_path / "whole").iterdir()} == {".ckpt"}
@@ -119,6 +123,7 @@ def test_a_plugin_of_ones_own_gets_the_clients_of_all_ranks(tmp_path: Path) -> N
         assert_equal(one, other)
 
 
+@pytest.mark.integration
 def test_a_rank_without_work_in_a_rounds_last_steps_resumes_what_it_has_logged(tmp_path: Path) -> None:
     whole = run_ranks(2, fit, "gossip", 2, str(tmp_path / "whole"), None, 2, 3)
     # Of the tenth and last joint step rank 0, whose shards are smaller, has nothing.
@@ -128,6 +133,7 @@ def test_a_rank_without_work_in_a_rounds_last_steps_resumes_what_it_has_logged(t
         assert_equal(one, other)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "before", "after"), [("gossip", 1, 3), ("gossip", 3, 2), ("gossip", 2, 1), ("remembering", 2, 3)]
 )

@@ -8,7 +8,7 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, all_rows, clients, loaders, silent_trainer
+from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
 from ranks import run_ranks
 
 from lightning_fed import (
@@ -29,6 +29,8 @@ from lightning_fed import (
 )
 from lightning_fed.federation.exchange import mixing, robust_mixing
 from lightning_fed.federation.plan.participation import UniformSample
+
+pytestmark = pytest.mark.integration
 
 N = 9
 HOSTILE = [2, 7]
@@ -78,7 +80,7 @@ def federation(make: str, world_size: int, norm: bool = True) -> dict[str, Any]:
     with pytest.MonkeyPatch.context() as small:  # several blocks, of several pieces
         small.setattr(robust_mixing, "COLUMNS", 64)
         small.setattr(mixing, "TRAVEL_BYTES", 2 * 64 * 4 * N)
-        trainer.fit(Classifier(norm, momentum=0.9), loaders(clients(N))[0])
+        trainer.fit(FastClassifier(norm, momentum=0.9), loaders(clients(N))[0])
     rows = all_rows(strategy) if strategy.bank.keeps_rows else torch.cat(strategy.bank.consensus[:2]).numpy()
     return {"rows": rows, "bytes": strategy.exchange.sent_bytes, "total_bytes": strategy.exchange.total_bytes}
 

@@ -20,6 +20,8 @@ from torch.utils.data import DataLoader, Subset
 from lightning_fed import FedAvgStrategy
 from lightning_fed.callbacks import SharpnessAware
 
+pytestmark = pytest.mark.integration
+
 WORLD, BATCH, BATCHES = 2, 4, 7
 RHO = 0.1
 

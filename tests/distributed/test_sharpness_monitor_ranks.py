@@ -14,6 +14,8 @@ from ranks import run_ranks
 from lightning_fed import GossipStrategy
 from lightning_fed.callbacks import SharpnessMonitor
 
+pytestmark = pytest.mark.integration
+
 
 def trained(strategy: str, monitored: bool = True) -> dict[str, Any]:
     """Two epochs on two ranks, measured at the start and at the end."""

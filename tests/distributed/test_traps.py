@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +39,7 @@ def count_broadcasts_while_training() -> int:
     return calls
 
 
+@pytest.mark.integration
 def test_no_batch_begins_with_a_broadcast() -> None:
     """Lightning broadcasts at every batch, which pairs with other collectives once ranks have unequal work."""
     assert run_ranks(2, count_broadcasts_while_training) == [0, 0]
@@ -57,6 +59,7 @@ def rows_before_and_after_validate() -> tuple[np.ndarray, np.ndarray, np.ndarray
     return before, after, all_rows(strategy), [dict(first), dict(second)]
 
 
+@pytest.mark.integration
 def test_validate_after_fit_keeps_every_clients_model() -> None:
     """DDP broadcasts rank 0's weights when it is set up to validate."""
 
@@ -67,6 +70,7 @@ def test_validate_after_fit_keeps_every_clients_model() -> None:
         np.testing.assert_array_equal(continued, uninterrupted_rows())
 
 
+@cache
 def uninterrupted_rows() -> np.ndarray:
     pl.seed_everything(0, verbose=False)
     strategy = GossipStrategy(num_clients=4, evaluate="both")
@@ -94,6 +98,7 @@ def save_and_resume(directory: str) -> tuple[np.ndarray, np.ndarray]:
     return saved, restored[0]
 
 
+@pytest.mark.integration
 def test_a_checkpoint_holds_each_clients_own_row_and_set_up_does_not_overwrite_it(tmp_path: Path) -> None:
     """The initial broadcast comes after a checkpoint is loaded; plain shard writers keep one rank's tensors for all."""
     for saved, restored in run_ranks(2, save_and_resume, str(tmp_path)):
@@ -187,6 +192,7 @@ def monitored(directory: str) -> tuple[str, float, float]:
     return best.best_model_path, float(best.best_model_score), float(trainer.callback_metrics["val/loss"])
 
 
+@pytest.mark.integration
 def test_ranks_agree_on_monitored_metrics_without_sync_dist(tmp_path: Path) -> None:
     """A rank's own value would freeze "best" at the first epoch: saving needs every rank to have improved."""
     one, other = run_ranks(2, monitored, str(tmp_path))
@@ -212,6 +218,7 @@ def monitor_rank_local_value(directory: str) -> str:
     return str(error.value)
 
 
+@pytest.mark.integration
 def test_a_monitored_value_that_differs_between_ranks_is_refused_before_the_first_step(tmp_path: Path) -> None:
     for message in run_ranks(2, monitor_rank_local_value, str(tmp_path)):
         assert "'rank' differs between ranks ([0.0, 1.0]" in message and "sync_dist=True" in message

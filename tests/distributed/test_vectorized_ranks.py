@@ -15,6 +15,8 @@ from torch import Tensor, nn
 from lightning_fed import DFedSAMStrategy, EControlStrategy, FedAvgStrategy, GossipStrategy
 from lightning_fed.compression import TopK
 
+pytestmark = pytest.mark.integration
+
 
 class Noisy(pl.LightningModule):
     """Dropout and BatchNorm: whatever may depend on who shares a wave."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -14,14 +12,19 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, all_rows, clients, loaders, silent_trainer
+from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
 from fsspec.implementations.local import LocalFileSystem
 from lightning.pytorch.callbacks import ModelCheckpoint
+from marks import ignore_checkpoint_notices
+from ranks import context
 
 from lightning_fed import GossipStrategy, client_models, newest_complete_checkpoint
 from lightning_fed.federation.checkpoints import durable_files
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
+from lightning_fed.federation.checkpoints.folders import OwnFolders
 from lightning_fed.federation.checkpoints.manifest import UNFINISHED, begin_change, damage
+
+pytestmark = ignore_checkpoint_notices
 
 ODD = "lr=[1,2] *?é"
 
@@ -31,7 +34,7 @@ def fit(folder: Path, resume: Path | None = None, epochs: int = 2, name: str = "
     strategy = GossipStrategy(num_clients=4, optimizer_state="keep")
     saving = ModelCheckpoint(folder, name, save_on_train_epoch_end=True, **{"save_top_k": -1, **keep})
     trainer = silent_trainer(strategy, max_epochs=epochs, enable_checkpointing=True, callbacks=[saving])
-    trainer.fit(Classifier(momentum=0.9), *loaders(clients(4), batch_size=16), ckpt_path=resume)
+    trainer.fit(FastClassifier(momentum=0.9), *loaders(clients(4), batch_size=16), ckpt_path=resume)
     return all_rows(strategy)
 
 
@@ -126,7 +129,7 @@ def test_a_run_does_not_go_back_in_silence(saved: Path, tmp_path: Path) -> None:
         fit(tmp_path / "more", tmp_path / "last.ckpt", epochs=3)
     for path in tmp_path.glob("*.ckpt"):
         path.write_bytes(b"")
-    with pytest.raises(ValueError, match="no checkpoint in .* is complete"):
+    with pytest.raises(ValueError, match=r"no checkpoint in .* is complete"):
         newest_complete_checkpoint(tmp_path)
 
 
@@ -143,29 +146,31 @@ def test_a_manifest_that_the_disk_does_not_give_now_is_not_absent(saved: Path, t
 
 def test_weights_alone_may_take_the_place_of_a_checkpoint(tmp_path: Path) -> None:
     trainer = silent_trainer(GossipStrategy(num_clients=3), max_epochs=1)
-    trainer.fit(Classifier(), *loaders(clients(3)))
+    trainer.fit(FastClassifier(), *loaders(clients(3)))
     for weights_only in (False, True):
         trainer.save_checkpoint(tmp_path / "model.ckpt", weights_only=weights_only)
     assert names(tmp_path) == ["model.ckpt"]
 
 
-HOLD = """
-import sys
-from lightning_fed.federation.checkpoints.folders import OwnFolders
-folders = OwnFolders()
-print(folders.claim([sys.argv[1]]), flush=True)
-sys.stdin.read()
-"""
+def hold(folder, pipe):
+    folders = OwnFolders()
+    pipe.send(folders.claim([folder]))
+    pipe.recv()
 
 
+@pytest.mark.integration
 def test_a_second_run_in_a_folder_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lightning_fed.federation.checkpoints.folders.SECONDS_TO_WAIT", 0.2)
-    command = [sys.executable, "-c", HOLD, str(tmp_path)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
-        assert other.stdout is not None and other.stdout.readline() == b"\n"
+    ours, theirs = context.Pipe()
+    other = context.Process(target=hold, args=(str(tmp_path), theirs))
+    other.start()
+    try:
+        assert ours.poll(120) and ours.recv() == ""
         with pytest.raises(ValueError, match="another run saves its checkpoints in"):
             fit(tmp_path, epochs=1)
+    finally:
         other.kill()
+        other.join()
     fit(tmp_path, epochs=1)
     assert names(tmp_path) == ["epoch=0", "epoch=0.ckpt"]
 
@@ -192,5 +197,5 @@ def test_what_is_known_of_a_file_is_forgotten_with_it(tmp_path: Path) -> None:
     strategy = GossipStrategy(num_clients=2)
     saves = ModelCheckpoint(tmp_path, every_n_train_steps=1)
     trainer = silent_trainer(strategy, max_epochs=2, enable_checkpointing=True, callbacks=[saves])
-    trainer.fit(Classifier(), *loaders(clients(2)))
+    trainer.fit(FastClassifier(), *loaders(clients(2)))
     assert len(durable_files._known) == known + 1

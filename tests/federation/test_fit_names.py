@@ -6,9 +6,12 @@ import atexit
 import os
 import time
 
+import pytest
 from elastic_ranks import ElasticRanks
 
 from lightning_fed.federation.elastic.store import connect_store, next_fit_name, store_address
+
+pytestmark = pytest.mark.integration
 
 
 def name_fits(count: int, ends: bool) -> list[str]:

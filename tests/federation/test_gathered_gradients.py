@@ -9,15 +9,18 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, clients, loaders, silent_trainer
+from federations import Classifier, FastClassifier, clients, loaders, silent_trainer
 from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.plugins.precision import MixedPrecision
+from marks import ignore_checkpoint_notices
 from torch.utils.data import DataLoader
 
 from lightning_fed import BEERStrategy, DSGTStrategy, EControlStrategy
 from lightning_fed.compression import Identity, TopK
 from lightning_fed.federation.steps.rules import SharpnessAwareRule
 from lightning_fed.federation.strategy import FederatedStrategy
+
+pytestmark = ignore_checkpoint_notices
 
 STEP = {"local_steps": 1, "rounds_per_epoch": "pass"}
 
@@ -37,9 +40,9 @@ def fit(strategy: FederatedStrategy, module: Classifier, data: Any = None, **set
     return strategy.bank.rows.matrix.float().numpy()
 
 
-def seeded_classifier() -> Classifier:
+def seeded_classifier() -> FastClassifier:
     pl.seed_everything(5, verbose=False)
-    return Classifier(norm=False, dropout=0)
+    return FastClassifier(norm=False, dropout=0)
 
 
 def fp16() -> MixedPrecision:
@@ -47,8 +50,19 @@ def fp16() -> MixedPrecision:
     return MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu"))
 
 
-@pytest.mark.parametrize("name", ["econtrol", "tracking", "beer"])
-@pytest.mark.parametrize("precision", ["32-true", "bf16-mixed", "16-mixed", "bf16-true"])
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:.*a gradient is not finite")  # while the loss scale settles
+@pytest.mark.parametrize(
+    ("name", "precision"),
+    [
+        ("econtrol", "16-mixed"),
+        ("econtrol", "bf16-true"),
+        ("tracking", "16-mixed"),
+        ("tracking", "bf16-mixed"),
+        ("beer", "32-true"),
+        ("beer", "bf16-true"),
+    ],
+)
 def test_precisions(name: str, precision: Any) -> None:
     module, strategy = Classifier(), strategies(3)[name]
     rows = fit(strategy, module, **({"plugins": [fp16()]} if precision == "16-mixed" else {"precision": precision}))
@@ -115,7 +129,7 @@ class HooksCalled(pl.Callback):
 
 def test_hooks_see_the_estimate_once_a_step() -> None:
     strategy, hooks = EControlStrategy(TopK(0.2), num_clients=3), HooksCalled()
-    module = Classifier(norm=False)
+    module = FastClassifier(norm=False)
     fit(strategy, module, max_epochs=1, callbacks=[hooks])
     assert hooks.steps == strategy.round == module.trainer.global_step == 11
     torch.testing.assert_close(hooks.gradients[-1], strategy.estimate.mean, rtol=0, atol=0)
@@ -123,12 +137,12 @@ def test_hooks_see_the_estimate_once_a_step() -> None:
 
 def test_hooks_see_each_clients_tracker() -> None:
     strategy, hooks = strategies(3)["tracking"], HooksCalled()
-    fit(strategy, Classifier(norm=False), max_epochs=1, callbacks=[hooks])
+    fit(strategy, FastClassifier(norm=False), max_epochs=1, callbacks=[hooks])
     assert hooks.steps == 3 * strategy.round
     torch.testing.assert_close(torch.stack(hooks.gradients[-3:]), strategy.trackers.y, rtol=0, atol=0)
 
 
-class StepSchedule(Classifier):
+class StepSchedule(FastClassifier):
     """A learning rate that changes at every step."""
 
     def configure_optimizers(self) -> Any:

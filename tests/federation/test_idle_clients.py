@@ -11,18 +11,21 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, clients, loaders, silent_trainer
+from federations import FastClassifier, clients, loaders, silent_trainer
+from marks import ignore_checkpoint_notices
 from torch import Tensor, nn
 
 from lightning_fed import FedAvgStrategy, GossipStrategy
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.strategy import FederatedStrategy
 
+pytestmark = ignore_checkpoint_notices
+
 N, COHORT = 7, 3
 Sampled = partial(FedAvgStrategy, num_clients=N, cohort_size=COHORT)
 
 
-class Counting(Classifier):
+class Counting(FastClassifier):
     """Its BatchNorm averages over all steps that its client has taken: integers that train the model."""
 
     def __init__(self, **settings: Any) -> None:
@@ -46,7 +49,10 @@ class Manual(Counting):
 
 
 def fit(
-    strategy: FederatedStrategy, make: Callable[[], Classifier] = Counting, resume: str | None = None, **settings: Any
+    strategy: FederatedStrategy,
+    make: Callable[[], FastClassifier] = Counting,
+    resume: str | None = None,
+    **settings: Any,
 ) -> np.ndarray:
     """Train; returns what is exported: parameters, BatchNorm statistics, the count of steps."""
     pl.seed_everything(5, verbose=False)
@@ -55,6 +61,7 @@ def fit(
     return torch.cat([value.flatten() for value in module.state_dict().values()]).numpy()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("module", [Counting, Manual])
 @pytest.mark.parametrize("place", ["device", "cpu"])
 @pytest.mark.parametrize(
@@ -90,7 +97,7 @@ def kept_bytes(strategy: FederatedStrategy) -> int:
 
 
 @pytest.mark.parametrize(
-    "module", [partial(Classifier, norm=False), partial(Manual, norm=False)], ids=["auto", "manual"]
+    "module", [partial(FastClassifier, norm=False), partial(Manual, norm=False)], ids=["auto", "manual"]
 )
 def test_memory_does_not_grow_with_the_number_of_clients(module: Any) -> None:
     kept = []

@@ -9,7 +9,17 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import CLASSES, FEATURES, Classifier, all_rows, clients, loaders, samples, silent_trainer
+from federations import (
+    CLASSES,
+    FEATURES,
+    Classifier,
+    FastClassifier,
+    all_rows,
+    clients,
+    loaders,
+    samples,
+    silent_trainer,
+)
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.precision import MixedPrecision
@@ -124,6 +134,7 @@ def test_clipping_is_per_client() -> None:
     torch.testing.assert_close(moved, torch.full((2,), 0.01), rtol=1e-3, atol=0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("precision", ["32-true", "64-true", "bf16-mixed", "16-mixed", "bf16-true"])
 def test_precisions(precision: Any) -> None:
     module = Classifier()
@@ -166,7 +177,7 @@ class WithoutMetrics(Classifier):
         self.log("val/loss", torch.nn.functional.cross_entropy(self(batch[0]), batch[1]))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_compiled_modules_are_not_recompiled_for_each_client() -> None:
     def run(num_clients: int) -> tuple[np.ndarray, int]:
         torch._dynamo.reset()
@@ -186,13 +197,13 @@ def test_compiled_modules_are_not_recompiled_for_each_client() -> None:
 def test_memory_grows_by_one_row_a_client_and_nothing_else() -> None:
     def held(num_clients: int) -> int:
         strategy = GossipStrategy(num_clients=num_clients)
-        fit(strategy, Classifier(norm=False), loaders(clients(num_clients)), max_epochs=1)
+        fit(strategy, FastClassifier(norm=False), loaders(clients(num_clients, step=0)), max_epochs=1)
         tensors = [value for value in vars(strategy.bank).values() if isinstance(value, torch.Tensor)]
         matrices = [rows.matrix for rows in strategy.bank.matrices]
         states = [tensor for client in range(num_clients) for tensor in tensors_in(strategy.bank.state_of(client))]
         return sum(tensor.numel() * tensor.element_size() for tensor in (*tensors, *matrices, *states))
 
-    width = sum(parameter.numel() for parameter in Classifier(norm=False).parameters())
+    width = sum(parameter.numel() for parameter in FastClassifier(norm=False).parameters())
     assert (held(40) - held(20)) / 20 == pytest.approx(4 * width, abs=64)  # rows start on 64-byte boundaries
 
 
@@ -364,6 +375,7 @@ class Augmented(torch.utils.data.Dataset[Any]):
         return noise + index, index % CLASSES
 
 
+@pytest.mark.integration
 def test_augmentation_does_not_depend_on_workers() -> None:
     state = Classifier(norm=False).state_dict()
 

@@ -58,6 +58,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compressed_channel, "KEPT_BYTES", 4 * 3 * P)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=repr)
 def test_publishing_takes_little_memory_beside_the_rows(compressor: Compressor) -> None:
@@ -150,6 +151,7 @@ class LargeTensors(pl.Callback):
         self.count = len({matrix.untyped_storage().data_ptr() for matrix in matrices})
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("make", "matrices"), [(DProxSGTStrategy, 4), (BEERStrategy, 8)], ids=["tracking", "beer"])
 @pytest.mark.parametrize("clients_per_step", [1, 3])
 def test_matrices_of_gradient_tracking(make: Any, matrices: int, clients_per_step: int) -> None:

@@ -12,8 +12,9 @@ import fsspec  # type: ignore[import-untyped]
 import lightning.pytorch as pl
 import numpy as np
 import pytest
-from federations import Classifier, all_rows, clients, loaders, silent_trainer
+from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
+from marks import each_value, ignore_checkpoint_notices
 from object_store import BUCKET, ObjectStore, object_store
 from ranks import run_ranks
 
@@ -21,6 +22,8 @@ from lightning_fed import GossipStrategy, newest_complete_checkpoint
 from lightning_fed.callbacks.figures import figure_directory
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.manifest import damage, files_in
+
+pytestmark = [pytest.mark.integration, ignore_checkpoint_notices]
 
 EPOCHS = 2
 
@@ -31,7 +34,7 @@ def fit(folder: str | Path, resume: Any = None, devices: int = 1, callback: Any 
     saving = ModelCheckpoint(folder, "{epoch}", **{"save_top_k": -1, "save_last": True, **keep})
     callbacks = [saving, *([] if callback is None else [callback])]
     trainer = silent_trainer(strategy, devices, max_epochs=EPOCHS, enable_checkpointing=True, callbacks=callbacks)
-    trainer.fit(Classifier(momentum=0.9), *loaders(clients(4), batch_size=8), ckpt_path=resume)
+    trainer.fit(FastClassifier(momentum=0.9), *loaders(clients(4), batch_size=8), ckpt_path=resume)
     return all_rows(strategy)
 
 
@@ -71,8 +74,8 @@ def resumes(folder: str, whole: np.ndarray) -> None:
 
 
 # Of the 65 that a run asks for: uploads, copies and deletions.
-@pytest.mark.parametrize("number", range(0, 65, 5))
-@pytest.mark.parametrize("for_good", [False, True])
+@pytest.mark.filterwarnings("ignore:.*could not be deleted")
+@each_value(number=range(0, 65, 5), for_good=[False, True])
 def test_whatever_is_refused_the_run_goes_on_from_what_is_complete(
     number: int, for_good: bool, store: ObjectStore, whole: np.ndarray
 ) -> None:

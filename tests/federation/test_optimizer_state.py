@@ -11,15 +11,18 @@ import numpy as np
 import pytest
 import timm.optim
 import torch
-from federations import Classifier, all_rows, clients, loaders, silent_trainer
+from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
+from marks import ignore_checkpoint_notices
 from pytorch_optimizer import AdEMAMix, Lookahead
 
 from lightning_fed import EControlStrategy, FedAvgStrategy, GossipStrategy
 from lightning_fed.compression import Identity
 from lightning_fed.federation.strategy import FederatedStrategy
 
+pytestmark = ignore_checkpoint_notices
 
-class Chosen(Classifier):
+
+class Chosen(FastClassifier):
     """The classifier with an optimizer of the test's choice."""
 
     make: Any = None

@@ -112,6 +112,7 @@ def end(ranks: ElasticRanks, network: PeerNetwork, living: list[int]) -> dict[in
     return ranks.results(60)
 
 
+@pytest.mark.integration
 def test_notes_arrive_in_order_at_others_and_at_oneself() -> None:
     with served(1) as (_, network):
         for rank in (0, 1):
@@ -124,6 +125,7 @@ def test_notes_arrive_in_order_at_others_and_at_oneself() -> None:
         assert network.wire_bytes == 0
 
 
+@pytest.mark.integration
 def test_tensors_of_every_kind_come_back_unchanged() -> None:
     floats = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
     tensors = [torch.randn(3, 5).to(dtype) for dtype in floats]
@@ -141,6 +143,7 @@ def test_tensors_of_every_kind_come_back_unchanged() -> None:
         assert network.wire_bytes == sum(tensor.nbytes for tensor in tensors)
 
 
+@pytest.mark.integration
 def test_what_is_sent_is_what_the_tensor_held_at_that_time() -> None:
     with served(1) as (_, network):
         row = torch.zeros(1_000_000)
@@ -157,6 +160,7 @@ def test_what_is_sent_is_what_the_tensor_held_at_that_time() -> None:
         assert seen == {0: [0, 1, 2, 3, 4], 1: [0, 1, 2, 3, 4]}
 
 
+@pytest.mark.integration
 def test_messages_of_one_sender_keep_their_order() -> None:
     with served(2) as (_, network):
         for number in range(100):
@@ -170,6 +174,7 @@ def test_messages_of_one_sender_keep_their_order() -> None:
         assert numbers == {0: list(range(0, 100, 2)), 1: list(range(1, 100, 2))}
 
 
+@pytest.mark.integration
 def test_ping_tells_who_runs_whatever_its_main_thread_does() -> None:
     with served(4) as (ranks, network):
         assert network.ping(range(5), 5) == {0, 1, 2, 3, 4}
@@ -186,6 +191,7 @@ def test_ping_tells_who_runs_whatever_its_main_thread_does() -> None:
         assert network.ping([], 0) == set()
 
 
+@pytest.mark.integration
 def test_a_rank_that_has_not_started_gets_its_notes_later() -> None:
     with ElasticRanks(0, serve) as ranks:
         address = "127.0.0.1", ranks.store.port
@@ -202,6 +208,7 @@ def test_a_rank_that_has_not_started_gets_its_notes_later() -> None:
         late.close()
 
 
+@pytest.mark.integration
 def test_a_killed_rank_is_noticed_and_the_others_go_on() -> None:
     with served(3) as (ranks, network):
         for rank in range(3):
@@ -216,6 +223,7 @@ def test_a_killed_rank_is_noticed_and_the_others_go_on() -> None:
         assert sorted(end(ranks, network, [0, 2])) == [0, 2]
 
 
+@pytest.mark.integration
 def test_a_rank_killed_amid_a_stream_of_messages_harms_nobody_else() -> None:
     with served(3) as (ranks, network):
         row = torch.randn(250_000)
@@ -232,6 +240,7 @@ def test_a_rank_killed_amid_a_stream_of_messages_harms_nobody_else() -> None:
                 answers[item.sender] += 1
 
 
+@pytest.mark.integration
 def test_ranks_meet_anew_after_rank_0_was_killed() -> None:
     with served(3) as (ranks, network):
         ranks.kill(0)
@@ -241,6 +250,7 @@ def test_ranks_meet_anew_after_rank_0_was_killed() -> None:
         assert sorted(end(ranks, network, [1, 2])) == [1, 2]
 
 
+@pytest.mark.integration
 def test_a_stopped_rank_is_lost_and_comes_back_over_a_new_link() -> None:
     with served(2) as (ranks, network):
         echo(network, 0)
@@ -262,6 +272,7 @@ def test_a_stopped_rank_is_lost_and_comes_back_over_a_new_link() -> None:
         assert set(results[0]["lost"]) <= {2} and results[1] == {"lost": []}
 
 
+@pytest.mark.integration
 def test_a_restarted_rank_is_another_incarnation_and_gets_the_next_message() -> None:
     with served(1) as (ranks, network):
         assert echo(network, 0).header["incarnation"] == 1
@@ -272,6 +283,7 @@ def test_a_restarted_rank_is_another_incarnation_and_gets_the_next_message() -> 
             assert echo(network, 0).header["incarnation"] == incarnation
 
 
+@pytest.mark.integration
 def test_a_link_to_a_rank_that_is_being_restarted_waits_for_it() -> None:
     with served(1) as (ranks, network):
         ranks.kill(0)
@@ -281,6 +293,7 @@ def test_a_link_to_a_rank_that_is_being_restarted_waits_for_it() -> None:
         assert received(network).header["incarnation"] == 2
 
 
+@pytest.mark.integration
 def test_an_idle_link_lives_longer_than_any_timeout() -> None:
     with served(1, connect_timeout=3.0) as (ranks, network):
         echo(network, 0)
@@ -289,6 +302,7 @@ def test_an_idle_link_lives_longer_than_any_timeout() -> None:
         assert end(ranks, network, [0]) == {0: {"lost": []}}
 
 
+@pytest.mark.integration
 def test_messages_to_nobody_are_lost_in_time() -> None:
     with served(1, connect_timeout=3.0) as (ranks, network):
         ranks.kill(0)
@@ -300,6 +314,7 @@ def test_messages_to_nobody_are_lost_in_time() -> None:
         assert network.flush(0)
 
 
+@pytest.mark.integration
 def test_close_leaves_no_thread_and_no_connection() -> None:
     process = psutil.Process()
 
@@ -321,6 +336,7 @@ def test_close_leaves_no_thread_and_no_connection() -> None:
     assert meet() <= first
 
 
+@pytest.mark.integration
 def test_close_does_not_wait_for_a_stopped_or_a_missing_rank() -> None:
     others = set(threading.enumerate())  # a link that an earlier test gave up may still end
     with served(2, send_timeout=60, connect_timeout=60) as (ranks, network):
@@ -342,6 +358,7 @@ class Bomb:
         return os._exit, (1,)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "text",
     [
@@ -365,6 +382,7 @@ def test_what_is_not_json_of_the_right_form_is_refused(text: bytes) -> None:
         assert end(ranks, network, [0]) == {0: {"lost": [1]}}
 
 
+@pytest.mark.integration
 def test_what_cannot_be_sent_is_an_error_at_once() -> None:
     with served(0) as (_, network):
         with pytest.raises(ValueError, match="no rank 1 among 1"):
@@ -389,6 +407,7 @@ def test_a_store_that_is_not_there_is_named() -> None:
             PeerNetwork("127.0.0.1", port, 0, 1, connect_timeout=0.5)
 
 
+@pytest.mark.integration
 def test_the_loss_of_the_store_is_told_as_the_loss_of_oneself() -> None:
     ranks = ElasticRanks(0, serve)
     network = PeerNetwork("127.0.0.1", ranks.store.port, 0, 2)

@@ -39,6 +39,7 @@ def lead_when_others_die() -> list[Any]:
     return seen
 
 
+@pytest.mark.integration
 def test_the_lowest_living_rank_leads() -> None:
     with ElasticRanks(3, lead_when_others_die) as ranks:
         for victim in (0, 1):
@@ -102,6 +103,7 @@ def tell_logs() -> list[dict[str, float]]:
     return [{name: float(entry.result()) for name, entry in logs.items()} for logs in gathered]
 
 
+@pytest.mark.integration
 def test_the_leader_hears_what_others_have_logged() -> None:
     with ElasticRanks(3, tell_logs) as ranks:
         mine, *others = ranks.results()[0]
@@ -126,6 +128,7 @@ def start_from(seed_of_rank: list[int]) -> str:
         peers.close()
 
 
+@pytest.mark.integration
 def test_ranks_must_start_from_one_model() -> None:
     with ElasticRanks(2, start_from, [1, 1]) as ranks:
         assert ranks.results() == {0: "equal", 1: "equal"}

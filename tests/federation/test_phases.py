@@ -52,6 +52,7 @@ def ditto(problem: Problem) -> np.ndarray:
     return np.stack(models)
 
 
+@pytest.mark.integration
 def test_a_client_may_train_several_models_in_a_round() -> None:
     check_algorithm(lambda **federation: Ditto(**federation), ditto)
 
@@ -113,6 +114,7 @@ def anchors(problem: Problem) -> np.ndarray:
     return np.stack(models)
 
 
+@pytest.mark.integration
 def test_each_phase_may_have_clients_of_its_own() -> None:
     """With single steps it shows whose turn it was: they go on where a client's last phase has ended."""
 

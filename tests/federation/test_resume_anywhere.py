@@ -13,6 +13,7 @@ import torch
 from federations import Classifier, all_rows, clients, loaders, silent_trainer
 from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor, ModelCheckpoint
 from lightning.pytorch.loggers import Logger
+from marks import ignore_checkpoint_notices, integration_except
 from torch import Tensor, nn
 
 from lightning_fed import (
@@ -34,6 +35,8 @@ from lightning_fed import (
 from lightning_fed.callbacks import FederationMonitor, Grokfast, SharpnessAware
 from lightning_fed.compression import LowRank, RandK, TopK
 from lightning_fed.federation.plan.virtual_clock import LogNormal, VirtualClock
+
+pytestmark = ignore_checkpoint_notices
 
 CLIENTS = 5
 
@@ -127,7 +130,10 @@ class Record(Logger):
 CASES = [(name, "plain") for name in STRATEGIES] + [("gossip", name) for name in TRAINERS if name != "plain"]
 
 
-@pytest.mark.parametrize(("name", "trainer"), CASES)
+@pytest.mark.parametrize(
+    ("name", "trainer"),
+    integration_except(CASES, *((name, "plain") for name in ("fedavg", "in waves", "choco", "econtrol", "modest"))),
+)
 def test_every_joint_step_is_a_place_to_stop(name: str, trainer: str, tmp_path: Path) -> None:
     whole = fit(name, tmp_path, **TRAINERS[trainer])
     np.testing.assert_equal(fit(name, tmp_path, saves=True, **TRAINERS[trainer]), whole)
@@ -140,6 +146,7 @@ def test_every_joint_step_is_a_place_to_stop(name: str, trainer: str, tmp_path: 
         np.testing.assert_equal({part: resumed[part] for part in whole}, whole, checkpoint.stem)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["fedavg", "gossip, rare", "modest"])
 def test_a_logger_goes_on_where_it_stopped(name: str, tmp_path: Path) -> None:
     def lines(resume: Path | None = None, saves: bool = False) -> list[tuple[int | None, dict[str, float]]]:
@@ -157,6 +164,7 @@ def test_a_logger_goes_on_where_it_stopped(name: str, tmp_path: Path) -> None:
         assert {line[0] for line in whole if line[0] is not None and line[0] >= step} <= {line[0] for line in after}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["gossip", "modest"])
 def test_a_checkpoint_of_validation_resumes_with_the_end_of_its_epoch(name: str, tmp_path: Path) -> None:
     def run(directory: str, resume: Path | None = None) -> dict[str, Any]:
@@ -172,6 +180,7 @@ def test_a_checkpoint_of_validation_resumes_with_the_end_of_its_epoch(name: str,
     assert len(train) == 2 and train.items() <= last["metrics"].items()
 
 
+@pytest.mark.integration
 def test_early_stopping_counts_an_epoch_whose_end_was_interrupted(tmp_path: Path) -> None:
     patient = partial(EarlyStopping, "val/loss", patience=2, min_delta=1e9)
     whole = fit("gossip", tmp_path, saves=True, callbacks=[patient], max_epochs=9)
@@ -192,6 +201,7 @@ class Plateau(Classifier):
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "monitor": "val/loss"}}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("saves", [{"every_n_train_steps": 1}, {}, {"save_on_train_epoch_end": False}])
 def test_a_scheduler_looks_at_the_metric_of_every_epoch(saves: dict[str, Any], tmp_path: Path) -> None:
     def run(resume: Path | None = None) -> tuple[float, np.ndarray]:
@@ -222,6 +232,7 @@ class Taught(Classifier):
         return super().training_step(batch, batch_idx)
 
 
+@pytest.mark.integration
 def test_a_checkpoint_at_the_end_of_a_round_is_not_taken_for_a_callbacks_writing(tmp_path: Path) -> None:
     keep = ModelCheckpoint(tmp_path, "{step}", save_top_k=-1, every_n_train_steps=1)
     strategy = GossipStrategy(num_clients=4, rounds_per_epoch=2, local_steps=2)
@@ -238,6 +249,7 @@ class FailsInValidation(pl.Callback):
             raise ArithmeticError("in validation")
 
 
+@pytest.mark.integration
 def test_a_run_that_fails_in_validation_validates_again(tmp_path: Path) -> None:
     save = partial(ModelCheckpoint, tmp_path, "failed", save_on_exception=True)
     whole = fit("gossip", tmp_path)

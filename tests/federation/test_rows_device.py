@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 from federations import Classifier, clients, loaders, outcome, silent_trainer
+from marks import ignore_checkpoint_notices
 from torch import Tensor, nn
 
 from lightning_fed import (
@@ -28,6 +29,8 @@ from lightning_fed import (
 from lightning_fed.compression import TopK
 from lightning_fed.federation.clients.rows import Rows
 from lightning_fed.federation.strategy import FederatedStrategy
+
+pytestmark = ignore_checkpoint_notices
 
 N = 4
 
@@ -66,6 +69,8 @@ def fit(strategy: FederatedStrategy, resume: str | None = None, **settings: Any)
     return {**outcome(strategy, trainer), "exported": exported}
 
 
+@pytest.mark.filterwarnings("ignore:validation .* within a round")
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "settings"),
     [
@@ -103,6 +108,7 @@ def test_all_clients_train_in_one_working_row() -> None:
     assert not watch.addresses & set(inside)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["fedavg-keep", "dpsgd"])
 def test_a_checkpoint_in_the_middle_of_a_round_has_what_the_working_row_has(name: str, tmp_path: Path) -> None:
     whole = fit(STRATEGIES[name](num_clients=N, rows_device="cpu"))

@@ -37,7 +37,6 @@ def test_models_of_clients_have_the_frozen_parameters_that_they_have_changed(tmp
     torch.testing.assert_close(seen, data.dataset.tensors[0].reshape(3, -1).sum(dim=1))
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("file", ["*/clients-*.pt", "last.ckpt"])
 def test_no_models_are_read_from_a_damaged_checkpoint(file: str, tmp_path: Path) -> None:
     trainer = silent_trainer(GossipStrategy("complete", num_clients=1), max_epochs=1)

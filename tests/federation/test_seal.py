@@ -15,7 +15,6 @@ CHANGES = {
 }
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64, torch.int64])
 @pytest.mark.parametrize("size", [2, 7, 1021, 8192, 10_001])
 @pytest.mark.parametrize("offset", [0, 1, 3])

@@ -60,7 +60,7 @@ def test_who_starts_ranks(inherited: dict[str, str], starts_ranks: bool, monkeyp
     assert (environment.main_port == 1) != starts_ranks
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_script_on_two_ranks_starts_another(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(SCRIPT)

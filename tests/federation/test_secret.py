@@ -194,6 +194,7 @@ def fit(with_hostile: bool) -> Any:
     return strategy.round, torch.nn.utils.parameters_to_vector(module.parameters()).detach().numpy()
 
 
+@pytest.mark.integration
 def test_ranks_bear_a_hostile_one_and_strangers() -> None:
     with ElasticRanks(NUM_RANKS, fit, True) as ranks:
         ranks.await_key(f"{FIRST_FIT}/started")
@@ -216,6 +217,7 @@ def words_of_refusal(on_peer_loss: Any) -> str:
     return str(refusal.value)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("on_peer_loss", ["drop", "raise"])
 def test_links_are_not_in_clear_text_where_encrypted_ones_were_asked_for(on_peer_loss: str) -> None:
     for words in run_ranks(2, words_of_refusal, on_peer_loss):
@@ -247,6 +249,7 @@ def fit_by_command_line(folder: str, secrets: dict[str, str]) -> None:
     main()
 
 
+@pytest.mark.integration
 def test_secrets_are_in_no_file_of_a_run(tmp_path: Path) -> None:
     secrets = {SECRET_VARIABLE: "a secret of this run alone", "WANDB_API_KEY": "0123456789" * 4}
     with ElasticRanks(2, fit_by_command_line, str(tmp_path), secrets) as ranks:

@@ -188,6 +188,7 @@ def test_a_step_that_cannot_be_vectorized_is_named_and_nothing_is_lost(module: t
         assert torch.equal(value, before[name]), name
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("module", STEPS)
 def test_auto_falls_back_on_single_clients(module: type[pl.LightningModule], caplog: pytest.LogCaptureFixture) -> None:
     alone = fit(module, 1)
@@ -333,6 +334,7 @@ SETTINGS: list[tuple[Any, dict[str, Any], str]] = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("module", "settings", "message"), SETTINGS)
 def test_settings_are_refused_before_the_first_step(module: Any, settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=rf"clients_per_step=3: .*{message}.*set clients_per_step=1"):

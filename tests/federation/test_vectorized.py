@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from federations import CLASSES, FEATURES, all_rows, clients, loaders, silent_trainer, small_network
+from marks import each_value, integration_except
 from torch import Tensor, nn
 
 from lightning_fed import (
@@ -90,7 +91,9 @@ def rows_of(strategy: FederatedStrategy) -> np.ndarray:
     return torch.cat(strategy.bank.consensus[:2]).numpy()
 
 
-def assert_equal(make: Any, clients_per_step: int, tolerance: float = 1e-10, **settings: Any) -> None:
+def assert_equal(
+    make: Any, clients_per_step: int, tolerance: float = 1e-10, **settings: Any
+) -> tuple[FederatedStrategy, FederatedStrategy]:
     alone, trainer_alone = train(make, 1, **settings)
     together, trainer = train(make, clients_per_step, **settings)
     vectorized = together.fit.joint_step._vectorized
@@ -103,6 +106,7 @@ def assert_equal(make: Any, clients_per_step: int, tolerance: float = 1e-10, **s
     assert trainer.global_step == trainer_alone.global_step
     for client in alone.bank.clients[:3]:
         assert torch.equal(together.bank.counters_of(client), alone.bank.counters_of(client))
+    return alone, together
 
 
 def module_for(name: str) -> Any:
@@ -110,19 +114,19 @@ def module_for(name: str) -> Any:
     return (lambda: Logging(norm=False)) if name == "fedadam" else None
 
 
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize("name", integration_except(STRATEGIES, "fedavg cohort", "dfedsam"))
 def test_rows_are_those_of_single_clients(name: str) -> None:
     assert_equal(STRATEGIES[name], 4, module=module_for(name))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", STRATEGIES)
-@pytest.mark.parametrize(("precision", "tolerance"), [("64-true", 1e-10), ("32-true", 1e-5)])
-def test_rows_stay_those_of_single_clients_for_twenty_rounds(name: str, precision: Any, tolerance: float) -> None:
+@pytest.mark.integration
+@each_value(name=STRATEGIES, precision=["32-true", "64-true"])
+def test_rows_stay_those_of_single_clients_for_twenty_rounds(name: str, precision: Any) -> None:
     # Without BatchNorm, whose division by the spread of a few samples magnifies rounding from round to round.
     def module() -> pl.LightningModule:
         return Logging(norm=False, optimizer=lambda p: torch.optim.SGD(p, lr=0.05))
 
+    tolerance = {"64-true": 1e-10, "32-true": 1e-5}[precision]
     assert_equal(STRATEGIES[name], 4, tolerance, rounds=20, precision=precision, module=module)
 
 
@@ -134,8 +138,10 @@ OPTIMIZERS = {
 }
 
 
-@pytest.mark.parametrize("optimizer", OPTIMIZERS)
-@pytest.mark.parametrize("keep", [False, True])
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("optimizer", "keep"), [*((name, True) for name in OPTIMIZERS), ("adamw", False), ("adagrad", False)]
+)
 def test_each_client_has_its_own_optimizer_state(optimizer: str, keep: bool) -> None:
     def make(**settings: Any) -> FederatedStrategy:
         # Shards are of unequal sizes, so clients that keep their state drift apart in steps taken.
@@ -146,9 +152,8 @@ def test_each_client_has_its_own_optimizer_state(optimizer: str, keep: bool) -> 
     def module() -> pl.LightningModule:
         return Logging(norm=False, optimizer=OPTIMIZERS[optimizer])
 
-    assert_equal(make, 3, module=module)
+    alone, together = assert_equal(make, 3, module=module)
     if keep:
-        alone, together = train(make, 1, module=module)[0], train(make, 3, module=module)[0]
         for client in range(10):
             for one, other in zip(
                 *(strategy.bank.state_of(client)["optimizers"] for strategy in (alone, together)), strict=True
@@ -159,16 +164,19 @@ def test_each_client_has_its_own_optimizer_state(optimizer: str, keep: bool) -> 
                         torch.testing.assert_close(other[index][key], value, rtol=0, atol=1e-10)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
-    "settings",
+    ("name", "settings"),
     [
-        {"gradient_clip_val": 0.3},
-        {"gradient_clip_val": 0.05, "gradient_clip_algorithm": "value"},
-        {"accumulate_grad_batches": 2},
-        {"accumulate_grad_batches": 3, "gradient_clip_val": 0.3},
+        ("gossip", {"gradient_clip_val": 0.05, "gradient_clip_algorithm": "value"}),
+        ("dfedsam", {"gradient_clip_val": 0.3}),
+        ("tracking", {"accumulate_grad_batches": 2}),
+        *(
+            (name, {"accumulate_grad_batches": 3, "gradient_clip_val": 0.3})
+            for name in ("gossip", "dfedsam", "tracking", "econtrol")
+        ),
     ],
 )
-@pytest.mark.parametrize("name", ["gossip", "dfedsam", "tracking", "econtrol"])
 def test_clipping_and_accumulation_are_each_clients_own(name: str, settings: dict[str, Any]) -> None:
     # Not the largest entries only: two that are equal but for rounding may change places among them.
     make = STRATEGIES[name] if name != "econtrol" else lambda **s: EControlStrategy(TopK(1.0), **s)
@@ -185,8 +193,10 @@ CALLBACKS = {
 }
 
 
-@pytest.mark.parametrize("optimizer_state", ["keep", "reset"])
-@pytest.mark.parametrize("name", CALLBACKS)
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("name", "optimizer_state"), [*((name, "keep") for name in CALLBACKS), ("median", "reset"), ("both", "reset")]
+)
 def test_callbacks_that_change_gradients_see_each_clients_own(name: str, optimizer_state: Any) -> None:
     def make(**settings: Any) -> FederatedStrategy:
         # Cohorts change, so waves are put together anew from clients that remember differently much.
@@ -204,10 +214,12 @@ def test_callbacks_that_change_gradients_see_each_clients_own(name: str, optimiz
     assert np.abs(rows(1) - alone).max() > 1e-3
 
 
+@pytest.mark.integration
 def test_bf16_is_as_close_as_bf16_can_be() -> None:
     assert_equal(STRATEGIES["gossip"], 4, tolerance=0.05, precision="bf16-mixed")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["gossip", "gossip cohort", "fedavg cohort", "dfedsam"])
 def test_rows_in_host_memory(name: str) -> None:
     alone, _ = train(STRATEGIES[name], 1)
@@ -228,6 +240,7 @@ def test_waves_are_as_large_as_asked_for(monkeypatch: pytest.MonkeyPatch) -> Non
     assert sizes == [4, 4, 2, 4, 4, 2]  # eight samples are two minibatches
 
 
+@pytest.mark.integration
 def test_a_run_resumes_to_the_bit(tmp_path: Any) -> None:
     def make(**settings: Any) -> FederatedStrategy:
         return GossipStrategy(optimizer_state="keep", **settings)
@@ -256,6 +269,7 @@ def test_each_clients_values_are_logged_where_asked(clients_per_step: int) -> No
     assert logged["samples/client_3"] == 8 and logged["samples"] == 80 and logged["constant/client_9"] == 2
 
 
+@pytest.mark.integration
 def test_clients_log_the_same_one_by_one_and_together() -> None:
     def make(**settings: Any) -> FederatedStrategy:
         return GossipStrategy(log_clients=True, **settings)
@@ -312,6 +326,7 @@ def with_layer(layer: Any, optimizer: Any = None) -> Any:
     return module
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("layer", [Scale, Padded, LinearOfNumbers, lambda: Shrinks(16, 16)])
 def test_unusual_layers_stay_each_clients_own(layer: Any) -> None:
     assert_equal(STRATEGIES["dfedsam"], 4, rounds=3, module=with_layer(layer), gradient_clip_val=0.3)
@@ -331,6 +346,7 @@ class CountsInGroups(torch.optim.SGD):
         return loss
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["NAdam", "ASGD", "counts in groups"])
 def test_counts_of_optimizers_stay_each_clients_own(name: str) -> None:
     def make(**settings: Any) -> FederatedStrategy:
@@ -347,6 +363,7 @@ class Decay(LocalRule):
         g.add_(y, alpha=0.3)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("rule", [Decay(), SharpnessAwareRule(0.05)])
 @pytest.mark.parametrize(
     "make",

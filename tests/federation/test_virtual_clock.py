@@ -10,9 +10,10 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, clients, loaders, silent_trainer
+from federations import FastClassifier, clients, loaders, silent_trainer
 from jsonargparse import ArgumentParser
 from lightning.pytorch.callbacks import ModelCheckpoint
+from marks import ignore_checkpoint_notices
 from ranks import run_ranks
 
 from lightning_fed import FedAvgStrategy, GossipStrategy
@@ -21,8 +22,10 @@ from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.plan.virtual_clock import Constant, LogNormal, Uniform, VirtualClock
 
+pytestmark = ignore_checkpoint_notices
+
 RING = np.array([[1, 1, 0, 0, 1], [1, 1, 1, 0, 0], [0, 1, 1, 1, 0], [0, 0, 1, 1, 1], [1, 0, 0, 1, 1]], dtype=bool)
-PARAMETER_BYTES = 4 * sum(parameter.numel() for parameter in Classifier(norm=False).parameters())
+PARAMETER_BYTES = 4 * sum(parameter.numel() for parameter in FastClassifier(norm=False).parameters())
 
 
 def bound(num_clients: int, seed: int = 0, **settings: Any) -> VirtualClock:
@@ -130,7 +133,7 @@ def timed(strategy: Any, norm: bool = False, world_size: int = 1, max_epochs: in
     pl.seed_everything(7, verbose=False)
     ckpt_path = trainer.pop("ckpt_path", None)
     trainer_ = silent_trainer(strategy, world_size, max_epochs=max_epochs, **trainer)
-    trainer_.fit(Classifier(norm=norm), *loaders(clients(strategy.num_clients)), ckpt_path=ckpt_path)
+    trainer_.fit(FastClassifier(norm=norm), *loaders(clients(strategy.num_clients)), ckpt_path=ckpt_path)
     return strategy.clock
 
 
@@ -164,7 +167,7 @@ def test_gradient_accumulation_counts_optimizer_steps() -> None:
 
 def test_buffers_travel_with_the_parameters() -> None:
     settings: dict[str, Any] = {"seconds_per_step": 1.0, "latency": 0.25, "bandwidth": 1000.0}
-    module = Classifier(norm=True)
+    module = FastClassifier(norm=True)
     parameters = 4 * sum(parameter.numel() for parameter in module.parameters())
     buffers = 4 * sum(buffer.numel() for buffer in module.buffers() if buffer.is_floating_point())
     assert buffers > 0
@@ -199,6 +202,7 @@ def times(name: str, world_size: int, **trainer: Any) -> dict[str, Any]:
     return timed(STRATEGIES[name](), norm=True, world_size=world_size, **trainer).state()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_two_ranks_have_the_clock_of_one(name: str) -> None:
     alone = times(name, 1)
@@ -228,13 +232,13 @@ def test_a_checkpoint_without_a_clock_starts_one(tmp_path: Path) -> None:
 
 def test_a_second_fit_goes_on_and_a_new_module_starts_anew() -> None:
     strategy = FedAvgStrategy(num_clients=3, clock=VirtualClock(1.0, 0.0, float("inf")))
-    trainer, module = silent_trainer(strategy, max_epochs=1), Classifier(norm=False)
+    trainer, module = silent_trainer(strategy, max_epochs=1), FastClassifier(norm=False)
     trainer.fit(module, *loaders(clients(3)))
     trainer.fit_loop.max_epochs = 2
     trainer.fit(module, *loaders(clients(3)))
     assert strategy.clock is not None and strategy.clock.elapsed == 8
     trainer.fit_loop.max_epochs = 3
-    trainer.fit(Classifier(norm=False), *loaders(clients(3)))
+    trainer.fit(FastClassifier(norm=False), *loaders(clients(3)))
     assert strategy.clock.elapsed == 4
 
 

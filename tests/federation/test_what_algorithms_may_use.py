@@ -216,6 +216,7 @@ def test_pairs_neighbours_rows_and_masked_means() -> None:
     assert sent_bytes == [20000 * 2 + 12000, 20000 * 2 + 40, 20000 * 2, 20000, 20000 * 2]
 
 
+@pytest.mark.integration
 def test_the_same_on_two_ranks() -> None:
     alone = meetings(5)
     for on_rank in run_ranks(2, meetings, 5, 2):
@@ -309,7 +310,7 @@ def test_clients_models_are_read_from_a_checkpoint(tmp_path: Any) -> None:
 
 def test_own_state_of_idle_clients_costs_its_own_size_and_no_rows() -> None:
     strategy = ScaffoldStrategy(num_clients=60, cohort_size=5)
-    silent_trainer(strategy, max_epochs=2).fit(Classifier(norm=False), *loaders(clients(60)))
+    silent_trainer(strategy, max_epochs=2).fit(Classifier(norm=False), *loaders(clients(60, step=0)))
     width = strategy.bank.rows.width
     assert strategy.federation.state.of_clients()["c_i"].shape == (60, width)
     assert strategy.c_i.shape == strategy.bank.rows.matrix.shape == (5, width)

@@ -280,6 +280,7 @@ def test_when_everybody_is_dead_it_says_so() -> None:
         simulation.plan(6)
 
 
+@pytest.mark.integration
 def test_a_federation_of_nodes_that_never_stay_says_so() -> None:
     simulation = simulate(20, RandomChurn(2.0, 1.0, unit="seconds"), ping_timeout=5.0, restart_timeout=1.0)
     with pytest.raises(FederationDied, match=r"was started 200 times and never finished, as .* ping_timeout=5\.0"):
@@ -443,6 +444,7 @@ def churns() -> st.SearchStrategy[Availability]:
     return by_round | st.builds(RandomChurn, rates, rates, st.floats(0, 1), st.just("seconds"))
 
 
+@pytest.mark.integration
 @settings(max_examples=60, deadline=None)
 @given(st.data())
 def test_any_federation_either_goes_on_or_dies_out(data: st.DataObject) -> None:

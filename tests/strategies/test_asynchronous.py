@@ -220,9 +220,15 @@ def test_clients_of_different_speed_find_together_in_one_group() -> None:
 # ------------------------------------------------------------------------------------- four quadratic clients, by hand
 
 
-def train_on_t4(make: partial[AsynchronousStrategy], rounds: int, tau: Sequence[float] = (1, 2, 3, 5)) -> np.ndarray:
-    """Every version of the server's model, ``[versions, 3]``, if the clients take tau seconds."""
-    strategy = make(num_clients=4, local_steps=3, rounds_per_epoch=rounds, clock=clock(*(t / 3 for t in tau)))
+def train_on_t4(
+    make: partial[AsynchronousStrategy], rounds: int, tau: Sequence[float] = (1, 2, 3, 5), fused: bool = False
+) -> np.ndarray:
+    """Every version of the server's model, ``[versions, 3]``, if the clients take tau seconds.
+
+    With ``fused``, a client takes one step on a steeper quadratic, which ends exactly where its three steps would.
+    """
+    steps, curvatures = (1, (1 - (1 - 0.1 * A) ** 3) / 0.1) if fused else (3, A)
+    strategy = make(num_clients=4, local_steps=steps, rounds_per_epoch=rounds, clock=clock(*(t / steps for t in tau)))
     versions, move_to = [], strategy.move_to
 
     def record(model: torch.Tensor) -> None:
@@ -230,7 +236,7 @@ def train_on_t4(make: partial[AsynchronousStrategy], rounds: int, tau: Sequence[
         versions.append(strategy.x.numpy().copy())
 
     strategy.move_to = record  # type: ignore[method-assign]
-    data = TensorDataset(A, B)
+    data = TensorDataset(curvatures, B)
     data.client_indices = [[0], [1], [2], [3]]  # type: ignore[attr-defined]
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     Trainer(strategy=strategy, accelerator="cpu", max_epochs=1, **quiet).fit(Quadratic(), DataLoader(data))
@@ -298,7 +304,7 @@ def test_the_first_versions(make: partial[AsynchronousStrategy], digits: str) ->
 )
 def test_how_far_slow_clients_are_neglected(make: partial[AsynchronousStrategy], distance: float) -> None:
     """From where FedAvg ends; a discount of stale changes adds to it, the time-based weights take it away."""
-    versions = train_on_t4(make, rounds=2000)
+    versions = train_on_t4(make, rounds=2000, fused=True)
     end = versions[len(versions) // 2 :].mean(axis=0)
     assert np.linalg.norm(end - [0.5, 0.321476, 0.791699]) == pytest.approx(distance, abs=5e-3)
 

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, clients, loaders, silent_trainer
+from federations import FastClassifier, clients, loaders, silent_trainer
 
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.strategy import FederatedStrategy
@@ -23,10 +23,10 @@ ROUNDS = 3
 PARAMETERS, NORM_PARAMETERS, NORM_BUFFERS = 276, 32, 32
 
 
-def train(strategy: FederatedStrategy, module: Classifier | None = None, **trainer: Any) -> FederatedStrategy:
+def train(strategy: FederatedStrategy, module: FastClassifier | None = None, **trainer: Any) -> FederatedStrategy:
     train_loader, _ = loaders(clients(strategy.num_clients, smallest=6))
     settings = {"max_epochs": ROUNDS, "limit_val_batches": 0, **trainer}
-    silent_trainer(strategy, **settings).fit(module or Classifier(norm=False), train_loader)
+    silent_trainer(strategy, **settings).fit(module or FastClassifier(norm=False), train_loader)
     return strategy
 
 
@@ -108,13 +108,13 @@ def test_what_client_and_server_do_at_home_is_free(settings: dict[str, Any]) -> 
 def test_batchnorm_statistics_are_sent_only_if_they_are_mixed(float_buffers: Any, buffers: int) -> None:
     row = (PARAMETERS + NORM_PARAMETERS + buffers) * 4
     gossip = GossipStrategy("ring", gossip_steps=2, num_clients=4, float_buffers=float_buffers)
-    assert_sent(train(gossip, Classifier(norm=True)), ROUNDS * 2 * 2 * row)
+    assert_sent(train(gossip, FastClassifier(norm=True)), ROUNDS * 2 * 2 * row)
     fedavg = FedAvgStrategy(num_clients=4, float_buffers=float_buffers)
-    assert_sent(train(fedavg, Classifier(norm=True)), ROUNDS * row, server=ROUNDS * 4 * row)
+    assert_sent(train(fedavg, FastClassifier(norm=True)), ROUNDS * row, server=ROUNDS * 4 * row)
 
 
 def test_frozen_parameters_are_not_sent() -> None:
-    module = Classifier(norm=False)
+    module = FastClassifier(norm=False)
     module.net[0].requires_grad_(False)
     head = 16 * 4 + 4
     assert_sent(train(GossipStrategy("ring", num_clients=4), module), ROUNDS * 2 * head * 4)
@@ -123,12 +123,12 @@ def test_frozen_parameters_are_not_sent() -> None:
 @pytest.mark.parametrize(("precision", "width"), [("64-true", 8), ("32-true", 4), ("bf16-true", 2), ("bf16-mixed", 4)])
 def test_numbers_cost_what_their_dtype_costs(precision: Any, width: int) -> None:
     row = (PARAMETERS + NORM_PARAMETERS + NORM_BUFFERS) * width
-    strategy = train(GossipStrategy("ring", num_clients=4), Classifier(norm=True), precision=precision)
+    strategy = train(GossipStrategy("ring", num_clients=4), FastClassifier(norm=True), precision=precision)
     assert_sent(strategy, ROUNDS * 2 * row)
 
 
 def test_a_continued_fit_counts_on() -> None:
-    strategy, module = GossipStrategy("ring", num_clients=4), Classifier(norm=False)
+    strategy, module = GossipStrategy("ring", num_clients=4), FastClassifier(norm=False)
     train_loader, _ = loaders(clients(4))
     trainer = silent_trainer(strategy, max_epochs=ROUNDS, limit_val_batches=0)
     trainer.fit(module, train_loader)

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from documentation import ROOT, example, execute
-from federations import Classifier, clients, loaders, silent_trainer
+from federations import FastClassifier, clients, loaders, silent_trainer
 
 from lightning_fed import ClientCurriculum, FedAvgStrategy, GossipStrategy, PowerOfChoice
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
@@ -109,15 +109,15 @@ def test_a_curriculum_grows_by_the_known_numbers(monkeypatch: pytest.MonkeyPatch
 def test_the_documented_strategy_trains() -> None:
     page = ROOT / "docs/strategies/client-sampling.md"
     strategy = execute(page, example(page, "cohorts"))["strategy"]
-    silent_trainer(strategy, max_epochs=1).fit(Classifier(norm=False), *loaders(clients(100)))
+    silent_trainer(strategy, max_epochs=1).fit(FastClassifier(norm=False), *loaders(clients(100, step=0)))
     assert len(strategy.federation.turns.nonzero()[0]) == 10
 
 
 def test_what_has_no_losses_to_tell_is_refused() -> None:
     strategy = GossipStrategy(num_clients=4, participation=PowerOfChoice(2, 3))
     with pytest.raises(ValueError, match="PowerOfChoice asks for losses of the server's model, which GossipStrategy"):
-        silent_trainer(strategy, max_epochs=1).fit(Classifier(norm=False), *loaders(clients(4)))
-    module = Classifier(norm=False)
+        silent_trainer(strategy, max_epochs=1).fit(FastClassifier(norm=False), *loaders(clients(4)))
+    module = FastClassifier(norm=False)
     module.automatic_optimization = False
     strategy = FedAvgStrategy(num_clients=4, participation=ClientCurriculum(2, rounds=3))
     with pytest.raises(ValueError, match=r"ClientCurriculum asks training_step for losses, .* manual optimization"):
@@ -130,5 +130,5 @@ def test_numbers_of_clients_that_cannot_be_are_refused() -> None:
     for rule in (PowerOfChoice(2, candidates=5), ClientCurriculum(5, rounds=3)):
         with pytest.raises(ValueError, match=r"=5 (are|is) more than num_clients=4: lower"):
             silent_trainer(FedAvgStrategy(num_clients=4, participation=rule), max_epochs=1).fit(
-                Classifier(norm=False), *loaders(clients(4))
+                FastClassifier(norm=False), *loaders(clients(4))
             )

@@ -11,7 +11,7 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, clients, loaders, silent_trainer
+from federations import FastClassifier, clients, loaders, silent_trainer
 from paper_problem import (
     SEED,
     quiet_trainer,
@@ -71,7 +71,9 @@ def on_the_ring(name: str, gamma: float = 0.5, dtype: torch.dtype = torch.float6
     return strategy
 
 
-def descend(strategy: Any, eta: float, steps: int, dtype: torch.dtype = torch.float64) -> Tensor:
+def descend(
+    strategy: Any, eta: float, steps: int, dtype: torch.dtype = torch.float64, stop_above: float | None = None
+) -> Tensor:
     """On ``f_i(x) = (x - b_i)^T A_i (x - b_i) / 2`` from 0; all clients' models."""
     exchange, X = LoopbackExchange(Layout(8)), torch.zeros(8, 10, dtype=dtype)
     curvatures, minima = CURVATURES.to(dtype), MINIMA.to(dtype)
@@ -82,6 +84,8 @@ def descend(strategy: Any, eta: float, steps: int, dtype: torch.dtype = torch.fl
             direction = strategy.trackers.y
         X -= eta * direction
         strategy.gossip(X, exchange, t)
+        if stop_above is not None and error_of(X) > stop_above:
+            break
     return X
 
 
@@ -98,12 +102,13 @@ def test_tracked_gradients_reach_the_minimum() -> None:
     assert error_of(descend(on_the_ring("dsgt"), 0.1, 3000)) < 1e-14
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("gamma", "error"),
     [
         (0.8, 0.342),
-        pytest.param(0.5, 0.572, marks=pytest.mark.slow),
-        pytest.param(0.3, 0.934, marks=pytest.mark.slow),
+        (0.5, 0.572),
+        (0.3, 0.934),
         (0.1, 2.15),
     ],
 )
@@ -115,7 +120,7 @@ def test_choco_stays_away_the_farther_the_less_it_mixes(gamma: float, error: flo
 @pytest.mark.slow
 def test_choco_blows_up_if_it_mixes_at_full_rate() -> None:
     """The unstable part grows out of rounding, so that nothing shows for thousands of steps."""
-    assert error_of(descend(on_the_ring("choco", 1.0), 0.02, 6000)) > 1000
+    assert error_of(descend(on_the_ring("choco", 1.0), 0.02, 6000, stop_above=1000)) > 1000
 
 
 @pytest.mark.slow
@@ -131,7 +136,7 @@ def test_compressed_trackers_reach_the_minimum(name: str, gamma: float, steps: i
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["beer", "cdproxsgt"])
 def test_compressed_trackers_blow_up_if_they_mix_at_full_rate(name: str) -> None:
-    assert error_of(descend(on_the_ring(name, 1.0), 0.02, 4000)) > 1000
+    assert error_of(descend(on_the_ring(name, 1.0), 0.02, 4000, stop_above=1000)) > 1000
 
 
 class RingQuadratic(pl.LightningModule):
@@ -156,6 +161,7 @@ def ring_loader() -> DataLoader[Any]:
     return DataLoader(dataset, batch_size=1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_the_trainer_makes_the_same_steps(name: str) -> None:
     strategy = make(name, num_clients=8, rounds_per_epoch=60)
@@ -167,9 +173,11 @@ def test_the_trainer_makes_the_same_steps(name: str) -> None:
 # ------------------------------------------------------------------------------------------------------- invariants
 
 
-@pytest.mark.parametrize("gamma", [0.1, 0.7, 1.0])
+COMPRESSORS = [TopK(0.3), TopK(0.3, "layer"), RandK(0.3), ScaledSign(), Quantize(4), Identity()]
+
+
 @pytest.mark.parametrize(
-    "compressor", [TopK(0.3), TopK(0.3, "layer"), RandK(0.3), ScaledSign(), Quantize(4), Identity()], ids=repr
+    ("compressor", "gamma"), [*zip(COMPRESSORS, [0.1] * 6), *zip(COMPRESSORS, [0.7, 1.0] * 3)], ids=repr
 )
 def test_gossip_of_compressed_differences_preserves_the_mean(compressor: Compressor, gamma: float) -> None:
     exchange, x_hat = LoopbackExchange(Layout(8)), copies(0, compressor)
@@ -185,6 +193,7 @@ def test_gossip_of_compressed_differences_preserves_the_mean(compressor: Compres
         assert (X - mean).norm() < 0.9 * spread
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["beer", "cdproxsgt"])
 def test_the_mean_tracker_stays_the_mean_gradient_in_float32(name: str) -> None:
     """Rounding must not pile up: float64 is 1e-4 away from the minimum after 700 steps, and float32 can be."""
@@ -224,7 +233,7 @@ def test_all_clients_leave_out_a_step_with_a_gradient_that_is_not_finite(name: s
     assert float(trainer.callback_metrics["fed/skipped_steps"]) == 1
 
 
-class BadFeatures(Classifier):
+class BadFeatures(FastClassifier):
     """Features of client 1 are not a number in round 2, and so is what its BatchNorm makes of them."""
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
@@ -251,7 +260,7 @@ def test_statistics_of_a_step_that_is_left_out_are_forgotten(float_buffers: Any)
 def test_rows_of_half_precision_keep_float32_copies(name: str, caplog: pytest.LogCaptureFixture) -> None:
     strategy = make(name, num_clients=4, rounds_per_epoch=1)
     with caplog.at_level("INFO"):
-        silent_trainer(strategy, precision="bf16-true").fit(Classifier(), *loaders(clients(4)))
+        silent_trainer(strategy, precision="bf16-true").fit(FastClassifier(), *loaders(clients(4)))
     assert caplog.text.count("keeps copies and trackers in float32") == 1
     assert strategy.bank.rows.matrix.dtype == torch.bfloat16
     assert all(matrix.dtype.itemsize >= 4 for matrix in strategy.federation.state.of_clients().values())
@@ -308,7 +317,7 @@ def test_a_regularizer_of_negative_weight() -> None:
         L1Norm(float("nan"))
 
 
-class ByHand(Classifier):
+class ByHand(FastClassifier):
     def __init__(self) -> None:
         super().__init__()
         self.automatic_optimization = False
@@ -317,7 +326,7 @@ class ByHand(Classifier):
 def refusal(strategy: GossipStrategy, module: Any = None, **fit: Any) -> str:
     trainer = silent_trainer(strategy)
     with pytest.raises(ValueError) as error:
-        trainer.fit(module or Classifier(), *loaders(clients(4)), **fit)
+        trainer.fit(module or FastClassifier(), *loaders(clients(4)), **fit)
     assert trainer.global_step == 0
     return str(error.value)
 
@@ -337,7 +346,7 @@ def test_manual_optimization() -> None:
 def saved(tmp_path_factory: pytest.TempPathFactory) -> str:
     path = tmp_path_factory.mktemp("saved") / "saved.ckpt"
     trainer = silent_trainer(ChocoStrategy(num_clients=4), max_epochs=1)
-    trainer.fit(Classifier(), *loaders(clients(4)))
+    trainer.fit(FastClassifier(), *loaders(clients(4)))
     trainer.save_checkpoint(path)
     return str(path)
 

@@ -27,6 +27,7 @@ from econtrol_equations import (
     top_k_of_layers,
 )
 from lightning.pytorch import Callback, Trainer
+from marks import each_value
 from paper_problem import (
     CLIENTS,
     ETA,
@@ -176,8 +177,7 @@ OPTIMIZERS: dict[str, tuple[dict[str, Any], dict[str, Any], Callable[[Papers], I
 }
 
 
-@pytest.mark.parametrize("method", ["econtrol", "ef"])
-@pytest.mark.parametrize("name", OPTIMIZERS)
+@each_value(method=["econtrol", "ef"], name=OPTIMIZERS)
 def test_the_modules_optimizer_steps_along_the_estimate(name: str, method: Any) -> None:
     of_module, of_trainer, paper = OPTIMIZERS[name]
     history = train(Econtrol(TopK(0.1), error_feedback=method), AnyOptimizer(**of_module), **of_trainer)
@@ -240,8 +240,7 @@ def test_updates_are_clipped_before_they_are_compressed() -> None:
     assert np.abs(clipped - model(FedEControlStrategy, compressor=Identity())).max() > 1e-2
 
 
-@pytest.mark.parametrize("local_steps", [1, 3])
-@pytest.mark.parametrize("method", ["econtrol", "ef21", "ef", "none"])
+@each_value(local_steps=[1, 3], method=["econtrol", "ef21", "ef", "none"])
 def test_without_compression_it_is_descent_along_the_mean(method: Any, local_steps: int) -> None:
     make = Econtrol if local_steps == 1 else partial(FedEcontrol, local_steps=local_steps)
     history = train(make(Identity(), error_feedback=method))
@@ -255,6 +254,7 @@ def test_without_compression_it_is_descent_along_the_mean(method: Any, local_ste
     np.testing.assert_allclose(history["x"], expected, rtol=0, atol=TOLERANCE)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("h0", ["exact", "zero", "compressed"])
 def test_without_fed_back_errors_econtrol_is_ef21_to_the_bit(h0: Any) -> None:
     econtrol = train(Econtrol(TopK(0.1), eta=0.0, h0=h0))
@@ -263,12 +263,14 @@ def test_without_fed_back_errors_econtrol_is_ef21_to_the_bit(h0: Any) -> None:
         np.testing.assert_array_equal(econtrol[name], ef21[name], err_msg=name)
 
 
+@pytest.mark.integration
 def test_ef21_from_zero_is_ef21_from_a_compressed_gradient() -> None:
     """``C(g - 0)`` is the first message of both."""
     zero, compressed = (train(Econtrol(TopK(0.1), error_feedback="ef21", h0=h0)) for h0 in ("zero", "compressed"))
     np.testing.assert_array_equal(zero["x"], compressed["x"])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("compressor", "eta"),
     [(TopK(0.1), 7 / WIDTH), (TopK(0.1, "layer"), 2 / 21), (RandK(0.01), 1 / WIDTH)]

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 from econtrol_equations import Papers, top_k
-from federations import Classifier, all_rows, clients, loaders, silent_trainer
+from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
 from lightning.pytorch import Callback, Trainer
 from paper_problem import (
     SEED,
@@ -159,6 +159,7 @@ class Quadratics(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=self.gamma)
 
 
+@pytest.mark.integration
 def test_a_shorter_run_with_the_trainer_is_the_same_descent() -> None:
     dataset = torch.utils.data.TensorDataset(SLOPES)
     dataset.client_indices = [np.array([client]) for client in range(3)]  # type: ignore[attr-defined]
@@ -227,7 +228,7 @@ def test_a_vector_that_is_not_finite_leaves_the_warm_start_of_low_rank() -> None
     torch.testing.assert_close(after, before, rtol=0, atol=0)
 
 
-class BadBatch(Classifier):
+class BadBatch(FastClassifier):
     """Features of client 2 are not a number in one step of round 5."""
 
     def __init__(self, index: int = 0, **settings: Any) -> None:
@@ -307,7 +308,7 @@ def test_a_client_that_keeps_its_momentum_recovers_from_a_round_that_is_left_out
 @pytest.mark.parametrize("make", [EControlStrategy, partial(FedEControlStrategy, local_steps=3)])
 def test_rows_of_half_precision_keep_a_float32_state(make: Any, caplog: pytest.LogCaptureFixture) -> None:
     strategy = make(TopK(0.2), num_clients=4)
-    module = Classifier(norm=False)
+    module = FastClassifier(norm=False)
     with caplog.at_level("INFO"):
         silent_trainer(strategy, precision="bf16-true").fit(module, *loaders(clients(4)))
     assert caplog.text.count("keeps e and h in float32") == 1
@@ -319,7 +320,9 @@ def test_rows_of_half_precision_keep_a_float32_state(make: Any, caplog: pytest.L
 
 def test_full_precision_says_nothing(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO"):
-        silent_trainer(EControlStrategy(TopK(0.2), num_clients=4), max_epochs=1).fit(Classifier(), *loaders(clients(4)))
+        silent_trainer(EControlStrategy(TopK(0.2), num_clients=4), max_epochs=1).fit(
+            FastClassifier(), *loaders(clients(4))
+        )
     assert "float32" not in caplog.text
 
 
@@ -372,7 +375,7 @@ class OwnWeights(ClientWeights):
         ({"attack": SignFlip([1])}, "attack=SignFlip.* needs that clients send each other whole rows"),
         ({"privacy": UserLevelPrivacy(1.0, 1.0, 1e-5)}, "privacy=UserLevelPrivacy.* keeps nothing back"),
         ({"weighting": "samples"}, "every contributor counts the same .*weighting='samples' breaks"),
-        ({"weighting": OwnWeights()}, "every contributor counts the same .*weighting=OwnWeights\(\) breaks"),
+        ({"weighting": OwnWeights()}, r"every contributor counts the same .*weighting=OwnWeights\(\) breaks"),
         ({"cohort_size": 2}, "all clients take part .*no cohort_size"),
         ({"local_steps": 0}, "local_steps=0 must be at least 1"),
     ],
@@ -392,7 +395,7 @@ def test_a_scaled_compressor_needs_no_error_feedback(method: Any) -> None:
     EControlStrategy(RandK(0.1, unbiased=True), error_feedback="none")
 
 
-class OwnSteps(Classifier):
+class OwnSteps(FastClassifier):
     def __init__(self) -> None:
         super().__init__()
         self.automatic_optimization = False
@@ -401,7 +404,7 @@ class OwnSteps(Classifier):
 def refusal(strategy: EControlStrategy, module: Any = None, **fit: Any) -> str:
     trainer = silent_trainer(strategy)
     with pytest.raises(ValueError) as error:
-        trainer.fit(module or Classifier(), *loaders(clients(4)), **fit)
+        trainer.fit(module or FastClassifier(), *loaders(clients(4)), **fit)
     assert trainer.global_step == 0
     return str(error.value)
 
@@ -415,7 +418,7 @@ def test_manual_optimization() -> None:
 def saved(tmp_path_factory: pytest.TempPathFactory) -> str:
     path = tmp_path_factory.mktemp("saved") / "saved.ckpt"
     trainer = silent_trainer(EControlStrategy(TopK(0.1), num_clients=4), max_epochs=1)
-    trainer.fit(Classifier(), *loaders(clients(4)))
+    trainer.fit(FastClassifier(), *loaders(clients(4)))
     trainer.save_checkpoint(path)
     return str(path)
 

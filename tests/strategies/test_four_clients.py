@@ -205,6 +205,7 @@ def test_one_later_round(
     np.testing.assert_allclose(model, digits, rtol=0, atol=6e-7)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("make", "rounds"),
     [
@@ -220,6 +221,7 @@ def test_it_reaches_the_optimum_with_two_clients_a_round(make: partial[ServerStr
     np.testing.assert_allclose(end, OPTIMUM, rtol=0, atol=1e-6)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("make", "distance"),
     [

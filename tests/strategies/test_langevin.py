@@ -66,6 +66,7 @@ class Parabolas(LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.04)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("correlation", [0.0, 1.0])
 def test_models_have_the_variance_of_the_posterior(correlation: float) -> None:
     """Four clients with one sample each; the exact variance is 1/6, with steps of this size 0.1718."""

@@ -10,7 +10,7 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, clients, loaders, outcome, silent_trainer
+from federations import FastClassifier, clients, loaders, outcome, silent_trainer
 from ranks import run_ranks
 
 from lightning_fed import ChocoStrategy, DFedSAMStrategy, DSGTStrategy, GossipStrategy
@@ -23,7 +23,7 @@ def fit(message_dtype: Any, devices: int = 1, lr: float = 0.05, **settings: Any)
     pl.seed_everything(2, verbose=False)
     strategy = GossipStrategy(num_clients=N, message_dtype=message_dtype, **settings)
     trainer = silent_trainer(strategy, devices)
-    trainer.fit(Classifier(lr=lr), *loaders(clients(N)))
+    trainer.fit(FastClassifier(lr=lr), *loaders(clients(N)))
     seconds = strategy.clock.elapsed if strategy.clock is not None else 0.0
     return {**outcome(strategy, trainer), "wire": strategy.exchange.wire_bytes, "seconds": seconds}
 
@@ -36,6 +36,7 @@ def test_messages_cost_half_and_change_little() -> None:
     assert 1e-5 < change < 0.05
 
 
+@pytest.mark.integration
 def test_rounding_does_not_depend_on_who_hosts_whom() -> None:
     alone, exact = fit("bf16"), run_ranks(2, fit, "row", 2)
     for result, twice in zip(run_ranks(2, fit, "bf16", 2), exact):
@@ -46,7 +47,7 @@ def test_rounding_does_not_depend_on_who_hosts_whom() -> None:
 
 def test_a_round_without_training_conserves_the_mean_up_to_rounding() -> None:
     strategy = GossipStrategy(num_clients=N, message_dtype="bf16")
-    silent_trainer(strategy, max_epochs=1).fit(Classifier(norm=False), loaders(clients(N))[0])
+    silent_trainer(strategy, max_epochs=1).fit(FastClassifier(norm=False), loaders(clients(N))[0])
     rows = torch.randn(N, strategy.bank.rows.width, generator=torch.Generator().manual_seed(0))
     before = rows.mean(dim=0)
     strategy.exchange.mix_(rows, strategy.weights(0))

@@ -20,8 +20,9 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, all_rows, clients, loaders, outcome, silent_trainer
+from federations import Classifier, FastClassifier, all_rows, clients, loaders, outcome, silent_trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
+from marks import ignore_checkpoint_notices
 from paper_problem import CLIENTS, ROUNDS, SEED, START_P, TOLERANCE, local_sgd, pass_over_shard, run
 from ranks import run_ranks
 
@@ -32,6 +33,8 @@ from lightning_fed.federation.plan.availability import AvailabilityTrace, Member
 from lightning_fed.federation.plan.virtual_clock import LogNormal, Uniform, VirtualClock
 from lightning_fed.modest.simulation import RoundPlan
 from lightning_fed.modules import ImageClassifier
+
+pytestmark = ignore_checkpoint_notices
 
 SAMPLE, AGGREGATORS = 4, 2
 SECONDS_PER_STEP = [1.0, 1.31, 1.73, 2.29, 2.93, 3.11, 3.79, 20.3]  # of each client
@@ -179,7 +182,7 @@ def test_bytes_are_those_of_the_formula(aggregators: int, float_buffers: Any, nu
     rounds, num_clients = 5, 9
     strategy = Modest(num_clients=num_clients, num_aggregators=aggregators, float_buffers=float_buffers)
     trainer = silent_trainer(strategy, max_epochs=rounds, limit_val_batches=0)
-    trainer.fit(Classifier(norm=True), loaders(clients(num_clients))[0])
+    trainer.fit(FastClassifier(norm=True), loaders(clients(num_clients))[0])
     np.testing.assert_array_equal(
         strategy.exchange.sent_bytes, expected_bytes(4 * numbers, num_clients, aggregators, rounds)
     )
@@ -205,7 +208,9 @@ class RowsAndBytes(pl.Callback):
 def test_who_is_not_in_the_sample_does_nothing_but_answer_pings() -> None:
     record, rounds, num_clients = RowsAndBytes(), 8, 12
     strategy = Modest(num_clients=num_clients)
-    silent_trainer(strategy, max_epochs=rounds, callbacks=[record]).fit(Classifier(), *loaders(clients(num_clients)))
+    silent_trainer(strategy, max_epochs=rounds, callbacks=[record]).fit(
+        FastClassifier(), *loaders(clients(num_clients))
+    )
     idle = 0
     for round in range(2, rounds + 1):
         before, after = record.rows[round - 2], record.rows[round - 1]
@@ -249,6 +254,7 @@ def federation(world_size: int) -> dict[str, Any]:
     return {**outcome(strategy, trainer), "seconds": strategy.clock.state()}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("world_size", [2, 3])
 def test_ranks_do_not_show(world_size: int) -> None:
     alone = federation(1)
@@ -281,6 +287,7 @@ def fit(world_size: int, directory: str, resume: str | None, epochs: int = RESUM
     return {**outcome(strategy, trainer), "seconds": strategy.clock.state(), "exported": exported}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("float_buffers", ["mix", "local"])
 def test_resuming_after_any_round_is_exact(float_buffers: Any, tmp_path: Path) -> None:
     whole = fit(1, str(tmp_path / "whole"), None, float_buffers=float_buffers)
@@ -291,6 +298,7 @@ def test_resuming_after_any_round_is_exact(float_buffers: Any, tmp_path: Path) -
             np.testing.assert_equal(resumed[name], value, err_msg=name)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (2, 1)])
 def test_resuming_on_another_number_of_ranks(before: int, after: int, tmp_path: Path) -> None:
     whole = fit(1, str(tmp_path / "whole"), None)
@@ -301,6 +309,7 @@ def test_resuming_on_another_number_of_ranks(before: int, after: int, tmp_path: 
         assert (resumed["round"], resumed["seconds"]) == (whole["round"], whole["seconds"])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "value", "saved"),
     [
@@ -318,6 +327,7 @@ def test_resuming_with_another_protocol_is_refused(name: str, value: Any, saved:
 # ------------------------------------------------------------------------------------------------------------ failures
 
 
+@pytest.mark.integration
 def test_digits_are_learnt_although_four_of_five_crash(tmp_path: Path) -> None:
     pl.seed_everything(0, verbose=False)
     crashed = np.random.default_rng(0).choice(50, 40, replace=False).tolist()
@@ -356,8 +366,8 @@ def test_a_federation_that_dies_without_a_checkpoint_tells_how_to_keep_one() -> 
         silent_trainer(strategy, max_epochs=10).fit(Classifier(), *loaders(clients(CLIENTS)))
 
 
-def exploding(client: int, round: int) -> Classifier:
-    class Exploding(Classifier):
+def exploding(client: int, round: int) -> FastClassifier:
+    class Exploding(FastClassifier):
         def training_step(self, batch: Any, batch_idx: int) -> torch.Tensor:
             strategy: Any = self.trainer.strategy
             explodes = strategy.round == round and strategy.bank.bound == client
@@ -399,7 +409,9 @@ def test_a_client_that_diverges_is_named() -> None:
 def test_local_buffers_stay_at_home() -> None:
     record = RowsAndBytes()
     strategy = Modest(float_buffers="local")
-    silent_trainer(strategy, max_epochs=6, callbacks=[record]).fit(Classifier(dropout=0.0), *loaders(clients(CLIENTS)))
+    silent_trainer(strategy, max_epochs=6, callbacks=[record]).fit(
+        FastClassifier(dropout=0.0), *loaders(clients(CLIENTS))
+    )
     width = strategy.bank.rows.matrix.shape[1]
     parameters, buffers = record.rows[-1][:, :width], record.rows[-1][:, width:]
     assert len({row.tobytes() for row in buffers}) == len({c for r in range(1, 7) for c in sample(r)} | {-1})
@@ -488,6 +500,7 @@ trainer:
 """
 
 
+@pytest.mark.integration
 def test_a_federation_with_churn_and_a_clock_from_yaml(in_tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["lightning-fed"])
     (in_tmp_path / "modest.yaml").write_text(CONFIG)

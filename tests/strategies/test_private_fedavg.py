@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
+from marks import ignore_checkpoint_notices
 from paper_problem import (
     CLASSES,
     CLIENTS,
@@ -36,6 +37,8 @@ from torch import Tensor
 
 from lightning_fed import FedAvgStrategy, UserLevelPrivacy
 from lightning_fed.privacy import Secret
+
+pytestmark = ignore_checkpoint_notices
 
 CLIP, MULTIPLIER, COHORT, SEED = 0.4, 0.7, 3, 5
 SIZES = [HIDDEN * FEATURES, HIDDEN, CLASSES * HIDDEN, CLASSES]  # of the layers
@@ -184,6 +187,7 @@ class Breaking(TwoLayers):
         return bool((batch[0][0] == torch.from_numpy(INPUTS[SHARDS[2][0]])).all())
 
 
+@pytest.mark.filterwarnings("ignore:.*are not finite and restart")
 def test_a_dropped_client_counts_as_an_update_of_zero() -> None:
     record = train(private(on_nonfinite="drop"), epochs=1, module=Breaking())
     updates = [clip(local_sgd(START_P, pass_over_shard(k)) - START_P, "whole") for k in range(CLIENTS) if k != 2]

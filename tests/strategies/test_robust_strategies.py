@@ -16,8 +16,9 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, all_rows, clients, loaders, silent_trainer
+from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
+from marks import ignore_checkpoint_notices
 from paper_problem import (
     CLIENTS,
     SEED,
@@ -63,6 +64,8 @@ from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation
 from lightning_fed.modest.membership import hash_order
 from lightning_fed.robust import RobustMix
+
+pytestmark = ignore_checkpoint_notices
 
 EPOCHS = 6
 HOSTILE, HONEST = [1, 6], [0, 2, 3, 4, 5, 7]
@@ -320,9 +323,9 @@ def test_clients_that_train_together_are_mixed_the_same() -> None:
 # --------------------------------------------------------------------------------------- float buffers, bytes, time
 
 
-def train(strategy: Any, epochs: int = 3, module: Classifier | None = None, **trainer: Any) -> Any:
+def train(strategy: Any, epochs: int = 3, module: FastClassifier | None = None, **trainer: Any) -> Any:
     trainer = silent_trainer(strategy, max_epochs=epochs, limit_val_batches=0, **trainer)
-    trainer.fit(module or Classifier(), loaders(clients(strategy.num_clients))[0])
+    trainer.fit(module or FastClassifier(), loaders(clients(strategy.num_clients))[0])
     return strategy
 
 
@@ -337,6 +340,7 @@ def test_float_buffers_follow_the_rule() -> None:
     torch.testing.assert_close(mixed, before[-1].median(dim=0).values.expand_as(mixed), rtol=0, atol=0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("float_buffers", ["mix", "local"])
 @pytest.mark.parametrize(
     "make",
@@ -353,8 +357,7 @@ def test_a_rule_costs_the_bytes_and_the_time_of_plain_averaging(make: Any, float
         strategy = train(make(num_clients=8, robust=robust, clock=clock, float_buffers=float_buffers))
         return strategy.exchange.sent_bytes.tolist(), strategy.exchange.server_bytes, clock.elapsed
 
-    for rule in (CoordinateMedian(), GeometricMedian()):
-        assert measured(rule) == measured(None)
+    assert measured(CoordinateMedian()) == measured(GeometricMedian()) == measured(None)
 
 
 # ------------------------------------------------------------------------------------------- checkpoints, bad rows
@@ -375,7 +378,7 @@ def test_a_run_that_stops_in_a_round_goes_on_to_the_same_bits(make: Any, tmp_pat
     def fit(strategy: Any, seed: int, resume: Path | None = None, **settings: Any) -> Any:
         pl.seed_everything(seed, verbose=False)
         trainer = silent_trainer(strategy, limit_val_batches=0, **settings)
-        trainer.fit(Classifier(), loaders(clients(5))[0], ckpt_path=resume)
+        trainer.fit(FastClassifier(), loaders(clients(5))[0], ckpt_path=resume)
         return strategy
 
     # Rounds have five joint steps, so the seventh is in the middle of the second.
@@ -397,10 +400,11 @@ def test_rows_of_nan_are_dropped_and_named(make: Any) -> None:
         train(make(num_clients=5, attack=NotANumber([1, 3])))
 
 
+@pytest.mark.filterwarnings("ignore:.*are not finite and restart")
 def test_a_server_does_not_combine_dropped_clients() -> None:
     settings: dict[str, Any] = {"weighting": "uniform", "evaluate": "both", "on_nonfinite": "drop"}
     strategy = FedAvgStrategy(num_clients=5, robust=CoordinateMedian(), attack=NotANumber([1, 3]), **settings)
-    train(strategy, epochs=1, module=Classifier(norm=False))
+    train(strategy, epochs=1, module=FastClassifier(norm=False))
     kept = strategy.bank.rows.matrix[[0, 2, 4]].median(dim=0).values
     torch.testing.assert_close(strategy.x, kept, rtol=0, atol=0)
     too_few = FedAvgStrategy(num_clients=5, robust=TrimmedMean(2), attack=NotANumber([1, 3]), **settings)

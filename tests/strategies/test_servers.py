@@ -240,6 +240,7 @@ def test_the_algorithm_is_the_papers(make, equations, bytes_per_round) -> None:
     print(check_algorithm(make, equations, bytes_per_round))
 
 
+@pytest.mark.filterwarnings("ignore:.*are not finite and restart")
 @pytest.mark.parametrize(
     ("make", "mean", "own"), [(FedVARPStrategy, "u", "u_i"), (MIFAStrategy, "u", "u_i"), (ScaffoldStrategy, "c", "c_i")]
 )

@@ -134,6 +134,7 @@ def test_a_mode_that_an_algorithm_refuses_is_named_and_can_be_left_out() -> None
         check_algorithm(make, equations, leave_out=["sampling"])
 
 
+@pytest.mark.integration
 def test_beside_a_gpu_all_trainings_are_forks_and_an_old_one_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     def fails_as_torch_does(self: Any, *arguments: Any) -> None:
         raise RuntimeError(f"{CANNOT_DIFFERENTIATE}. See https://...")
@@ -145,6 +146,7 @@ def test_beside_a_gpu_all_trainings_are_forks_and_an_old_one_is_explained(monkey
         check_algorithm(ServerMomentum, server)
 
 
+@pytest.mark.integration
 def test_nothing_is_left_behind(in_tmp_path: Path) -> None:
     def surroundings() -> Any:
         generators = random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()
@@ -337,6 +339,7 @@ WRONG: dict[str, tuple[str, Callable[..., FederatedStrategy], Callable[[Problem]
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", WRONG)
 def test_what_is_wrong_is_found_and_named(name: str) -> None:
     mode, make, equations, message = WRONG[name]
