@@ -147,8 +147,8 @@ class FederatedCLI(LightningCLI):
         if not path or not Path(path).is_file():
             return
         saved = upgrade_checkpoint(peek(Path(path)), path).get("hyper_parameters", {})
-        if model := self.config[command].get("model.class_path"):
-            saved = accepted_by(model, saved)
+        if saved and (model := self.config[command].get("model.class_path")):
+            saved = {"_class_path": model, **accepted_by(model, saved)}  # else nested values are parsed as options
         with NamedTemporaryFile() as file:  # Lightning reads them from a file only
             torch.save({"hyper_parameters": saved}, file.name)
             self.config[command]["ckpt_path"] = file.name

@@ -136,9 +136,7 @@ def test_generators_sample_as_they_did(version, enter):
 
 def test_the_command_line_reads_migrated_hyperparameters(enter):
     enter(1, "distillation")
-    checkpoint, model = torch.load(CHECKPOINT), "lightning_fed.modules.FDistill"
-    checkpoint["hyper_parameters"]["_class_path"] = model  # as the command line records it
-    torch.save(checkpoint, CHECKPOINT)
+    model = "lightning_fed.modules.FDistill"
     config = {"model": {"class_path": model, "init_args": {"teacher": f"../diffusion/{CHECKPOINT}"}}}
     config |= {"data": {"class_path": "lightning_fed.data.DigitsDataModule"}, "ckpt_path": CHECKPOINT}
     cli = ReadyToFit([json.dumps(config)])
