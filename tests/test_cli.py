@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import lightning_fed
 from lightning_fed import Bucketing, DFedSAMStrategy, FedAvgStrategy, TrimmedMean
 from lightning_fed.cli import FederatedCLI, main
+from lightning_fed.configuration.federated_cli import without_secrets
 from lightning_fed.data import DigitsDataModule
-from lightning_fed.federated_cli import without_secrets
 from lightning_fed.modules import ImageClassifier
 
 pytestmark = pytest.mark.integration

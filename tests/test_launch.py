@@ -14,7 +14,7 @@ import psutil
 import pytest
 from ranks import context
 
-from lightning_fed.launch import main, parse
+from lightning_fed.cli.launch import main, parse
 
 ROOT = Path(__file__).parents[1]
 DEADLINE = 180.0  # seconds; processes that import everything start slowly on a busy machine

@@ -20,11 +20,11 @@ from small_denoisers import unet_config
 
 import lightning_fed
 from lightning_fed import FedAvgStrategy, GossipStrategy
+from lightning_fed.cli.sample import load_module
 from lightning_fed.federation.checkpoints.durable_files import digest_of
 from lightning_fed.federation.checkpoints.manifest import Manifest
 from lightning_fed.modules.diffusion import load_denoiser
 from lightning_fed.partition import ByAttribute
-from lightning_fed.sample import load_module
 
 
 class Bomb:

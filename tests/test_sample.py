@@ -20,8 +20,8 @@ from torch.utils.data import DataLoader, TensorDataset
 from torchvision.utils import make_grid
 
 from lightning_fed.cli import main
+from lightning_fed.cli.sample import diffusion_modules, from_folder, load_module, save_grid
 from lightning_fed.modules.diffusion import DiffusionModule, DiffusionTraining
-from lightning_fed.sample import diffusion_modules, from_folder, load_module, save_grid
 
 pytestmark = pytest.mark.integration
 

@@ -15,7 +15,7 @@ from lightning_fed import UserLevelPrivacy, client_models, newest_complete_check
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
 from lightning_fed.compat.storage import FORMAT, FORMAT_KEY, NewerFormatError
 from lightning_fed.compression import TopK
-from lightning_fed.federated_cli import ReadyToFit
+from lightning_fed.configuration.federated_cli import ReadyToFit
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
 from lightning_fed.federation.checkpoints.manifest import begin_change, hash_of, tidy
 from lightning_fed.federation.checkpoints.saving import remove_checkpoint

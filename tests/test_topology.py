@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lightning_fed.mixing_matrix import restrict
 from lightning_fed.topology import (
     Complete,
     ErdosRenyi,
@@ -24,6 +23,7 @@ from lightning_fed.topology import (
     Torus,
     by_name,
 )
+from lightning_fed.topology.mixing_matrix import restrict
 
 NAMES = ["ring", "torus", "exponential", "one-peer-exponential", "star", "complete"]
 

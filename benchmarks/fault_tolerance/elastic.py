@@ -1,6 +1,6 @@
 """What an elastic federation does when its processes die, stop, or nothing happens at all.
 
-Real processes under ``lightning_fed.launch``, MoDeST on digits with the small convnet, ten nodes a rank. Each rank
+Real processes under ``lightning-fed launch``, MoDeST on digits with the small convnet, ten nodes a rank. Each rank
 appends one line a finished round to a file in a folder that this driver reads; the driver kills and stops ranks.
 
 ``kills``: all but one of five ranks are killed (SIGKILL) at random moments, rank 0 among them, and at least one of them
@@ -133,7 +133,7 @@ class Fit:
         self.folder = Path(tempfile.mkdtemp(prefix="elastic-"))
         self.deadline = time.monotonic() + DEADLINE
         rank = [sys.executable, "-m", __spec__.name, "rank", str(self.folder), json.dumps(asdict(settings))]
-        launch = [sys.executable, "-m", "lightning_fed.launch", "--ranks", str(settings.ranks), "--", *rank]
+        launch = [sys.executable, "-m", "lightning_fed", "launch", "--ranks", str(settings.ranks), "--", *rank]
         with (self.folder / "log").open("w") as log:
             self.launcher = subprocess.Popen(launch, stdout=log, stderr=log)
 

@@ -8,7 +8,7 @@ from importlib import import_module
 
 from lightning.pytorch.cli import ArgsType
 
-from lightning_fed.federated_cli import OWN_SUBCOMMANDS, FederatedCLI
+from lightning_fed.configuration.federated_cli import OWN_SUBCOMMANDS, FederatedCLI
 
 __all__ = ["FederatedCLI", "main"]
 

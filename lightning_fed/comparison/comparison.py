@@ -26,7 +26,7 @@ from lightning_fed.comparison.configs import BASELINES, Config, check_names_diff
 from lightning_fed.comparison.results import SETTINGS, History, Results, as_markdown
 from lightning_fed.comparison.runs import Run, run_all
 from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
-from lightning_fed.federated_cli import FederatedParser
+from lightning_fed.configuration.federated_cli import FederatedParser
 
 BUDGETS = ("rounds", "local_steps", "bytes", "virtual_seconds")
 TUNING_SEED = 1000

@@ -14,7 +14,7 @@ from lightning.pytorch.callbacks import ProgressBar
 from lightning.pytorch.cli import LightningArgumentParser
 
 from lightning_fed.comparison.record import Record
-from lightning_fed.federated_cli import ReadyToFit
+from lightning_fed.configuration.federated_cli import ReadyToFit
 
 Config = dict[str, Any]
 

@@ -21,7 +21,7 @@ from lightning_fed.checks import (
     given,
 )
 from lightning_fed.data.federated_dataset import FederatedDataset, check_samples
-from lightning_fed.labels import as_labels, column_of, labels_of, one_for_each
+from lightning_fed.data.labels import as_labels, column_of, labels_of, one_for_each
 from lightning_fed.partition import IID, ByColumn, Partitioner, label_counts
 
 

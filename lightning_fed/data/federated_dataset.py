@@ -10,7 +10,7 @@ import numpy as np
 from torch.utils.data import Dataset
 
 from lightning_fed.checks import check_kinds, given
-from lightning_fed.labels import labels_of, one_for_each
+from lightning_fed.data.labels import labels_of, one_for_each
 
 
 class FederatedDataset(Dataset[Any]):

@@ -14,7 +14,7 @@ from torch.utils.data import Dataset, DistributedSampler
 
 from lightning_fed.checks import check_counts, check_kinds, check_numbers
 from lightning_fed.data.federated_dataset import check_samples
-from lightning_fed.labels import column_of, labels_of
+from lightning_fed.data.labels import column_of, labels_of
 
 
 class TemperatureSampler(DistributedSampler[Any]):

@@ -15,7 +15,7 @@ from torch.utils.data import Subset
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientDataModule, labels_of
-from lightning_fed.labels import column_of
+from lightning_fed.data.labels import column_of
 from lightning_fed.partition import IID, ByColumn, Dirichlet
 
 WRITERS = ["ada", "ben", "cem", "ada", "dov", "ben"]

@@ -22,7 +22,7 @@ from lightning_fed.data import (
     VisionDataModule,
     labels_of,
 )
-from lightning_fed.labels import as_labels
+from lightning_fed.data.labels import as_labels
 from lightning_fed.partition import IID, Dirichlet, QuantitySkew, Shards
 
 # ---- FederatedDataset ----

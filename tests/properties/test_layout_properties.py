@@ -11,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lightning_fed.federation.plan.layout import Layout
-from lightning_fed.mixing_matrix import restrict
 from lightning_fed.partition import IID, ByAttribute, Dirichlet, Partitioner, QuantitySkew, Shards
 from lightning_fed.topology import (
     Complete,
@@ -25,6 +24,7 @@ from lightning_fed.topology import (
     Topology,
     Torus,
 )
+from lightning_fed.topology.mixing_matrix import restrict
 
 
 @given(hosts=st.integers(1, 40), more=st.integers(0, 200), replicas=st.integers(1, 4))

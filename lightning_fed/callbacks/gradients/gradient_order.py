@@ -11,7 +11,7 @@ from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
-from lightning_fed.dense_gradients import make_dense
+from lightning_fed.federation.steps.dense_gradients import make_dense
 from lightning_fed.federation.strategy import FederatedStrategy
 
 

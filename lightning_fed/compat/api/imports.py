@@ -8,7 +8,7 @@ from functools import partial
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
-from importlib.util import find_spec
+from importlib.util import find_spec, spec_from_file_location
 from types import ModuleType
 from typing import Any
 
@@ -60,6 +60,9 @@ class MovedModules(MetaPathFinder, Loader):
     """Imports an old path as an empty module that forwards attribute access."""
 
     def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        parent, _, name = fullname.rpartition(".")
+        if name == "__main__" and new_paths(parent):  # `python -m` with the old path runs the new file
+            return spec_from_file_location(fullname, next(new_modules(parent)).__file__)
         return ModuleSpec(fullname, self, is_package=True) if new_paths(fullname) else None
 
     def exec_module(self, module: ModuleType) -> None:

@@ -21,6 +21,9 @@ MOVED = {
     "callbacks.sample_grid": "callbacks.generators.sample_grid",
     "callbacks.sharpness_aware": "callbacks.gradients.sharpness_aware",
     "callbacks.sharpness_monitor": "callbacks.geometry.sharpness_monitor callbacks.geometry.loss_monitor",
+    "dense_gradients": "federation.steps.dense_gradients",
+    "example_configs": "cli.configs",
+    "federated_cli": "configuration.federated_cli",
     "federation.availability": "federation.plan.availability",
     "federation.checkpoint": "federation.checkpoints.saving federation.checkpoints.resuming",
     "federation.client_logs": "compat.api.engine federation.clients.logs second_pass",
@@ -83,6 +86,10 @@ MOVED = {
     "federation.virtual_clock": "federation.plan.virtual_clock",
     "federation.wave_logs": "federation.steps.vectorized.logs",
     "federation.waves": "federation.clients.waves",
+    "labels": "data.labels",
+    "launch": "cli.launch",
+    "merging.merge": "cli.merge",
+    "mixing_matrix": "topology.mixing_matrix",
     "modules.diffusion.alternating_training": "modules.diffusion.distillation.alternating_training",
     "modules.diffusion.consistency_training": (
         "modules.diffusion.generators.consistency_training modules.diffusion.generators.taught_generator"
@@ -99,6 +106,7 @@ MOVED = {
     "modules.diffusion.objectives": "modules.diffusion.distillation.objectives",
     "modules.diffusion.sampling": "modules.diffusion.denoisers.sampling",
     "modules.stable_max": "modules.losses.stable_max",
+    "sample": "cli.sample",
     "strategies.dfedsam": "strategies.gossip.dfedsam",
     "strategies.econtrol": "strategies.compressed.econtrol",
     "strategies.fedavg": "strategies.server.fedavg",

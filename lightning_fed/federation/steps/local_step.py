@@ -19,12 +19,12 @@ from torch._utils import _unflatten_dense_tensors
 from torch.optim import Optimizer
 from torchmetrics import Metric
 
-from lightning_fed.dense_gradients import make_dense
 from lightning_fed.federation.algorithm import Algorithm, Local
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
+from lightning_fed.federation.steps.dense_gradients import make_dense
 from lightning_fed.federation.steps.direct_calls import direct_step, is_plain_sgd
 from lightning_fed.federation.steps.gradient_step import GradientStep
 from lightning_fed.federation.steps.hooks_in_use import (

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lightning_fed.data.labels import labels_of
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.joint_batch import JointBatch
@@ -24,7 +25,6 @@ from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.processes import FederationProcesses
 from lightning_fed.federation.trainer.settings import listed_patterns
-from lightning_fed.labels import labels_of
 
 
 def of_federation(name: str, says: str = "") -> Any:

@@ -21,9 +21,9 @@ from lightning_fed.federation.exchange.robust_mixing import fewest_combined, rob
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping
 from lightning_fed.federation.plan.participation import FullParticipation
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.mixing_matrix import SUM_TOLERANCE, restrict
 from lightning_fed.robust import RobustMix
 from lightning_fed.topology import Topology, TopologyName, by_name
+from lightning_fed.topology.mixing_matrix import SUM_TOLERANCE, restrict
 
 ONE_STEP = {"one_step": "set local_steps=1 (and rounds_per_epoch='pass')"}
 SETTINGS = (

@@ -13,8 +13,8 @@ import torch
 from small_denoisers import unet_config
 from small_distillations import fit, images, teacher
 
+from lightning_fed.cli.sample import from_folder
 from lightning_fed.modules.diffusion import DiffusionTraining, FDistill, load_denoiser
-from lightning_fed.sample import from_folder
 
 SIGMAS = (5.0, 0.8)
 

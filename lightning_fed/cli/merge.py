@@ -18,7 +18,7 @@ from pathlib import Path
 
 import torch
 
-from lightning_fed.federated_cli import ReadyToFit
+from lightning_fed.configuration.federated_cli import ReadyToFit
 from lightning_fed.federation.checkpoints.client_models import client_models
 from lightning_fed.federation.checkpoints.saving import KEY
 from lightning_fed.merging.average import Models, Weights, average

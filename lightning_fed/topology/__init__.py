@@ -22,7 +22,7 @@ import networkx as nx
 import numpy as np
 
 from lightning_fed.checks import check_choice, check_counts, check_numbers, check_paths, content_of, given
-from lightning_fed.mixing_matrix import checked_doubly_stochastic, frozen, metropolis_weights, uniform_weights
+from lightning_fed.topology.mixing_matrix import checked_doubly_stochastic, frozen, metropolis_weights, uniform_weights
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 # The repository's own folder: here it is a link, and an installed package has the files.
-CONFIGS = Path(__file__).parent / "configs"
+CONFIGS = Path(__file__).parents[1] / "configs"
 
 
 def main(argv: list[str]) -> int:
