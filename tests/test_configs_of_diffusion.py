@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ import diffusers
 import pytest
 import small_pipelines
 import torch
+from gpu.emulation import device
 from lightning.pytorch import Trainer
 from small_denoisers import unet_config
 from torch.utils.data import DataLoader, TensorDataset
@@ -43,17 +45,22 @@ def test_others_need_no_teacher(name: str, in_tmp_path: Path) -> None:
     assert cli.trainer.global_step >= 6 and math.isfinite(cli.trainer.callback_metrics["train/loss"])
 
 
-def for_gpus(name: str, folder: Path, *settings: str) -> tuple[DiffusionModule, Trainer, tuple[int, int, int]]:
+def for_gpus(
+    name: str, folder: Path, *settings: str, tiny: bool = False
+) -> tuple[DiffusionModule, Trainer, tuple[int, int, int]]:
     """Model, Trainer and images' shape of a configuration, on one device; with a small teacher, where it has one."""
     side = 32 if name.startswith("cifar10") else 64
     classes = 10 if side == 32 else 1000
+    side = 8 if tiny else side
+    network = unet_config(sample_size=side, in_channels=3, out_channels=3, num_class_embeds=classes)
     options = ["--trainer.devices", "1", "--trainer.num_nodes", "1", "--trainer.logger", "false", *settings]
     if not torch.cuda.is_available():
         options += ["--trainer.accelerator", "cpu"]
     if name.endswith(("f_distill.yaml", "uni_instruct.yaml")):
-        network = unet_config(sample_size=side, in_channels=3, out_channels=3, num_class_embeds=classes)
         DiffusionTraining(network).save_pretrained(folder / "teacher")
         options += ["--model.teacher", str(folder / "teacher")]
+    elif tiny:
+        options += ["--model.network", json.dumps(network | {"attention_head_dim": 8})]
     cli = FederatedCLI(["--config", str(CONFIGS / name), *options], run=False)
     return cli.model, cli.trainer, (3, side, side)
 
@@ -127,7 +134,9 @@ def test_a_student_for_texts_trains_on_a_file(name: str, make: Any, vector: str 
 @pytest.mark.gpu
 @pytest.mark.parametrize("name", FOR_GPUS)
 def test_a_configuration_for_gpus_trains(name: str, in_tmp_path: Path) -> None:
-    module, trainer, shape = for_gpus(name, in_tmp_path, "--trainer.max_steps", "6", "--trainer.max_epochs", "-1")
+    """At the published size on a real GPU; the emulation gets a tiny network."""
+    settings = "--trainer.max_steps 6 --trainer.max_epochs -1 --trainer.strategy auto"
+    module, trainer, shape = for_gpus(name, in_tmp_path, *settings.split(), tiny=device.is_installed())
     images, labels = torch.rand(12, *shape) * 2 - 1, torch.arange(12) % 10
     trainer.fit(module, DataLoader(TensorDataset(images, labels), 2))
     assert trainer.global_step == 6
