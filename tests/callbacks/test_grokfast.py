@@ -324,7 +324,7 @@ def test_optimizers_that_evaluate_the_loss_themselves() -> None:
         def configure_optimizers(self) -> torch.optim.Optimizer:
             return torch.optim.LBFGS(self.parameters())
 
-    with pytest.raises(ValueError, match=r"Grokfast with LBFGS: .*Use a first-order optimizer"):
+    with pytest.raises(ValueError, match=r"Grokfast with LBFGS is not supported.*Use a first-order optimizer"):
         fit(net(LBFGS), Grokfast())
 
 

@@ -186,7 +186,7 @@ def test_a_nan_at_the_worst_point_takes_the_plain_gradient() -> None:
     ours, plain = Cliff({3}), Net()
     plain.load_state_dict(ours.state_dict())
     callback, looks = SharpnessAware(0.1), Looks()
-    with pytest.warns(UserWarning, match=r"step 1: the loss .* not finite .* plain gradient.* Lower rho=0.1"):
+    with pytest.warns(UserWarning, match=r"step 1: the loss .* not finite .* unperturbed gradient.* Lower rho=0.1"):
         trainer = fit(ours, callback, looks, max_epochs=1)
     nn.utils.vector_to_parameters(looks.weights[1].float(), plain.parameters())
     batch = batches(dtype=torch.float32)[1]
@@ -407,5 +407,5 @@ def test_refused_strategies_and_optimizers() -> None:
 
 
 def test_weights_of_half_precision_are_warned_of() -> None:
-    with pytest.warns(UserWarning, match="use precision='bf16-mixed'"):
+    with pytest.warns(UserWarning, match="Use precision='bf16-mixed'"):
         fit(Net(), SharpnessAware(), precision="bf16-true", max_steps=1)

@@ -167,7 +167,7 @@ def test_a_nan_on_one_rank_makes_all_take_the_plain_gradient(m_sharpness: bool, 
 def test_a_loss_that_one_rank_leaves_out_ends_the_fit() -> None:
     """The other one would wait for its gradient for ever."""
     net = {"bad": 3, "leaves_out": True}
-    with pytest.raises(AssertionError, match=r"returned None at SAM's perturbed point of step 1: .* Return a NaN loss"):
+    with pytest.raises(AssertionError, match=r"returned None at SAM's perturbed point of step 1, .* Return a NaN loss"):
         run_ranks(WORLD, ranks_with, {"rho": RHO}, net, {"max_epochs": 1})
 
 

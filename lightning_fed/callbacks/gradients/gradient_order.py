@@ -35,16 +35,18 @@ class GradientCallback(Callback):
         kin = [callback for callback in callbacks if isinstance(callback, GradientCallback)]
         name = type(self).__name__
         if sum(callback.place == self.place for callback in kin) > 1:
-            raise ValueError(f"the Trainer has two {name} callbacks, but a step has room for one: leave one out.")
+            raise ValueError(f"the Trainer has two {name} callbacks, but only one is supported. Remove one of them.")
         ordered = sorted(kin, key=lambda callback: callback.place)
         if kin != ordered:
             given, wanted = (", ".join(type(c).__name__ for c in order) for order in (kin, ordered))
-            raise ValueError(f"callbacks=[{given}] change gradients in this order, but it must be [{wanted}].")
+            raise ValueError(
+                f"callbacks=[{given}] modify the gradients in the wrong order. The order must be [{wanted}]."
+            )
         strategy = trainer.strategy
         if not isinstance(strategy, (SingleDeviceStrategy, DDPStrategy, FederatedStrategy)):
             raise ValueError(
                 f"{name} needs whole weights and gradients on each rank, which {type(strategy).__name__} does not "
-                "keep: use strategy='auto', 'ddp' or one of lightning_fed."
+                "keep. Use strategy='auto', 'ddp' or a lightning_fed strategy."
             )
 
     def check_optimizers(self, trainer: Trainer) -> None:
@@ -56,7 +58,10 @@ class GradientCallback(Callback):
         for optimizer in trainer.optimizers:
             name = f"{type(self).__name__} with {type(optimizer).__name__}"
             if isinstance(optimizer, LBFGS):
-                raise ValueError(f"{name}: it evaluates the loss many times in a step. Use a first-order optimizer.")
+                raise ValueError(
+                    f"{name} is not supported, because this optimizer evaluates the loss several times per step. Use "
+                    "a first-order optimizer."
+                )
             if scaler_of(trainer) is not None and _optimizer_handles_unscaling(optimizer):
                 raise ValueError(
                     f"{name}(fused=True) under 16-mixed: gradients are still scaled before the step. Set fused=False."

@@ -36,16 +36,16 @@ class SlowPart(TypedDict):
 
 
 class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
-    """Adds the slow part of past gradients to each gradient, before clipping and the optimizer's step.
+    """Amplifies the slowly varying component of the gradients, before clipping and the optimizer step.
 
-    ``g <- g + lamb h``, with ``h <- alpha h + (1 - alpha) g`` from ``h = g`` at the first step (``"ema"``, as in
-    the paper's code) or h the mean of the last ``window`` gradients, the present one included (``"ma"``). It sees the
-    final gradient of an optimizer step: accumulated, reduced over ranks, unscaled. Steps that the fp16 loss scaler is
-    going to skip change nothing. An L2 penalty inside the optimizer is added after the filter; with ``h = g`` a filter
-    divides its relative weight by ``1 + lamb``.
+    ``g <- g + lamb h``, with ``h <- alpha h + (1 - alpha) g`` from ``h = g`` at the first step (``"ema"``, as in the
+    paper's code) or h the mean of the last ``window`` gradients, the present one included (``"ma"``). The filter runs
+    after accumulation, reduction over ranks and unscaling, and ignores steps that the fp16 loss scaler skips. An L2
+    penalty inside the optimizer is added after the filter; with ``h = g`` a filter divides its relative weight by
+    ``1 + lamb``.
 
-    Under a federated strategy each client filters its own gradients. What it remembers belongs to its optimizer state:
-    it is forgotten each round with ``optimizer_state="reset"``, and lives on with ``"keep"``.
+    Under a federated strategy each client filters its own gradients. The filter state is part of the client's optimizer
+    state: it is cleared each round with ``optimizer_state="reset"`` and retained with ``"keep"``.
 
     With Adam much of the effect is that of a larger learning rate: see ``docs/callbacks/grokfast.md`` before using it.
 
@@ -53,21 +53,19 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
     all parameters.
 
     Args:
-        filter: ``"ema"`` or ``"ma"``.
-        alpha: of the EMA. 0.98 is the default of the paper's code; its rule is ``alpha^N = 0.1`` for N-fold speed.
-        lamb: lambda, the weight of the slow part. 2 for ``"ema"``, 5 for ``"ma"`` in the paper; 0 changes nothing, to
-            the bit.
-        window: of the MA. It holds as many copies of the gradient.
-        warmup: gradients of a parameter, the present one included, before its slow part is added. None is the paper's:
-            1 for ``"ema"``, a full window for ``"ma"``.
-        stop_step: the optimizer step from which on the filter is off.
-        stop_monitor: a metric that switches the filter off for good, when at the end of a validation or an epoch it is
-            at least ``stop_threshold`` on any rank.
-        stop_threshold: of ``stop_monitor``.
+        filter: ``"ema"`` for an exponential moving average, or ``"ma"`` for a windowed moving average.
+        alpha: decay of the EMA. The paper's code uses 0.98 and suggests ``alpha^N = 0.1`` for an N-fold speedup.
+        lamb: weight of the filtered gradient. The paper uses 2 for ``"ema"`` and 5 for ``"ma"``; 0 has no effect.
+        window: window length of ``"ma"``, which stores this many copies of the gradient.
+        warmup: number of gradients, including the current one, required before the filter applies. None follows the
+            paper: 1 for ``"ema"``, a full window for ``"ma"``.
+        stop_step: optimizer step at which the filter is switched off.
+        stop_monitor: name of a metric that switches the filter off permanently once it reaches ``stop_threshold`` on
+            any rank at the end of a validation run or an epoch.
+        stop_threshold: value of ``stop_monitor`` at which the filter is switched off.
 
     Raises:
-        ValueError: if a setting is out of range; at set-up, for callbacks, optimizers and strategies that it cannot
-            work with.
+        ValueError: if an argument is out of range, or at setup if a callback, optimizer or strategy is incompatible.
     """
 
     place = 2
@@ -89,9 +87,9 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
         check_counts(0, **given(warmup=warmup, stop_step=stop_step))
         check_names(**given(stop_monitor=stop_monitor))
         if not 0 <= alpha < 1:
-            raise ValueError(f"alpha={alpha} must be in [0, 1): it is the share of the past in the moving average.")
+            raise ValueError(f"alpha={alpha} must be in [0, 1): it is the decay of the moving average.")
         if not lamb >= 0:
-            raise ValueError(f"lamb={lamb} must not be negative: it is the weight of the slow part.")
+            raise ValueError(f"lamb={lamb} must not be negative: it is the weight of the filtered gradient.")
         self.filter, self.alpha, self.lamb, self.window = filter, alpha, lamb, window
         self.warmup = warmup if warmup is not None else window if filter == "ma" else 1
         self.stop_step, self.stop_monitor, self.stop_threshold = stop_step, stop_monitor, stop_threshold
@@ -105,8 +103,8 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
         self.check(trainer)
         if self.stop_monitor is not None and getattr(trainer.strategy, "is_elastic", False):
             raise ValueError(
-                f"stop_monitor={self.stop_monitor!r}: with on_peer_loss='drop' only one rank validates, and the others "
-                "would filter on. Use stop_step."
+                f"stop_monitor={self.stop_monitor!r}: with on_peer_loss='drop' only one rank validates, so the other "
+                "ranks would keep filtering. Use stop_step."
             )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -20,23 +20,21 @@ STATE = "median"  # the estimates' place among the optimizer's state
 
 
 class MedianGradient(GradientCallback, EntrywiseCallback):
-    """Replaces each gradient by a running estimate of the median, which single large gradients hardly move.
+    """Replaces each gradient with a running estimate of its median, which is robust to outliers.
 
-    ``m <- m + clip(g - m, -tau, tau)`` for each number, from ``m = 0``; the optimizer steps along m (arXiv 2402.12828,
-    where it is one of the forms of clipping). Momentum does the same without the clip, and estimates the mean; so the
-    larger ``tau``, the nearer m is to the last gradient, and the optimizer's own momentum may be too much beside it.
+    ``m <- m + clip(g - m, -tau, tau)`` for each element, from ``m = 0``; the optimizer steps along m (arXiv 2402.12828,
+    where it is one of the forms of clipping). Momentum does the same without the clip, and estimates the mean. A larger
+    ``tau`` keeps m closer to the latest gradient. Additional momentum in the optimizer may smooth too much.
 
-    For noise with heavy tails. It needs as many steps to begin as ``tau`` goes into a gradient. Steps that the fp16
-    loss scaler is going to skip change nothing. What it remembers is part of the optimizer's state: under a federated
-    strategy each client's own, forgotten each round with ``optimizer_state="reset"``.
+    Use it for heavy-tailed gradient noise. The estimate takes about ``|g| / tau`` steps to warm up and ignores steps
+    that the fp16 loss scaler skips. It is part of the optimizer state: under a federated strategy it is kept per
+    client, and cleared each round with ``optimizer_state="reset"``.
 
     Args:
-        tau: how far a number of m may move in a step, in units of the gradient. There is no default that fits all
-            losses: begin with the typical size of a gradient's numbers.
+        tau: maximum change per step of each element of m. Start with the typical magnitude of a gradient element.
 
     Raises:
-        ValueError: if ``tau`` is not positive; at set-up, for callbacks, optimizers and strategies that it cannot work
-            with.
+        ValueError: if ``tau`` is not positive, or at setup if a callback, optimizer or strategy is incompatible.
     """
 
     place = 3

@@ -12,16 +12,16 @@ from lightning_fed.checks import check_flags
 
 
 class OrthogonalGradient(GradientCallback):
-    """Removes from each parameter's gradient its part along the parameter, before clipping and the optimizer's step.
+    """Makes each gradient orthogonal to its parameter, before clipping and the optimizer step.
 
-    Perp-grad of the paper, which keeps a network from growing its logits for ever: ``g_perp = g - <w, g> / <w, w> w``,
-    by tensor; as in the authors' code it is then as long as g was. With Adam the *step* is not orthogonal to w, only
-    the gradient is. Left alone: parameters of one number (a temperature), whose g_perp is rounding, and zero weights.
+    The projection ``g_perp = g - <w, g> / <w, w> w`` is applied per tensor and prevents unbounded growth of the logits.
+    With Adam only the gradient is orthogonal to w, not the update. All-zero weights are skipped, as are scalar
+    parameters, whose ``g_perp`` is only rounding error.
 
     It keeps no state, and works for each client of a federated strategy.
 
     Args:
-        rescale: give ``g_perp`` the norm of g.
+        rescale: whether to rescale ``g_perp`` to the norm of g, as the authors' code does.
     """
 
     place = 1

@@ -49,39 +49,41 @@ NORMALIZATIONS = (_NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 class SharpnessAware(GradientCallback, EngineCallback):
     """SAM (Foret et al. 2021, equations 2 and 3) or ASAM (Kwon et al. 2021) around any optimizer.
 
-    Before each optimizer step: ``e = rho g / ||g||``, ``g_S = grad L(w + e)`` on the same minibatches, back to w, to
-    the bit; clipping and the optimizer then see ``g_S``. The optimizer's weight decay stays at w and out of ``e``.
-    Logs, metrics, buffers (BatchNorm statistics) and random numbers are those of the first pass, and the second one
-    sees the same dropout masks. With accumulation the second pass replays the whole window.
+    Before each optimizer step, the callback perturbs the weights by ``e = rho g / ||g||``, computes
+    ``g_S = grad L(w + e)`` on the same minibatches and restores w exactly. Clipping and the optimizer then see ``g_S``.
+    The optimizer's weight decay is applied at w and does not affect ``e``. Logs, metrics, buffers (BatchNorm
+    statistics) and random numbers are those of the first pass, and the second one sees the same dropout masks. With
+    accumulation the second pass replays the whole window.
 
-    A federated strategy gets it as a local rule: each client has a ball of its own, also in waves.
+    Under a federated strategy each client computes its own perturbation, including vectorized clients.
 
-    Logged once an epoch: ``sam/sharpness``, the mean of ``L(w + e) - L(w)`` (not by a federation); ``sam/rho`` of the
-    last step; counts since the start: ``sam/fallbacks``, steps along the plain gradient because the loss at ``w + e``
-    was not finite, and under fp16 ``sam/overflows``, steps that the loss scaler skipped because of either pass.
+    Logged once per epoch: ``sam/sharpness``, the mean of ``L(w + e) - L(w)`` (except in federated training);
+    ``sam/rho`` of the last step; counts since the start: ``sam/fallbacks``, steps along the plain gradient because the
+    loss at ``w + e`` was not finite, and under fp16 ``sam/overflows``, steps that the loss scaler skipped because of
+    either pass.
 
     With ``share`` below 1 the step goes along ``(1 - share) g + share g_S``, which penalizes the gradient's norm by
     finite differences: ``L + share rho ||grad L||`` (Zhao, Zhang, Hu, ICML 2022, arXiv 2202.03599).
 
     Args:
-        rho: radius of the ball. SAM: 0.05 (the paper's default); ASAM: about ten times that (0.5 in its paper).
-        adaptive: ASAM, which measures weights by their size.
-        eta: of ASAM, added to that size.
-        p: the ball's norm, in (1, inf].
-        share: of ``g_S`` in the step, in (0, 1]; 1 is SAM.
-        every_n_steps: optimizer steps from one second pass to the next. In between, the part of ``g_S`` that is
+        rho: radius of the perturbation. The papers use 0.05 for SAM and 0.5 for ASAM.
+        adaptive: whether to use ASAM, which scales the perturbation by the magnitude of each weight.
+        eta: constant that ASAM adds to the weight magnitudes.
+        p: order of the norm that bounds the perturbation, in (1, inf].
+        share: weight of ``g_S`` in the update, in (0, 1]; 1 is SAM.
+        every_n_steps: number of optimizer steps between second passes. In between, the part of ``g_S`` that is
             orthogonal to g is used again, as in LookSAM (Liu et al. 2022).
-        reuse: alpha of LookSAM, 0.7 in its published code; 0 for plain steps in between.
-        m_sharpness: under DDP each rank has a ball of its own, and the ranks' ``g_S`` are averaged (m-sharpness,
-            section 4 of the SAM paper); False for one ball around the mean gradient, as if one process had the whole
-            batch.
-        parameters: which may move: ``"all"``, ``"normalization"`` (SAM-ON, Mueller et al. 2023), patterns of names such
-            as ``["encoder.*"]``, or a function of name and parameter. All are stepped.
-        rho_schedule: the radius at an optimizer step, instead of ``rho``; see
+        reuse: weight of the reused component (LookSAM's alpha, 0.7 in its code); 0 takes plain steps in between.
+        m_sharpness: whether each DDP rank computes its own perturbation before ``g_S`` is averaged (section 4 of the
+            SAM paper). If False, all ranks use the perturbation of the mean gradient.
+        parameters: parameters to perturb: ``"all"``, ``"normalization"`` (SAM-ON, Mueller et al. 2023), patterns of
+            names such as ``["encoder.*"]``, or a function of name and parameter. The optimizer still updates all
+            parameters.
+        rho_schedule: function from the optimizer step to the radius, which overrides ``rho``; see
             :class:`~lightning_fed.sharpness.RhoSteps`.
 
     Raises:
-        ValueError: if a setting is out of range; at set-up, for what it cannot train, with the way out.
+        ValueError: if an argument is out of range, or at setup if the training configuration is unsupported.
     """
 
     place = 0
@@ -134,8 +136,8 @@ class SharpnessAware(GradientCallback, EngineCallback):
         if not pl_module.automatic_optimization and not isinstance(trainer.strategy, FederatedStrategy):
             raise ValueError(
                 f"SharpnessAware runs training_step twice, but {type(pl_module).__name__} has "
-                "automatic_optimization=False and steps inside of it: there, call lightning_fed.sharpness.perturbed "
-                "(its documentation shows how), or use automatic optimization."
+                "automatic_optimization=False and would step its optimizer twice. Call "
+                "lightning_fed.sharpness.perturbed in training_step, or use automatic optimization."
             )
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -157,7 +159,10 @@ class SharpnessAware(GradientCallback, EngineCallback):
             moves = {w for w, name in self._names.items() if any(fnmatch(name, pattern) for pattern in patterns)}
         if not any(parameter.requires_grad for parameter in moves):
             some = ", ".join([name for parameter, name in self._names.items() if parameter.requires_grad][:5])
-            raise ValueError(f"parameters={self.parameters!r} selects none of the trainable ones ({some}, ...).")
+            raise ValueError(
+                f"parameters={self.parameters!r} selects none of the trainable parameters ({some}, ...). Select at "
+                "least one."
+            )
         return moves
 
     def _hand_over(self, trainer: Trainer, strategy: FederatedStrategy) -> None:
@@ -165,7 +170,7 @@ class SharpnessAware(GradientCallback, EngineCallback):
         if self.every_n_steps > 1 or not self.m_sharpness:
             raise ValueError(
                 f"every_n_steps={self.every_n_steps}, m_sharpness={self.m_sharpness}: under {type(strategy).__name__} "
-                "each client takes SAM's step at each of its own steps. Leave both settings out."
+                "each client applies SAM independently at every local step. Remove both arguments."
             )
         adaptive = [parameter for parameter in self._moves if is_measured_by_size(self._names[parameter])]
         self._rule = SharpnessAwareRule(
@@ -184,8 +189,8 @@ class SharpnessAware(GradientCallback, EngineCallback):
         self.check_optimizers(trainer)
         if any(parameter.dtype in (torch.bfloat16, torch.float16) for parameter in self._moves):
             rank_zero_warn(
-                "SharpnessAware moves weights of half precision by less than their rounding, so most stay where they "
-                "are (35 % moved at rho=0.05 in a matrix of a million): use precision='bf16-mixed'."
+                "SharpnessAware cannot perturb most weights in half precision, because the perturbation is smaller "
+                "than their rounding error. Use precision='bf16-mixed'."
             )
         if self._rule is None:
             self._first_training_step = trainer.strategy.training_step
@@ -289,8 +294,9 @@ class SharpnessAware(GradientCallback, EngineCallback):
                     loss = loss_of(output, trainer.accumulate_grad_batches)
                     if loss is None and trainer.world_size > 1:
                         raise RuntimeError(
-                            f"training_step has returned None at SAM's perturbed point of step {trainer.global_step}: "
-                            "other ranks wait for this one's gradient. Return a NaN loss, and all take the plain one."
+                            f"training_step returned None at SAM's perturbed point of step {trainer.global_step}, but "
+                            "the other ranks wait for this rank's gradient. Return a NaN loss to make all ranks use "
+                            "the unperturbed gradient."
                         )
                     if loss is None:
                         return torch.full_like(micro_batch.loss, torch.nan)
@@ -335,8 +341,8 @@ class SharpnessAware(GradientCallback, EngineCallback):
         self.fallbacks += 1
         if self.fallbacks == 1:
             rank_zero_warn(
-                f"step {trainer.global_step}: the loss or its gradient is not finite at SAM's perturbed point, so this "
-                f"step takes the plain gradient, as later ones may (counted in sam/fallbacks). Lower rho={self.rho}."
+                f"step {trainer.global_step}: the loss or its gradient is not finite at SAM's perturbed point, so "
+                f"this step uses the unperturbed gradient (sam/fallbacks counts such steps). Lower rho={self.rho}."
             )
         self._mean_over_ranks(trainer, [g for _, g in plain])
         for w, g in plain:
