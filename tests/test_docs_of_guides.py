@@ -32,6 +32,7 @@ def run(page, name, **given):
 def contains(resolved, given) -> bool:
     """Whether a resolved config has every value of the given one."""
     if isinstance(given, dict):
+        resolved = {**resolved, **resolved.get("init_args", {})}  # a plain mapping may resolve to a class
         return all(contains(resolved[key], value) for key, value in given.items())
     if isinstance(given, list):
         return len(resolved) == len(given) and all(map(contains, resolved, given))
