@@ -5,6 +5,8 @@ from pygments.lexers.special import TextLexer
 from sphinx.application import Sphinx
 
 import lightning_fed
+import lightning_fed.modules  # registers the deprecated keywords of the modules
+from lightning_fed.compat.api.deprecation import DEPRECATED_KEYWORDS
 
 project = html_title = "lightning_fed"
 release = lightning_fed.__version__
@@ -37,7 +39,14 @@ html_copy_source = False
 html_show_search_summary = False  # a browser does not fetch pages from disk
 
 
+def hide_deprecated_keywords() -> None:
+    """Show the signatures that the source has, which ``autodoc_preserve_defaults`` also requires."""
+    for wrapper in DEPRECATED_KEYWORDS:
+        vars(wrapper).pop("__signature__", None)
+
+
 def setup(app: Sphinx) -> None:
     """Equations become MathML, which browsers draw without a script; diagrams, which need one, stay text."""
     app.add_html_math_renderer("mathml", (HTMLTranslator.visit_math, None), (HTMLTranslator.visit_math_block, None))
     app.add_lexer("mermaid", TextLexer)
+    hide_deprecated_keywords()
