@@ -42,7 +42,7 @@ def background_group(group: dist.ProcessGroup, timeout: timedelta | None) -> dis
     """A second group of the same ranks, for transfers that overlap with other collectives; collective on ``group``.
 
     It always uses gloo. An asynchronous NCCL operation must be awaited before another NCCL group is used, and
-    Lightning uses the default group at every step.
+    logging, validation and checkpoints use the default group meanwhile.
     """
     ranks = dist.get_process_group_ranks(group)
     known, key = _subgroups.setdefault(_default_group(), {}), ("background", *ranks, timeout)

@@ -109,7 +109,7 @@ def gather_bytes(content: bytes, device: torch.device) -> list[bytes]:
 def gather_padded(message: Tensor, length: int, device: torch.device) -> tuple[list[int], Tensor]:
     """The sizes of all ranks' messages, and their first ``length`` bytes ``[ranks, length]``, padded."""
     head, part = torch.tensor([len(message)]).view(torch.uint8), message[:length]
-    mine = torch.cat([head, nn.functional.pad(part, (0, length - len(part)))]).to(device)
+    mine = torch.cat([head, nn.functional.pad(part, (0, length - len(part)))]).to(device, non_blocking=True)
     everyone = mine.new_empty(dist.get_world_size() * len(mine))
     all_gather_single(everyone, mine)
     heads, parts = everyone.cpu().view(-1, len(mine)).split([len(head), length], dim=1)

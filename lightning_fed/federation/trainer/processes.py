@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import atexit
+from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any, Literal
 
+import torch
 import torch.distributed as dist
 from lightning.fabric.plugins import CheckpointIO
 from lightning.fabric.plugins.environments import LightningEnvironment
@@ -25,6 +27,7 @@ from lightning_fed.federation.elastic.exchange import ElasticExchange
 from lightning_fed.federation.elastic.peers import ElasticRanks, Peers
 from lightning_fed.federation.exchange.collective import CollectiveExchange
 from lightning_fed.federation.exchange.loopback import LoopbackExchange
+from lightning_fed.federation.exchange.mixing import full_precision_matmul
 from lightning_fed.federation.exchange.process_groups import destroy_groups, federation_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
@@ -158,6 +161,15 @@ class FederationProcesses(DDPStrategy):
             self._launcher = ElasticScriptLauncher(self.cluster_environment, self.num_processes, self.num_nodes)
         else:
             super()._configure_launcher()
+
+    @override
+    def setup_environment(self) -> None:
+        with ExitStack() as stack:
+            try:
+                torch.get_float32_matmul_precision()
+            except RuntimeError:  # after fp32_precision = "tf32"; Lightning makes the same call to set up a GPU
+                stack.enter_context(full_precision_matmul(self.root_device))
+            super().setup_environment()
 
     @override
     def setup_distributed(self) -> None:
