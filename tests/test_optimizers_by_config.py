@@ -127,7 +127,7 @@ def test_an_optimizer_of_the_table(path: str, resumes: str, state: str, tmp_path
 
     assert goes_on_exactly(make, [ScheduleFree()] if state == "unsupported" else [], tmp_path) == (resumes == "exactly")
     if state == "unsupported":
-        with pytest.raises(ValueError, match=rf"{name} trains at one point and is evaluated at another"):
+        with pytest.raises(ValueError, match=rf"{name} uses different weights for training and evaluation"):
             assert_apart(make)
     else:
         assert_apart(make)

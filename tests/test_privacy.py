@@ -338,12 +338,12 @@ def test_an_average_of_clients_models_is_refused() -> None:
     privacy = UserLevelPrivacy(clip=1.0, noise_multiplier=1.0, delta=1e-2)
     strategy = FedAvgStrategy(num_clients=4, weighting="uniform", privacy=privacy)
     trainer = silent_trainer(strategy, max_epochs=1, callbacks=[AverageOfSteps()])
-    with pytest.raises(ValueError, match=r"AverageOfSteps\._average_model keeps something for every weight"):
+    with pytest.raises(ValueError, match=r"AverageOfSteps\._average_model keeps per-weight state"):
         trainer.fit(Classifier(norm=False), *loaders(clients(4)))
 
 
 def test_a_callback_that_writes_within_a_round_is_refused() -> None:
-    with pytest.raises(ValueError, match="a callback has written weights"):
+    with pytest.raises(ValueError, match="A callback has written weights"):
         silent_trainer(strategy(num_clients=1), callbacks=[Writes()]).fit(Classifier(norm=False), *loaders(clients(1)))
 
 
@@ -361,5 +361,7 @@ class Teaches(Classifier):
 
 @pytest.mark.parametrize("num_clients", [1, 3])
 def test_frozen_weights_that_follow_a_client_are_refused(num_clients: int) -> None:
-    with pytest.raises(ValueError, match=r"'teacher\.weight' has requires_grad=False, .* noise .* does not reach it"):
+    with pytest.raises(
+        ValueError, match=r"'teacher\.weight' has requires_grad=False, .* not protected by the privacy noise"
+    ):
         silent_trainer(strategy(num_clients=num_clients)).fit(Teaches(), *loaders(clients(num_clients)))

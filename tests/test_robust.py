@@ -285,7 +285,7 @@ def test_too_few_rows_are_refused(rule: RobustMix, enough: int) -> None:
     message = rf"robust={type(rule).__name__}.* at least {enough} clients, but only {enough - 1} come together: "
     if not rule.is_centered:
         at_server(rule, points(enough, 3))
-        with pytest.raises(ValueError, match=message + "let more clients take part"):
+        with pytest.raises(ValueError, match=message + "sample more clients per round"):
             at_server(rule, points(enough - 1, 3))
     in_gossip(rule, points(enough, 3))
     with pytest.raises(ValueError, match=message + "use a topology of larger degree"):

@@ -87,7 +87,7 @@ def test_no_file_of_a_checkpoint_is_unpickled(saved: Path, mark: Path, name: str
     (file,) = saved.parent.glob(name)
     plant(file, saved, mark, replaced)
     trainer = silent_trainer(strategy_of())
-    with pytest.raises(ValueError, match=r"holds an object of .*mkdir.*add_safe_globals") as refused:
+    with pytest.raises(ValueError, match=r"contains an object of .*mkdir.*add_safe_globals") as refused:
         trainer.fit(Classifier(momentum=0.9), *loaders(clients(4)), ckpt_path=str(saved))
     assert str(file) in str(refused.value) and "\n" not in str(refused.value)
     assert not mark.exists() and trainer.global_step == 0

@@ -279,8 +279,8 @@ class Algorithm(ABC):
             ValueError: if the algorithm cannot.
         """
         raise ValueError(
-            f"weights were written into the module between two rounds, which {type(self).__name__} cannot take over, "
-            "for it keeps copies of models. Write them in training_step or optimizer_step instead."
+            f"The module's weights were written between two rounds, which {type(self).__name__} does not support "
+            "because it keeps copies of the models. Modify them in training_step or optimizer_step instead."
         )
 
     def overwrite_buffers(self, changed: Tensor, buffers: Tensor) -> None:

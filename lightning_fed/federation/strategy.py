@@ -54,33 +54,35 @@ class FederatedStrategy(Algorithm, FederationHooks):
     """Trains a federation of clients inside one ``Trainer.fit``; the base of every algorithm.
 
     Args:
-        num_clients: clients of the federation, N; by default one a host (a rank, or ``ranks_per_client`` ranks).
-        participation: who takes part in a round; by default everybody.
+        num_clients: number of clients, N; by default one per rank, or per group of ``ranks_per_client`` ranks.
+        participation: the client sampling rule; by default all clients take part in every round.
         local_rule: a change to the local step (SAM, a proximal term), or a list of them; by default none.
-        local_epochs: passes over a client's shard in a round.
-        local_steps: optimizer steps of a client in a round, instead of ``local_epochs``.
-        rounds_per_epoch: rounds in one Lightning epoch; ``"pass"`` for as many as the largest shard has steps.
+        local_epochs: number of passes over a client's shard per round.
+        local_steps: number of local optimizer steps per round, instead of ``local_epochs``.
+        rounds_per_epoch: number of rounds per Lightning epoch; ``"pass"`` runs enough to cover the largest shard.
         optimizer_state: ``"reset"`` the clients' optimizers each round, as in the papers, or ``"keep"`` their state.
         float_buffers: ``"mix"`` BatchNorm statistics like parameters, or leave them ``"local"``.
         evaluate: what ``validate`` and ``test`` measure: the ``"consensus"`` model, every one of the ``"clients"``'
             own models (logged as mean, minimum and maximum), or ``"both"``.
-        ranks_per_client: ranks that train one client together; gradients are averaged inside the client.
-        clients_per_step: clients that train in one vectorized step (docs/guides/vectorized-clients.md); 1 trains them
-            one by one, ``"auto"`` measures some numbers in the first steps and keeps the fastest.
-        log_clients: log what a ``training_step`` logs for an epoch for each client too, as ``name/client_3``.
-        rows_device: keep the clients' rows on the training ``"device"``, or on the ``"cpu"``, from where a client's row
-            is copied to the device while it trains; rows are mixed where they are kept.
-        on_nonfinite: ``"raise"`` if a client's row is not finite when it should be mixed, or ``"drop"`` the client from
+        ranks_per_client: number of ranks that train one client with data parallelism.
+        clients_per_step: number of clients that train in one vectorized step (docs/guides/vectorized-clients.md); 1
+            trains them sequentially, and ``"auto"`` times several values in the first steps and keeps the fastest.
+        log_clients: whether to also log the epoch metrics of ``training_step`` per client, as ``name/client_3``.
+        rows_device: where client models are stored and aggregated: on the training ``"device"``, or on the ``"cpu"``,
+            from which each is copied to the device for training.
+        on_nonfinite: ``"raise"`` if a client model is not finite at aggregation, or ``"drop"`` the client from
             the round and restart it from the mean of the rest of the cohort.
-        seed: of cohorts, shuffling, dropout and augmentation; by default that of ``seed_everything``, else 0.
-        process_group_backend: of ``torch.distributed``; by default NCCL on GPUs and gloo on CPUs.
+        seed: random seed for client sampling, shuffling, dropout and augmentation; by default that of
+            ``seed_everything``, else 0.
+        process_group_backend: the ``torch.distributed`` backend; by default NCCL on GPUs and gloo on CPUs.
         timeout: how long a rank waits for another one, in seconds or as a ``timedelta``.
-        start_method: how Lightning starts ranks when no launcher such as torchrun or SLURM has; ``"popen"`` runs the
-            script again, and in a notebook stands for ``"fork"``.
-        on_peer_loss: ``"raise"``: all ranks must live. ``"drop"``: ranks may die or hang, and the others go on.
-        ping_timeout: seconds in which a rank answers, or is taken for dead, if ``on_peer_loss="drop"``.
-        clock: simulated time of local steps and transfers, in which nothing waits; by default no time is counted.
-        own_parameters: patterns of the names of parameters that never leave their client, such as ``"head.*"``
+        start_method: how Lightning starts ranks without a launcher such as torchrun or SLURM; ``"popen"`` reruns the
+            script, and is replaced by ``"fork"`` in a notebook.
+        on_peer_loss: ``"raise"`` stops the run when a rank fails; ``"drop"`` enables fault tolerance, so the other
+            ranks continue.
+        ping_timeout: seconds after which an unresponsive rank counts as failed, with ``on_peer_loss="drop"``.
+        clock: a virtual clock that simulates the duration of local steps and transfers; by default none.
+        own_parameters: name patterns of personalized parameters, which never leave their client, such as ``"head.*"``
             (FedPer), or ``"*norm*"`` together with ``float_buffers="local"`` (FedBN). Algorithms do not see them; the
             consensus model has their mean over clients.
         accelerator: as in ``DDPStrategy``; an alternative to the Trainer's ``accelerator``.
@@ -88,11 +90,11 @@ class FederatedStrategy(Algorithm, FederationHooks):
         cluster_environment: as in ``DDPStrategy``; an alternative to the Trainer's ``plugins``.
         checkpoint_io: as in ``DDPStrategy``; an alternative to the Trainer's ``plugins``.
         precision_plugin: as in ``DDPStrategy``; an alternative to the Trainer's ``precision``.
-        **unknown: there are no others.
+        **unknown: any other argument raises ``TypeError``.
 
     Raises:
-        TypeError: for a setting that there is not; the message names the one that was meant.
-        ValueError: for a setting out of range; the message names it and the way out.
+        TypeError: for an unknown argument; the message suggests the closest one.
+        ValueError: for a setting out of range.
     """
 
     free_settings: ClassVar[Sequence[str]] = (
@@ -223,8 +225,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         self.participation.validate(self.num_clients)
         if self.is_elastic and not self.bears_lost_peers:
             raise ValueError(
-                f"{type(self).__name__} does not say that it stays right when ranks die (bears_lost_peers), but "
-                "on_peer_loss='drop' lets them: use on_peer_loss='raise', and checkpoints to go on after a failure."
+                f"{type(self).__name__} does not declare fault tolerance (bears_lost_peers), which "
+                "on_peer_loss='drop' requires. Use on_peer_loss='raise', and resume from a checkpoint after a failure."
             )
         super().setup_distributed()
         self.exchange.keep_time(self.clock, self.seed)
@@ -234,8 +236,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         assert self.accelerator is not None and self.model is not None and self.lightning_module is not None
         if self._layer_sync is not None:
             raise ValueError(
-                "sync_batchnorm=True would average the statistics of different clients at every step: leave it off; "
-                "float buffers are mixed once a round (float_buffers='mix')."
+                "sync_batchnorm=True would average the statistics of different clients at every step. Set it to "
+                "False; float_buffers='mix' averages them once per round."
             )
         self.accelerator.setup(trainer)
         self.model = self.precision_plugin.convert_module(self.model)

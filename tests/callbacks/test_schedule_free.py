@@ -129,5 +129,5 @@ def test_what_cannot_be_right_is_refused() -> None:
     with pytest.raises(ValueError, match=r"save_weights_only=True.*Set save_weights_only=False"):
         fit(net(), ScheduleFree(), ModelCheckpoint(save_weights_only=True), enable_checkpointing=True)
     for kind in OPTIMIZERS:
-        with pytest.raises(ValueError, match=r"trains at one point and is evaluated at another"):
+        with pytest.raises(ValueError, match=r"uses different weights for training and evaluation"):
             silent_trainer(FedAvgStrategy(num_clients=4)).fit(Free(kind), *loaders(clients(4)))

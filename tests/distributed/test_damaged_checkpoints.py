@@ -89,7 +89,7 @@ def test_a_file_that_does_not_belong_is_damage_too(saved: Path, tmp_path: Path) 
     assert damage(tmp_path / "epoch=1.ckpt") == [f"{directory.name}/more.pt is not in its manifest"]
 
 
-@pytest.mark.filterwarnings("ignore:.*is passed over")
+@pytest.mark.filterwarnings("ignore:Skipping the checkpoint")
 def test_last_is_the_newest_complete_one(saved: Path, tmp_path: Path) -> None:
     shutil.copytree(saved, tmp_path, dirs_exist_ok=True)
     whole = fit(tmp_path / "whole", epochs=3)
@@ -103,7 +103,7 @@ def test_a_directory_from_which_nothing_is_complete(tmp_path: Path) -> None:
     fit(tmp_path, epochs=1)
     for path in tmp_path.glob("*.ckpt"):
         flip(path)
-    with pytest.raises(ValueError, match="no complete one beside it"):
+    with pytest.raises(ValueError, match="the folder has no complete checkpoint"):
         fit(tmp_path, tmp_path / "epoch=0.ckpt")
     with pytest.raises(ValueError, match=r"no checkpoint in .* is complete"):
         newest_complete_checkpoint(tmp_path)
@@ -137,7 +137,7 @@ def fit_without_room(directory: Path, world_size: int, rank: int) -> str:
 @pytest.mark.parametrize(("world_size", "rank"), [(1, 0), (2, 0), (2, 1)])
 def test_a_full_disk_ends_all_ranks_and_spoils_nothing(world_size: int, rank: int, tmp_path: Path) -> None:
     for words in run_ranks(world_size, fit_without_room, tmp_path, world_size, rank):
-        assert "could not be written" in words and f"{{{rank}: " in words and "make room" in words
+        assert "could not be written" in words and f"{{{rank}: " in words and "Free disk space" in words
     assert newest_complete_checkpoint(tmp_path) == tmp_path / "last.ckpt"
     files, directories = [*tmp_path.glob("*.ckpt")], [*tmp_path.glob("*.federation-*")]
     assert len(files) == len(directories) and not any(map(damage, files))

@@ -209,7 +209,7 @@ def test_a_schedule_is_sorted_and_knows_who_comes_later() -> None:
         ({"joins": {3: [2, 2]}}, "client 2 has a join in round 3, and a join in the same round"),
         ({"joins": {0: [2]}}, "joins: round 0 must be a whole number of at least 1"),
         ({"leaves": {"two": [2]}}, "leaves: round 'two' must be a whole number"),
-        ({"crashes": {2: [-1]}}, r"crashes: \[-1\] of round 2 must be numbers of clients"),
+        ({"crashes": {2: [-1]}}, r"crashes: \[-1\] of round 2 must be client indices"),
     ],
 )
 def test_contradictions_are_refused(arguments: dict[str, Any], message: str) -> None:

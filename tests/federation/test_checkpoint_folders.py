@@ -122,10 +122,10 @@ def test_files_of_users_and_their_file_managers_are_left_alone(saved: Path, tmp_
 def test_a_run_does_not_go_back_in_silence(saved: Path, tmp_path: Path) -> None:
     shutil.copytree(saved, tmp_path, dirs_exist_ok=True)
     next(tmp_path.glob("epoch=2.*/algorithm.pt")).unlink()
-    with pytest.warns(UserWarning, match="epoch=2.ckpt' is passed over: .*algorithm.pt is missing"):
+    with pytest.warns(UserWarning, match="Skipping .*epoch=2.ckpt': .*algorithm.pt is missing"):
         assert newest_complete_checkpoint(tmp_path) == tmp_path / "epoch=1.ckpt"
     (tmp_path / "last.ckpt").symlink_to("epoch=2.ckpt")
-    with pytest.warns(UserWarning, match="goes on from .*epoch=1.ckpt"):
+    with pytest.warns(UserWarning, match="Resuming from .*epoch=1.ckpt"):
         fit(tmp_path / "more", tmp_path / "last.ckpt", epochs=3)
     for path in tmp_path.glob("*.ckpt"):
         path.write_bytes(b"")

@@ -72,7 +72,7 @@ def test_a_matrix_is_planned_once_and_many_matrices_do_not_pile_up() -> None:
 
 
 def test_a_matrix_that_is_no_array_is_refused_with_the_way_out() -> None:
-    with pytest.raises(TypeError, match=r"a mixing matrix is a Tensor, .*np.asarray\(W\)"):
+    with pytest.raises(TypeError, match=r"The mixing matrix is a Tensor, .*np.asarray\(W\)"):
         LoopbackExchange(Layout(3)).mix_(torch.zeros(3, 2), torch.eye(3))  # type: ignore[arg-type]
 
 

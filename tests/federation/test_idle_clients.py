@@ -212,7 +212,7 @@ def test_a_run_that_kept_rows_may_resume_without_and_not_the_other_way_round(tmp
     for name in ("middle", "after2"):
         np.testing.assert_array_equal(fit(Sampled(), resume=str(tmp_path / f"{name}.ckpt")), whole)
     fit(Sampled(), callbacks=[Save(tmp_path)])
-    with pytest.raises(ValueError, match=r"has no row of client \d.*evaluate='consensus' and float_buffers='mix'"):
+    with pytest.raises(ValueError, match=r"has no model for client \d.*evaluate='consensus' and float_buffers='mix'"):
         fit(Sampled(evaluate="both"), resume=str(tmp_path / "after2.ckpt"))
 
 

@@ -36,6 +36,6 @@ def test_replicas_must_divide_the_ranks() -> None:
 
 
 def test_no_rank_may_idle() -> None:
-    with pytest.raises(ValueError, match=r"num_clients=3 is smaller than the 4 hosts.*raise `num_clients`"):
+    with pytest.raises(ValueError, match=r"num_clients=3 is smaller than the 4 hosts.*Raise `num_clients`"):
         Layout(3, 4)
     Layout(3, 6, ranks_per_client=2)

@@ -305,7 +305,7 @@ def test_weights_that_are_loaded_after_a_fit_stay(strategy: Any, tmp_path: Path)
     trainer.test(dataloaders=val, ckpt_path="best", verbose=False)
     best = torch.load(saved.best_model_path, weights_only=True)["state_dict"]
     assert all(torch.equal(value, best[name]) for name, value in module.state_dict().items())
-    with pytest.warns(UserWarning, match="has other weights than the federation has trained"):
+    with pytest.warns(UserWarning, match="the module's weights differ from the trained ones"):
         trainer.save_checkpoint(tmp_path / "after.ckpt")
 
     module.load_state_dict({name: torch.zeros_like(value) for name, value in best.items()})

@@ -150,8 +150,8 @@ class Scheduled(Manual):
 @pytest.mark.parametrize(
     ("kind", "says"),
     [
-        (Accumulating, "counts on one step of each optimizer for a minibatch, .* has taken 0 with 1 of them"),
-        (Scheduled, r"counts on one learning rate in a round, but Scheduled\.training_step has changed it"),
+        (Accumulating, "requires one step of each optimizer per minibatch, .* has taken 0 with 1 optimizer"),
+        (Scheduled, r"requires a constant learning rate within a round, but Scheduled\.training_step has changed it"),
     ],
 )
 def test_steps_with_which_an_algorithm_cannot_reckon_are_refused(kind: type[Manual], says: str) -> None:
@@ -225,7 +225,7 @@ def test_a_backward_pass_that_it_cannot_see_is_refused() -> None:
         def manual_backward(self, loss: Tensor, *args: Any, **kwargs: Any) -> None:
             loss.backward()
 
-    with pytest.raises(ValueError, match=r"without self.manual_backward\(loss\), by which SharpnessAwareRule"):
+    with pytest.raises(ValueError, match=r"without self.manual_backward\(loss\), which SharpnessAwareRule"):
         trained(Direct())
 
 

@@ -391,7 +391,7 @@ def test_what_cannot_be_sent_is_an_error_at_once() -> None:
             network.send(-1, {}, [])
         with pytest.raises(TypeError, match="JSON"):
             network.note(0, {"tensor": torch.ones(1)})
-        with pytest.raises(TypeError, match="must be a dict"):
+        with pytest.raises(TypeError, match="must be a JSON-serializable dict"):
             network.send(0, ["list"], [])  # type: ignore[arg-type]
         with pytest.raises(TypeError, match="complex64"):
             network.send(0, {}, [torch.ones(1, dtype=torch.complex64)])

@@ -134,7 +134,7 @@ def test_ranks_must_start_from_one_model() -> None:
         assert ranks.results() == {0: "equal", 1: "equal"}
     with ElasticRanks(2, start_from, [1, 2]) as ranks:
         results = sorted(ranks.results().values(), key=len)
-    assert results[0] == "equal" and "call seed_everything" in results[1]
+    assert results[0] == "equal" and "Call seed_everything" in results[1]
 
 
 def test_a_federation_without_a_store_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

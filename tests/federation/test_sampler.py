@@ -242,7 +242,7 @@ def test_the_length_is_known_if_rounds_are_equally_long() -> None:
 
 
 def test_there_is_no_length_if_cohorts_differ_in_theirs() -> None:
-    with pytest.raises(TypeError, match="different numbers of joint steps"):
+    with pytest.raises(TypeError, match="different numbers of Trainer steps"):
         len(sampler_of(LocalWork(4), participation=UniformSample(2)))
 
 
@@ -298,8 +298,8 @@ class Endless(IterableDataset):
     ("loader", "message"),
     [
         (DataLoader(Endless()), r"iterable dataset \(Endless\).*map-style"),
-        (DataLoader(TensorDataset(torch.zeros(4)), batch_size=None), "batch_size=None.*give it a `batch_size`"),
-        (DataLoader(TensorDataset(torch.zeros(4)), batch_sampler=[[0, 1]]), r"batch_sampler of its own \(list\)"),
+        (DataLoader(TensorDataset(torch.zeros(4)), batch_size=None), "batch_size=None.*Set `batch_size`"),
+        (DataLoader(TensorDataset(torch.zeros(4)), batch_sampler=[[0, 1]]), r"custom batch_sampler \(list\)"),
         (
             DataLoader(TensorDataset(torch.zeros(4)), sampler=WeightedRandomSampler([1.0] * 4, 4)),
             "sampler=WeightedRandomSampler, but each client needs an order of its own",
@@ -314,7 +314,7 @@ class Endless(IterableDataset):
         ),
         (
             DataLoader(TensorDataset(torch.zeros(4)), sampler=SequentialSampler(range(2))),
-            "SequentialSampler goes through 2 samples, but the dataset has 4: take a torch.utils.data.Subset",
+            "SequentialSampler covers 2 samples, but the dataset has 4. Use torch.utils.data.Subset",
         ),
     ],
 )

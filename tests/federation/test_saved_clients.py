@@ -44,7 +44,7 @@ def test_no_models_are_read_from_a_damaged_checkpoint(file: str, tmp_path: Path)
     trainer.save_checkpoint(tmp_path / "last.ckpt")
     (path,), weights = tmp_path.glob(file), module.net[0].weight.detach().numpy().tobytes()
     path.write_bytes(path.read_bytes().replace(weights, bytes(len(weights))))
-    with pytest.raises(ValueError, match=f"{path.name} has other bytes than were written"):
+    with pytest.raises(ValueError, match=f"{path.name} does not match its checksum"):
         client_models(tmp_path / "last.ckpt")
 
 

@@ -61,12 +61,12 @@ def test_a_secret_comes_from_a_variable_or_a_file(tmp_path: Path, monkeypatch: p
     monkeypatch.delenv(SECRET_VARIABLE)
     assert secret_of_run() == SECRET.encode()
     (tmp_path / "secret").write_text("tiny")
-    with pytest.raises(ValueError, match="holds 4 characters, which can be guessed") as refusal:
+    with pytest.raises(ValueError, match="holds 4 characters, which is too short") as refusal:
         secret_of_run()
     assert "tiny" not in str(refusal.value)
     (tmp_path / "secret").unlink()
     (tmp_path / "secret").write_bytes(b"\x80" * 32)
-    with pytest.raises(ValueError, match=f"{SECRET_FILE_VARIABLE} names holds bytes that are no text"):
+    with pytest.raises(ValueError, match=f"{SECRET_FILE_VARIABLE} names is not valid text"):
         secret_of_run()
     monkeypatch.setenv(SECRET_FILE_VARIABLE, SECRET)  # by mistake
     with pytest.raises(ValueError, match=f"{SECRET_FILE_VARIABLE} names cannot be read: No such file") as refusal:
@@ -97,7 +97,7 @@ def test_what_a_stranger_writes_over_a_value_is_put_back(store: dist.TCPStore) -
     assert second.get() == first.get() == 0
     store.set("over", "true")
     assert SignedStore(store, Signatures(b"a" * 16, "run")).value("over", flag).get() is None
-    with pytest.raises(ValueError, match=f"another secret than this one: set {SECRET_VARIABLE}"):
+    with pytest.raises(ValueError, match=f"use a different secret. Set {SECRET_VARIABLE}"):
         for key in (b"a" * 16, b"b" * 16):
             SignedStore(store, Signatures(key, "run")).require_equal_secret()
 

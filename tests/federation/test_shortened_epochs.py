@@ -53,11 +53,13 @@ def test_a_fit_that_is_stopped_validates_what_clients_have_come_to(kind: str) ->
 
 
 def test_a_model_that_is_looked_at_within_a_round_of_a_server_is_said_to_be_old(tmp_path: Path) -> None:
-    what = r"validation \(val_check_interval=2\) within a round has the model of the last one, for Scaffold"
+    what = r"validation \(val_check_interval=2\) within a round uses the previous round's model, because Scaffold"
     with pytest.warns(UserWarning, match=what):
         run(KINDS["scaffold"](), val_check_interval=2)
     save = ModelCheckpoint(tmp_path, every_n_train_steps=2)
-    with pytest.warns(UserWarning, match="a checkpoint within a round has the model of the last one, for Scaffold"):
+    with pytest.warns(
+        UserWarning, match="a checkpoint within a round uses the previous round's model, because Scaffold"
+    ):
         run(KINDS["scaffold"](), callbacks=[save], enable_checkpointing=True)
 
 
@@ -87,7 +89,7 @@ def test_the_trainer_has_its_limit_again_after_the_fit() -> None:
 
 
 def test_a_limit_that_leaves_nothing_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"limit_train_batches=0.2 of the 4 minibatches"):
+    with pytest.raises(ValueError, match=r"limit_train_batches=0.2 of a client's 4 minibatches"):
         run(FedAvgStrategy(num_clients=3), limit_train_batches=0.2)
 
 

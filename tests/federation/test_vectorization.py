@@ -169,7 +169,7 @@ STEPS = {
     ReplacesShared: "keeps a tensor in `ReplacesShared._buffers`",
     Checkpoints: "Checkpoints.training_step fails for several clients at once",
     LogsWithTensor: "batch_size=...\\) is given a tensor",
-    MixesClients: r"the gradient of client 0 differs by .*%.* works across the clients",
+    MixesClients: r"the gradient of client 0 differs by .*%.* mixes the vectorized clients",
     Classifier: "Accuracy",
 }
 
@@ -212,7 +212,7 @@ def test_double_precision_is_compared_as_such() -> None:
     class MixesLittle(MixesClients):
         share = 0.001
 
-    with pytest.raises(RuntimeError, match="works across the clients"):
+    with pytest.raises(RuntimeError, match="mixes the vectorized clients"):
         fit(MixesLittle, trainer={"precision": "64-true"})
 
 
@@ -222,7 +222,7 @@ def test_the_first_wave_that_tells_something_is_compared() -> None:
             loss = super().training_step(batch, batch_idx)
             return loss if self.current_epoch else None
 
-    with pytest.raises(RuntimeError, match="works across the clients"):
+    with pytest.raises(RuntimeError, match="mixes the vectorized clients"):
         fit(MixesLater)
 
 
@@ -318,16 +318,16 @@ class WithOptimizer(Plain):
 
 SETTINGS: list[tuple[Any, dict[str, Any], str]] = [
     (ByHand, {}, "ByHand has automatic_optimization=False"),
-    (Plain, {"trainer": {"callbacks": [Watches()]}}, "Watches.on_after_backward looks into the local step"),
+    (Plain, {"trainer": {"callbacks": [Watches()]}}, "Watches.on_after_backward needs access to the local step"),
     (Plain, {"local_rule": Rule()}, "Rule is a local rule for single clients"),
     (
         lambda: WithOptimizer(lambda p: Momentless(p, lr=0.1)),
         {},
-        "the optimizer Momentless does not work entry by entry",
+        "the optimizer Momentless is not elementwise",
     ),
-    (lambda: WithOptimizer(torch.optim.LBFGS), {}, "the optimizer LBFGS does not step stacked clients"),
-    (lambda: WithOptimizer(torch.optim.Adafactor), {}, "the optimizer Adafactor does not work entry by entry"),
-    (lambda: WithOptimizer(lambda p: torch.optim.Adam(p, fused=True)), {}, "the optimizer Adam does not work entry by"),
+    (lambda: WithOptimizer(torch.optim.LBFGS), {}, "the optimizer LBFGS fails on stacked client parameters"),
+    (lambda: WithOptimizer(torch.optim.Adafactor), {}, "the optimizer Adafactor is not elementwise"),
+    (lambda: WithOptimizer(lambda p: torch.optim.Adam(p, fused=True)), {}, "the optimizer Adam is not elementwise"),
     (lambda: WithOptimizer(CountsInGroups), {}, "the optimizer CountsInGroups changes 'steps' in its param_groups"),
     (lambda: WithOptimizer(hooked), {}, "the optimizer SGD has hooks"),
     (lambda: torch.compile(Plain(), backend="eager"), {}, "is compiled"),
@@ -366,7 +366,7 @@ def test_optimizers_that_work_entry_by_entry_pass(name: str, request: pytest.Fix
 def test_an_optimizer_is_tried_whatever_its_rate_is_at_the_start() -> None:
     optimizer = Momentless(Plain().parameters(), lr=0.0)
     torch.optim.lr_scheduler.LinearLR(optimizer)
-    with pytest.raises(CannotVectorize, match="entry by entry"):
+    with pytest.raises(CannotVectorize, match="is not elementwise"):
         check_optimizer(optimizer)
 
 
@@ -389,4 +389,4 @@ def test_auto_trains_what_single_clients_train(caplog: pytest.LogCaptureFixture)
         strategy = fit(Plain, "auto", rounds=6, trainer={"precision": "64-true"})
     alone = fit(Plain, 1, rounds=6, trainer={"precision": "64-true"})
     np.testing.assert_allclose(all_rows(strategy), all_rows(alone), rtol=0, atol=1e-10)
-    assert 'clients_per_step="auto" goes on with' in caplog.text
+    assert 'clients_per_step="auto" selected' in caplog.text

@@ -225,7 +225,7 @@ def test_a_checkpoint_without_a_clock_starts_one(tmp_path: Path) -> None:
     keep = ModelCheckpoint(tmp_path, filename="{epoch}", save_top_k=-1, save_on_train_epoch_end=True)
     timed(FedAvgStrategy(num_clients=3), max_epochs=2, enable_checkpointing=True, callbacks=[keep])
     strategy = FedAvgStrategy(num_clients=3, clock=VirtualClock(1.0, 0.0, float("inf")))
-    with pytest.warns(UserWarning, match="saved without a clock, so time is counted from its round on"):
+    with pytest.warns(UserWarning, match="saved without a clock, so virtual time starts at the resumed round"):
         clock = timed(strategy, ckpt_path=str(tmp_path / "epoch=1.ckpt"))
     assert clock.elapsed == 4
 

@@ -139,7 +139,7 @@ class InALocalStep(FedAvgStrategy):
 
 
 def test_a_pass_over_clients_data_inside_a_local_step_is_refused() -> None:
-    with pytest.raises(RuntimeError, match=r"each_client .* local step is going on"):
+    with pytest.raises(RuntimeError, match=r"each_client cannot be called during a local step"):
         fit(InALocalStep(num_clients=4))
 
 
@@ -248,13 +248,13 @@ class Forgetful(FedAvgStrategy):
 
 
 def test_state_that_is_not_declared_is_refused_before_a_checkpoint_lacks_it(tmp_path: Any) -> None:
-    with pytest.raises(ValueError, match=r"Forgetful\.momentum\['u'\] .* declare it in Forgetful\.shared"):
+    with pytest.raises(ValueError, match=r"Forgetful\.momentum\['u'\] .* Declare it in Forgetful\.shared"):
         fit(Forgetful(num_clients=4), enable_checkpointing=True, default_root_dir=tmp_path)
 
 
 def test_names_of_state_that_are_taken_are_refused() -> None:
     kind = type("Clashing", (FedAvgStrategy,), {"shared": ("mix",)})
-    with pytest.raises(ValueError, match="declares 'mix' as its state, but that is the name of something else"):
+    with pytest.raises(ValueError, match="declares 'mix' as its state, but the class already has an attribute"):
         fit(kind(num_clients=4))
 
 
@@ -375,7 +375,7 @@ def test_an_algorithm_may_finish_its_model_before_it_is_exported() -> None:
 
 def test_a_rule_that_looks_cannot_be_asked_beforehand() -> None:
     strategy = FedAvgStrategy(num_clients=4, rounds_per_epoch=2, participation=PowerOfChoice(2, candidates=3))
-    with pytest.raises(ValueError, match=r"PowerOfChoice chooses a cohort by how .*: set rounds_per_epoch=1"):
+    with pytest.raises(ValueError, match=r"PowerOfChoice selects each cohort from .*: set rounds_per_epoch=1"):
         fit(strategy)
 
 

@@ -175,7 +175,7 @@ def test_a_parcel_takes_no_more_memory_than_it_may(parcel: Any, most: int) -> No
     try:
         header, announced = unpack(parcel if isinstance(parcel, bytes) else json.dumps(parcel).encode(), most)
     except ValueError as error:
-        assert "refused a message that is not what links carry" in str(error)
+        assert "refused a malformed message" in str(error)
     else:
         assert isinstance(header, dict) and sum(tensor.nbytes for tensor in announced) <= most
         assert unpack(pack(header, announced).text.numpy().tobytes(), most)[0] == header

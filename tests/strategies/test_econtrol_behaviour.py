@@ -350,8 +350,8 @@ def test_settings_that_are_refused(kind: Any, settings: dict[str, Any], expected
     ("settings", "expected"),
     [
         ({"server_optimizer": torch.optim.SGD}, "server_optimizer needs .*FedEControlStrategy"),
-        ({"local_epochs": 2}, "local_epochs=2 is decided .*FedEControlStrategy is for several"),
-        ({"optimizer_state": "reset"}, "optimizer_state='reset' is decided .*momentum would be forgotten"),
+        ({"local_epochs": 2}, "local_epochs=2 cannot be set .*FedEControlStrategy is for several"),
+        ({"optimizer_state": "reset"}, "optimizer_state='reset' cannot be set .*momentum would be forgotten"),
         (
             {"participation": UniformSample(2)},
             r"participation=UniformSample breaks: use full participation \(participation=None, no cohort_size\)",

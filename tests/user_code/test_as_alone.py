@@ -180,7 +180,7 @@ def test_it_happens_once_a_client(module: type[Net]) -> None:
 
 def test_a_client_finds_no_metrics_of_others() -> None:
     assert_apart(FollowsItsLoss)
-    with pytest.raises(RuntimeError, match="clients_per_step=2: FollowsItsLoss looks at the Trainer's metrics"):
+    with pytest.raises(RuntimeError, match="clients_per_step=2: FollowsItsLoss reads the Trainer's metrics"):
         row_beside(FollowsItsLoss, 1.0, clients_per_step=2)
 
 
@@ -251,9 +251,9 @@ class LeavesSomeOut(Net):
 @pytest.mark.parametrize(
     ("module", "message"),
     [
-        (InAList, r"SGD trains a tensor of shape \[1, 4\] that is no parameter of InAList"),
+        (InAList, r"SGD trains a tensor of shape \[1, 4\] that is not a parameter of InAList"),
         (SecondOptimizer, "SecondOptimizer.second is an optimizer that configure_optimizers has not returned"),
-        (Replaces, "Replaces has put a new module in the place of another"),
+        (Replaces, "Replaces replaced a submodule"),
         (LeavesSomeOut, "on_train_batch_start returns -1 for some clients only"),
     ],
 )

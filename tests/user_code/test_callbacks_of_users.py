@@ -152,7 +152,7 @@ def test_a_batch_is_of_the_users_own_type_in_every_hook(collate: Any) -> None:
     ids=lambda callback: type(callback).__name__,
 )
 def test_what_would_change_one_client_of_several_is_refused(callback: pl.Callback) -> None:
-    with pytest.raises(ValueError, match="of them alone has changed"):
+    with pytest.raises(ValueError, match=r"so only one client.* was changed"):
         fit(FedAvgStrategy(num_clients=4), callback, clients(4))
 
 
@@ -204,12 +204,10 @@ class HasAverage(Classifier):
 
 def test_an_average_of_weights_that_clients_would_share_is_refused() -> None:
     for callback in (Averages(), FollowsGradients()):
-        with pytest.raises(
-            ValueError, match=rf"{type(callback).__name__}\.(average|slow) keeps something for every weight"
-        ):
+        with pytest.raises(ValueError, match=rf"{type(callback).__name__}\.(average|slow) keeps per-weight state"):
             fit(FedAvgStrategy(num_clients=4), callback, clients(4))
     data = DataLoader(clients(4), 4)
-    with pytest.raises(ValueError, match=r"HasAverage\.average keeps something for every weight"):
+    with pytest.raises(ValueError, match=r"HasAverage\.average keeps per-weight state"):
         silent_trainer(FedAvgStrategy(num_clients=4)).fit(HasAverage(), data)
     silent_trainer(FedAvgStrategy(num_clients=1)).fit(HasAverage(), DataLoader(samples(18), 4))
     compares = Compares()

@@ -146,7 +146,7 @@ def test_what_other_optimizers_keep_is_each_clients_own(name: str) -> None:
         with pytest.raises(ValueError, match=r"keeps tensors in `_.*`, outside of its `state`"):
             row_beside(lambda: Net(make), 1.0)
     elif name == "splus" or name.startswith("schedulefree"):
-        with pytest.raises(ValueError, match=r"trains at one point and is evaluated at another"):
+        with pytest.raises(ValueError, match=r"uses different weights for training and evaluation"):
             row_beside(lambda: Net(make), 1.0)
     elif trains_alone(lambda: Net(make)):
         assert_apart(lambda: Net(make))

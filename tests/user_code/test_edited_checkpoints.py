@@ -133,7 +133,7 @@ def test_optimizer_states_are_dropped_or_left_alone(tmp_path: Path) -> None:
     for module, count in ((kept, 6), (dropped, 0)):
         resumed("gossip", tmp_path, module)
         assert {found[-1] for found in module.found} == {count}
-    with pytest.raises(ValueError, match=r"\['state'\] was used .* each client has a state of its own"):
+    with pytest.raises(ValueError, match=r"\['state'\] was used .* each client's optimizer state is stored in"):
         resumed("gossip", tmp_path, editing(look))
 
 

@@ -113,7 +113,9 @@ def test_the_number_of_steps_is_right_or_refused_when_rates_are_planned(plans: A
         trainer = silent_trainer(FedAvgStrategy(num_clients=3), **settings)
         trainer.fit(module, *loaders(clients(3)))
         assert module.planned == trainer.global_step == planned
-    with pytest.raises(ValueError, match=r"trainer\.estimated_stepping_batches is asked for, but nobody knows it"):
+    with pytest.raises(
+        ValueError, match=r"trainer\.estimated_stepping_batches is unknown, because cohorts are sampled"
+    ):
         silent_trainer(FedAvgStrategy(num_clients=3, cohort_size=2)).fit(plans(), *loaders(clients(3)))
 
 

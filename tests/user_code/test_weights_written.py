@@ -240,7 +240,7 @@ def test_what_is_written_between_rounds_is_every_clients(name: str) -> None:
 
 def test_an_algorithm_that_keeps_copies_refuses_what_is_written_between_rounds() -> None:
     strategy = ChocoStrategy(num_clients=N, compressor=TopK(0.5))
-    with pytest.raises(ValueError, match="weights were written into the module between two rounds, which ChocoStrat"):
+    with pytest.raises(ValueError, match="weights were written between two rounds, which ChocoStrat"):
         fit(strategy, seeded(Plain), callbacks=[Zeroes()])
 
 
@@ -284,7 +284,7 @@ def test_all_aggregators_of_modest_have_what_is_written() -> None:
 
 def test_a_server_whose_clients_are_under_way_refuses_what_is_written() -> None:
     strategy = FedAsyncStrategy(num_clients=N, clock=VirtualClock())
-    with pytest.raises(ValueError, match="FedAsyncStrategy cannot take over"):
+    with pytest.raises(ValueError, match="FedAsyncStrategy does not support"):
         fit(strategy, Plain(), callbacks=[LambdaCallback(on_train_epoch_end=fill_once)])
 
 

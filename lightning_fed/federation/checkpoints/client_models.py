@@ -50,7 +50,7 @@ class ClientModels(Mapping[int, SavedModel]):
         path = followed(path_of(checkpoint))
         content = upgrade_checkpoint(read_mapped(path), path)
         if KEY not in content:
-            raise ValueError(f"{str(path)!r} was not saved by a federated strategy, so it has no clients' models.")
+            raise ValueError(f"{str(path)!r} was not saved by a federated strategy, so it contains no client models.")
         self._header, self._consensus = content[KEY], SavedModel(content["state_dict"], content)
         # A plugin of the user's has written one file.
         load = self._header["files"].__getitem__ if "files" in self._header else self._reader_beside(path)
@@ -72,10 +72,10 @@ class ClientModels(Mapping[int, SavedModel]):
     def _reader_beside(self, path: Path) -> Callable[[str], dict[str, Any]]:
         directory, wrong = examine(path)
         if wrong or directory is None:
-            what = "; ".join(wrong) or f"no directory beside it is its own, as {self._header['directory']} was"
+            what = "; ".join(wrong) or f"its client directory {self._header['directory']} was not found beside it"
             raise ValueError(
-                f"the checkpoint {str(path)!r} is damaged ({what}): restore the file and its clients' directory from a "
-                "copy, or take another one."
+                f"The checkpoint {str(path)!r} is damaged ({what}). Restore the file and its client directory from a "
+                "backup, or use another checkpoint."
             )
         return lambda name: read_mapped(directory / name)
 
@@ -103,15 +103,14 @@ class ClientModels(Mapping[int, SavedModel]):
 
 
 def client_models(checkpoint: str | Path, *, module: nn.Module | None = None) -> ClientModels:
-    """The models of a federation's clients: ``module.load_state_dict(client_models("last.ckpt")[3])``.
+    """Load the client models of a checkpoint: ``module.load_state_dict(client_models("last.ckpt")[3])``.
 
     Args:
-        checkpoint: path of the ordinary file; the clients' directory is beside it.
+        checkpoint: path of the checkpoint file, with its client directory beside it.
         module: needed only for a format 1 checkpoint of a module with frozen or tied parameters or custom buffers.
 
     Returns:
-        by client; only of those that have a row (algorithms with a server keep none of idle clients, unless
-        ``evaluate="clients"``).
+        A mapping from client index to state dict. Server strategies omit idle clients unless ``evaluate="clients"``.
 
     Raises:
         ValueError: if the checkpoint was not saved by a federation, or is damaged.

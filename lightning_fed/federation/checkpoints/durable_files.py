@@ -51,8 +51,8 @@ class DurableCheckpointIO(TorchCheckpointIO):
         """
         if storage_options is not None:
             raise TypeError(
-                f"storage_options={storage_options!r} mean nothing to {type(self).__name__}: leave them out, or "
-                "give the Trainer a CheckpointIO plugin that knows them."
+                f"storage_options={storage_options!r} is not supported by {type(self).__name__}. Remove it, or give "
+                "the Trainer a CheckpointIO plugin that supports it."
             )
 
     def load_checkpoint(self, path: str | Path, map_location: Any = "cpu", weights_only: bool | None = True) -> Any:

@@ -44,7 +44,7 @@ class OwnFolders:
             except OSError as error:
                 return f"no checkpoints can be saved in {folder!r} ({error})"
             if not os.access(folder, os.W_OK):
-                return f"no checkpoints can be saved in {folder!r}, where this user may not write"
+                return f"no checkpoints can be saved in {folder!r} (no write permission)"
             with suppress(OSError):  # some disks know no locks
                 try:
                     self._lock(folder, SECONDS_TO_WAIT)

@@ -156,7 +156,7 @@ def difference(path: Path, digest: Digest) -> list[str]:
         return ["is missing"]
     if now.size != digest.size:
         return [f"has {now.size:,} bytes instead of {digest.size:,}"]
-    return [] if now == digest else ["has other bytes than were written"]
+    return [] if now == digest else ["does not match its checksum"]
 
 
 def entries(folder: Path) -> list[Path]:
@@ -217,18 +217,18 @@ def damage(path: Path) -> list[str]:
 
 
 def newest_complete_checkpoint(folder: str | Path) -> Path | None:
-    """The checkpoint of a folder that is farthest in training, of those that have all their files as they were written.
+    """Find the checkpoint with the most training progress among those whose files are all intact.
 
     Args:
-        folder: where a ModelCheckpoint has saved.
+        folder: the directory of a ModelCheckpoint.
 
     Returns:
-        what to pass as ``ckpt_path``; None if the folder has no federated checkpoint. Damaged checkpoints are skipped
-        with a warning if there is a complete one.
+        The path to pass as ``ckpt_path``, or None if the folder has no federated checkpoint. Damaged checkpoints are
+        skipped with a warning if there is a complete one.
 
     Raises:
         ValueError: if a checkpoint has a newer format, or if there are checkpoints but none is known to be complete.
-        OSError: if the disk does not give a manifest.
+        OSError: if a manifest cannot be read.
     """
     place = path_of(folder)
     newest = find_newest_complete(place)
@@ -282,7 +282,7 @@ def default_file(directory: Path) -> Path:
 
 
 def warn_of_skipping(path: Path, wrong: list[str]) -> None:
-    rank_zero_warn(f"the checkpoint {str(path)!r} is passed over: {'; '.join(wrong)}.")
+    rank_zero_warn(f"Skipping the checkpoint {str(path)!r}: {'; '.join(wrong)}.")
 
 
 def manifests_below(folder: Path, depth: int = 0) -> Iterator[tuple[Path, Manifest]]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
-WAY_OUT = "leave it alone, or let all begin with fresh optimizers by checkpoint['optimizer_states'] = []."
+WAY_OUT = "Leave it unchanged, or set checkpoint['optimizer_states'] = [] to reset all client optimizers."
 
 
 class StatesOfClients(dict[Any, Any]):
@@ -16,8 +16,8 @@ class StatesOfClients(dict[Any, Any]):
 
     def _refuse(self, *arguments: Any, **named: Any) -> NoReturn:
         raise ValueError(
-            "checkpoint['optimizer_states'][...]['state'] was used while a federation is resumed, but each client has "
-            f"a state of its own, in other files: {WAY_OUT}"
+            "checkpoint['optimizer_states'][...]['state'] was used while resuming, but each client's optimizer state "
+            f"is stored in separate files. {WAY_OUT}"
         )
 
     __len__ = __iter__ = __contains__ = __getitem__ = __setitem__ = __delitem__ = _refuse
@@ -43,10 +43,13 @@ def unguard(checkpoint: dict[str, Any], num_optimizers: int) -> bool:
     are_kept = [isinstance(state, StatesOfClients) for state in states]
     if any(are_kept) and (not all(are_kept) or len(states) < num_optimizers):
         raise ValueError(
-            f"some of checkpoint['optimizer_states'] were dropped, but clients have them together: {WAY_OUT}"
+            "Some of checkpoint['optimizer_states'] were dropped, but a client's optimizers can only be restored "
+            f"together. {WAY_OUT}"
         )
     if not all(are_kept) and any(states):
-        raise ValueError(f"checkpoint['optimizer_states'] was given states, but each client has its own: {WAY_OUT}")
+        raise ValueError(
+            f"checkpoint['optimizer_states'] was given states, but each client restores its own. {WAY_OUT}"
+        )
     for optimizer in checkpoint["optimizer_states"]:
         optimizer["state"] = {}
     return any(are_kept)

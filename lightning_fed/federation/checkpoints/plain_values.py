@@ -34,9 +34,9 @@ def plain_values(path: str | os.PathLike[str]) -> Iterator[None]:
         found = re.search(r"GLOBAL (\S+)|<class '([^']+)'>", str(error))
         name = found[1] or found[2] if found else "a class"
         raise ValueError(
-            f"the file {os.fspath(path)!r} holds an object of {name}, and loading it could run code. If you trust the "
-            f"file, call torch.serialization.add_safe_globals([{name}]) before; better, let save_hyperparameters save "
-            "numbers, text and lists alone."
+            f"The file {os.fspath(path)!r} contains an object of type {name}, and loading it could run code. If you "
+            f"trust the file, call torch.serialization.add_safe_globals([{name}]) first. To avoid this, pass only "
+            "numbers, strings and lists to save_hyperparameters."
         ) from None
     except Exception as error:  # damaged bytes lead torch to errors of all kinds, also to places before the file
         if isinstance(error, OSError) and error.errno != EINVAL:

@@ -74,12 +74,12 @@ def choose_checkpoint(ranks: Ranks, io: CheckpointIO, path: Path) -> tuple[Path,
         return path, path_of(found) if found else None
     what = f"the checkpoint {str(path)!r} is damaged ({'; '.join(wrong)})"
     if instead and is_last:
-        rank_zero_warn(f"{what}: the run goes on from {instead!r}, the newest complete one beside it.")
+        rank_zero_warn(f"{what}. Resuming from {instead!r}, the newest complete checkpoint in the same folder.")
         return choose_checkpoint(ranks, io, path_of(instead))
     way_out = (
-        f"resume from the newest complete one beside it, ckpt_path={instead!r}"
+        f"resume from the newest complete checkpoint in the same folder, ckpt_path={instead!r}"
         if instead
-        else ("there is no complete one beside it, so restore it from a copy, or fit without ckpt_path")
+        else ("the folder has no complete checkpoint, so restore it from a backup, or fit without ckpt_path")
     )
     raise ValueError(f"{what}: {way_out}.")
 
@@ -167,8 +167,8 @@ class FederationCheckpoint:
                     require_directory(directory, path)
                 if isinstance(io, DurableCheckpointIO) and Manifest.read(directory) is not None:
                     raise ValueError(
-                        f"the checkpoint {str(path)!r} is damaged: its bytes are not those that "
-                        f"{directory.name}/{MANIFEST} tells of. Restore it from a copy, or resume from another one."
+                        f"The checkpoint {str(path)!r} is damaged: it does not match the checksum in "
+                        f"{directory.name}/{MANIFEST}. Restore it from a backup, or resume from another checkpoint."
                     )
             weights = {name: copied(value) for name, value in checkpoint["state_dict"].items()} if required else {}
             return cls(header, path, directory, weights)
@@ -280,9 +280,9 @@ class FederationCheckpoint:
         for (name, shape), layer in zip(saved, layers):
             if list(shape) != list(layer.shape) or (name != layer.name and layer.name in names):
                 raise ValueError(
-                    f"the checkpoint {str(self.path)!r} has {name!r} {list(shape)} where this module has "
-                    f"{layer.name!r} {list(layer.shape)}: clients' models are restored in the order of parameters, so "
-                    "keep that, or load only the weights with `load_from_checkpoint`."
+                    f"The checkpoint {str(self.path)!r} has {name!r} {list(shape)} where this module has "
+                    f"{layer.name!r} {list(layer.shape)}. Client models are restored by position, so keep the order "
+                    "of parameters, or load only the weights with `load_from_checkpoint`."
                 )
 
     def edits(self, loaded: Sequence[Tensor]) -> list[Tensor]:
@@ -309,9 +309,9 @@ class FederationCheckpoint:
         row = bisect_left(present, client)
         if present[row : row + 1] != [client]:
             raise ValueError(
-                f"the checkpoint {str(self.path)!r} has no row of client {client}, because it was saved with "
-                "evaluate='consensus' and float_buffers='mix', where idle clients keep none: use the same settings, or "
-                "load only its weights with `load_from_checkpoint`."
+                f"The checkpoint {str(self.path)!r} has no model for client {client}: it was saved with "
+                "evaluate='consensus' and float_buffers='mix', which do not keep the models of idle clients. Use the "
+                "same settings, or load only its weights with `load_from_checkpoint`."
             )
         return row
 
@@ -320,7 +320,9 @@ class FederationCheckpoint:
         if state is not None:
             clock.load_state(state)
         else:
-            rank_zero_warn(f"{str(self.path)!r} was saved without a clock, so time is counted from its round on.")
+            rank_zero_warn(
+                f"{str(self.path)!r} was saved without a clock, so virtual time starts at the resumed round."
+            )
 
     @refusing_by_name
     def restore_training(self, bank: ClientBank, keeps_states: bool) -> None:

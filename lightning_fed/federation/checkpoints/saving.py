@@ -259,10 +259,10 @@ def failing_together(ranks: Ranks, path: Path, directory: Path | None = None) ->
         if is_of_device:
             raise RuntimeError(f"{what}: this is a device error. Fix it and resume from an earlier one.") from cause
         if directory is None:
-            raise OSError(f"{what}: it is the Trainer's CheckpointIO plugin that raised.") from cause
+            raise OSError(f"{what}: the error came from the Trainer's CheckpointIO plugin.") from cause
         raise OSError(
-            f"{what}: make room, or save elsewhere (the `dirpath` of ModelCheckpoint). The checkpoints that were there "
-            "before are unchanged."
+            f"{what}. Free disk space, or save elsewhere (the `dirpath` of ModelCheckpoint). Existing checkpoints are "
+            "unchanged."
         ) from cause
 
 

@@ -80,7 +80,7 @@ class LogEntry:
         """Inverse of :meth:`to_plain`."""
         value, reduction = plain["value"], plain["reduction"]
         if reduction not in REDUCTIONS:
-            raise ValueError(f"reduction={reduction!r} is none of {', '.join(REDUCTIONS)}.")
+            raise ValueError(f"reduction={reduction!r} is not one of {', '.join(REDUCTIONS)}.")
         tensor = None if value is None else torch.tensor(float(value), dtype=torch.float64)
         return cls(**{**plain, "value": tensor, "weight": float(plain["weight"])})
 
@@ -181,7 +181,9 @@ class ClientLogs:
                 "a torchmetrics object, and self.log_dict for several."
             )
         if add_dataloader_idx and "/dataloader_idx_" in name:
-            raise ValueError(f"self.log({name!r}): the loader's number is added to names: leave it out.")
+            raise ValueError(
+                f"self.log({name!r}): the dataloader index is appended automatically. Remove it from the name."
+            )
         name += self._suffix if add_dataloader_idx else ""
         entry = self._entry_of(name, LogEntry(reduction, prog_bar, logger is not False, on_step and on_epoch))
         scalar = value._forward_cache if isinstance(value, Metric) else value
@@ -228,7 +230,10 @@ class ClientLogs:
         for name, candidate in self.module.named_modules():
             if candidate is metric:
                 return name
-        raise ValueError(f"a {type(metric).__name__} was logged that is no attribute of {type(self.module).__name__}.")
+        raise ValueError(
+            f"A logged {type(metric).__name__} is not an attribute of {type(self.module).__name__}. Assign the metric "
+            "to an attribute in __init__."
+        )
 
     def own_values(self) -> Iterator[tuple[str, Tensor, LogEntry]]:
         """What the client whose turn it is has logged on steps last, by name; nothing if it is nobody's."""

@@ -156,8 +156,8 @@ class GroupEntries:
         written = {name for name, marks in hidden().items() if marks != hidden_before.get(name)} - replaced
         if self._are_shared and written:
             raise ValueError(
-                f"the optimizer {type(optimizer).__name__} keeps tensors in `{min(written)}`, outside of its `state`, "
-                "where the clients of a rank would share them: use another optimizer, or one client a rank."
+                f"The optimizer {type(optimizer).__name__} keeps tensors in `{min(written)}`, outside of its `state`, "
+                "so the clients of a rank would share them. Use another optimizer, or one client per rank."
             )
 
     def expect(self, number: int, own: Entries) -> None:

@@ -280,8 +280,8 @@ class OwnValues:
                 self._compare(*self._copies[name], client)
         if {id(part) for part in self._module.modules()} != self._modules:
             raise ValueError(
-                f"a training step of {type(self._module).__name__} has put a new module in the place of another, which "
-                "clients of a rank would share: copy its weights into the old one, with load_state_dict."
+                f"A training step of {type(self._module).__name__} replaced a submodule, so the clients of a rank "
+                "would share the new one. Copy its weights into the existing submodule with load_state_dict."
             )
         self._tensors = [place for place in self._tensors if place.name not in self.places]
         self._note(self._tensors_are_clean())
@@ -295,9 +295,8 @@ class OwnValues:
         if place.is_frozen and not self._copies_frozen:
             if old != new.double().sum():
                 raise ValueError(
-                    f"{name!r} has requires_grad=False, but a training step has changed it, so each client needs its "
-                    "own; there are too many frozen parameters to keep them apart. Put what changes into buffers, or "
-                    "train it."
+                    f"{name!r} has requires_grad=False, but a training step has changed it, and there are too many "
+                    "frozen parameters to keep a copy per client. Register it as a buffer, or make it trainable."
                 )
         elif equal(old, new):
             return

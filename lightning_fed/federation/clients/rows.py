@@ -185,8 +185,8 @@ class Rows:
                 if tensor.shape != view.shape:
                     raise ValueError(
                         f"{self.names[number]!r} had the shape {list(view.shape)} at the start of the fit, and was "
-                        f"given data of shape {list(tensor.shape)}, but the models of all clients have one shape: "
-                        "change layers before the fit."
+                        f"given data of shape {list(tensor.shape)}. All client models must keep the same shapes, so "
+                        "resize layers before the fit."
                     )
                 view.copy_(tensor.data)
                 tensor.data = view
@@ -276,8 +276,8 @@ def trainable_parameters(module: nn.Module, with_frozen: bool = False) -> dict[s
     lazy = [name for name, parameter in module.named_parameters() if is_lazy(parameter)]
     if lazy:
         raise ValueError(
-            f"{lazy[0]!r} of {type(module).__name__} is a lazy parameter, whose shape is known after a first forward "
-            "pass only, but all clients' rows are made before: run one forward pass in configure_model or __init__."
+            f"{lazy[0]!r} of {type(module).__name__} is a lazy parameter, but its shape is needed to allocate the "
+            "client models. To initialize it, run one forward pass in configure_model or __init__."
         )
     check_apart(module)
     parameters = {
@@ -292,15 +292,15 @@ def trainable_parameters(module: nn.Module, with_frozen: bool = False) -> dict[s
         )
     if found := [name for name, parameter in parameters.items() if parameter.is_complex()]:
         raise ValueError(
-            f"{found[0]!r} of {type(module).__name__} is {parameters[found[0]].dtype}, but a client's row has real "
-            "numbers: make it a real parameter of shape [..., 2], and take torch.view_as_complex of it in `forward`."
+            f"{found[0]!r} of {type(module).__name__} is {parameters[found[0]].dtype}, but complex parameters are not "
+            "supported. Use a real parameter of shape [..., 2], and call torch.view_as_complex on it in `forward`."
         )
     dtypes = {parameter.dtype for parameter in parameters.values()}
     if len(dtypes) > 1:
         raise ValueError(
-            f"the trainable parameters of {type(module).__name__} have several dtypes ({sorted(map(str, dtypes))}), "
-            "but a client's row is one vector: convert the module to one dtype (for example `module.float()`) and use "
-            "the Trainer's `precision` for mixed precision."
+            f"The trainable parameters of {type(module).__name__} have several dtypes ({sorted(map(str, dtypes))}), "
+            "so they cannot be flattened into one vector. Convert the module to one dtype (for example "
+            "`module.float()`) and use the Trainer's `precision` for mixed precision."
         )
     return parameters
 
@@ -317,8 +317,8 @@ def check_apart(module: nn.Module) -> None:
     for (_, stop, one), (start, _, other) in pairwise(places):
         if start < stop:
             raise ValueError(
-                f"{one!r} and {other!r} of {type(module).__name__} share memory (`b.weight.data = a.weight.data`), but "
-                "are two tensors, which a client's row would part: tie them by the parameter, `b.weight = a.weight`."
+                f"{one!r} and {other!r} of {type(module).__name__} share memory (`b.weight.data = a.weight.data`) but "
+                "are separate tensors, so flattening would untie them. Tie them with `b.weight = a.weight`."
             )
 
 
@@ -376,9 +376,9 @@ class ModuleBuffers:
             if current is not buffer and current is not None:
                 if current.shape != buffer.shape:
                     raise ValueError(
-                        f"the buffer {name!r} of {type(owner).__name__} had the shape {list(buffer.shape)} at the "
-                        f"start of the fit, and was replaced by one of shape {list(current.shape)}, but all clients "
-                        "have the same shapes: give it its final one, and count how much of it is filled."
+                        f"The buffer {name!r} of {type(owner).__name__} had the shape {list(buffer.shape)} at the "
+                        f"start of the fit, and was replaced by one of shape {list(current.shape)}. Buffer shapes "
+                        "must be fixed, so allocate the final shape and track how much of it is filled."
                     )
                 buffer.data.copy_(current)
                 owner._buffers[name] = buffer

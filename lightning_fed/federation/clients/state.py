@@ -118,9 +118,8 @@ class DeclaredState:
             like = home if self._present is None else home[: len(self._present)]
             if not isinstance(value, Tensor) or value.shape != like.shape:
                 raise ValueError(
-                    f"{type(self.algorithm).__name__}.{name} is own state of shape {list(like.shape)}, a row for each "
-                    f"client, but was set to {describe(value)}: keep its shape, or set the start of another one in "
-                    "initial_state."
+                    f"{type(self.algorithm).__name__}.{name} is per-client state of shape {list(like.shape)}, but was "
+                    f"set to {describe(value)}. Keep its shape, or define another shape in initial_state."
                 )
             if self._present is None:
                 home.copy_(value)
@@ -212,9 +211,8 @@ class DeclaredState:
         if lost:
             name = type(self.algorithm).__name__
             raise ValueError(
-                f"{name}.{lost[0]} holds a tensor as wide as a client's row that has changed since the set-up, but no "
-                f"checkpoint would have it: declare it in {name}.shared (equal on all ranks) or {name}.own (a row for "
-                "each client)."
+                f"{name}.{lost[0]} holds a model-sized tensor that has changed since setup, but would not be "
+                f"checkpointed. Declare it in {name}.shared (equal on all ranks) or {name}.own (one row per client)."
             )
 
     def _undeclared(self) -> Iterator[tuple[str, Tensor]]:
@@ -248,8 +246,8 @@ def check_names(kind: type, names: Sequence[str]) -> None:
             raise ValueError(f"{kind.__name__} declares {name!r} twice among `shared` and `own`: choose one of them.")
         if hasattr(kind, name) and not isinstance(getattr(kind, name), property):
             raise ValueError(
-                f"{kind.__name__} declares {name!r} as its state, but that is the name of something else in the class "
-                f"({type(getattr(kind, name)).__name__}): choose another name."
+                f"{kind.__name__} declares {name!r} as its state, but the class already has an attribute of that name "
+                f"({type(getattr(kind, name)).__name__}). Choose another name."
             )
 
 

@@ -231,7 +231,7 @@ class ElasticServer:
         step, (vector,), ranks = step_of(message), message.tensors, message.header["ranks"]
         are_ranks = all(type(rank) is int and 0 <= rank < self.network.num_ranks for rank in ranks)
         if not are_ranks or not are_alike(vector, self._likes.get(step[1], vector)):
-            raise ValueError("it is no average of this model")
+            raise ValueError("the received average does not match this model")
         is_obeyed = self._obeyed in (message.sender, self.network.rank)
         if (is_obeyed or message.sender in self._wanted_from) and self.held(step) is None:
             self._averages[step[1]] = Average(step[0], ranks, vector)

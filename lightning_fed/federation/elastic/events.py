@@ -82,7 +82,7 @@ class PeerEvents(threading.Thread):
             met = self.changed.wait_for(lambda: self.failure is not None or condition(), timeout)
         if self.failure is not None:
             raise RuntimeError(
-                f"rank {self.network.rank} cannot go on without its peers: {self.failure}"
+                f"rank {self.network.rank} cannot continue without its peers: {self.failure}"
             ) from self.failure
         return met
 

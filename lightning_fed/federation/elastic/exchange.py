@@ -83,8 +83,8 @@ class ElasticExchange(Exchange):
     def keep_time(self, clock: VirtualClock | None, seed: int) -> None:
         if clock is not None:
             raise ValueError(
-                "a virtual clock counts simulated time, but with on_peer_loss='drop' ranks live and die in real time: "
-                "leave the clock out, or use on_peer_loss='raise'."
+                "A virtual clock is not supported with on_peer_loss='drop', which detects failures in real time. "
+                "Remove the clock, or use on_peer_loss='raise'."
             )
 
     def sum(self, tensor: Tensor) -> Tensor:
@@ -103,7 +103,9 @@ class ElasticExchange(Exchange):
         Raises:
             ValueError: always.
         """
-        raise ValueError("compressed messages need all ranks to live: use on_peer_loss='raise', or no compressor.")
+        raise ValueError(
+            "Compressed messages do not support fault tolerance. Remove the compressor, or use on_peer_loss='raise'."
+        )
 
     def pair_(self, rows_CP: Tensor, pairs: Sequence[tuple[int, int]], a: float = 0.5) -> None:
         """Refused: only :meth:`mix_` settles with the other rank whether an exchange has taken place.
@@ -111,7 +113,9 @@ class ElasticExchange(Exchange):
         Raises:
             ValueError: always.
         """
-        raise ValueError("pairs need all ranks to live: use on_peer_loss='raise', or mix_.")
+        raise ValueError(
+            "Pairwise exchange does not support fault tolerance. Call mix_ instead, or use on_peer_loss='raise'."
+        )
 
     # ------------------------------------------------------------------------------------------------------- gossip
 
@@ -164,7 +168,7 @@ class ElasticExchange(Exchange):
             for peer in messages.keys() - looked_at:
                 looked_at.add(peer)
                 if not self._are_rows(messages[peer], plan, rows_CP):
-                    self.network.signatures.refuse(f"rows of rank {peer} that are none of the model")
+                    self.network.signatures.refuse(f"parameters from rank {peer} that do not match the model")
                     refused.add(peer)
             for peer in sorted(waiting & news):
                 happened = self._pair(peer).settle(
@@ -210,7 +214,10 @@ class ElasticExchange(Exchange):
             realised[:, sorted(excluded)] = 0
             for client in sorted(excluded.intersection(mine)):
                 if not realised[client].any():
-                    raise RuntimeError(f"client {client} is not finite and has no neighbour from which to start again.")
+                    raise RuntimeError(
+                        f"The model of client {client} is not finite, and it has no neighbor to restart from. Lower "
+                        "the learning rate or clip gradients."
+                    )
                 realised[client] /= realised[client].sum()
             realised[np.diag_indices_from(realised)] += weights_NN.sum(axis=1) - realised.sum(axis=1)
             self._realised[key] = weights_NN, realised

@@ -63,7 +63,8 @@ class LeadersModel:
                 if newest := self.newest():
                     return newest
                 warnings.warn(
-                    "the other ranks are gone, so the model of this one is the mean of its own clients.", stacklevel=2
+                    "The other ranks are unreachable, so this rank's model is the mean of its own clients.",
+                    stacklevel=2,
                 )
                 return self.mine()
             else:
@@ -83,7 +84,7 @@ class LeadersModel:
     def _on_model(self, message: Received) -> None:
         mine = self.mine()
         if len(message.tensors) != len(mine) or not all(map(are_alike, message.tensors, mine)):
-            raise ValueError("it is another model, or not finite")
+            raise ValueError("the received model does not match this one, or is not finite")
         if (results := message.header["results"]) is not None:
             self.results = checked(results)
             self._last = message.tensors
@@ -97,5 +98,5 @@ def checked(results: Any) -> dict[str, Any]:
         TypeError: if it is not of the kinds that :attr:`LeadersModel.results` has.
     """
     if not isinstance(results, dict) or not all(isinstance(value, (float, str)) for value in results.values()):
-        raise TypeError("no results of a fit")
+        raise TypeError("invalid fit results")
     return results

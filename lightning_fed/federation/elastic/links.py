@@ -107,10 +107,10 @@ def pack(header: dict[str, Any], tensors: Sequence[Tensor]) -> Parcel:
     kinds = []
     for tensor in tensors:
         if (name := str(tensor.dtype).removeprefix("torch.")) not in DTYPES:
-            raise TypeError(f"a tensor of {tensor.dtype} cannot be sent; can be: {', '.join(DTYPES)}.")
+            raise TypeError(f"A tensor of {tensor.dtype} cannot be sent. Use one of {', '.join(DTYPES)}.")
         kinds.append([name, list(tensor.shape)])
     if not isinstance(header, dict):
-        raise TypeError(f"a header must be a dict that JSON can hold, not {type(header).__name__}.")
+        raise TypeError(f"a header must be a JSON-serializable dict, not {type(header).__name__}.")
     text = bytearray(json.dumps({"header": header, "tensors": kinds}).encode())
     copies = [torch.empty(tensor.shape, dtype=tensor.dtype).copy_(tensor.detach()) for tensor in tensors]
     return Parcel(torch.frombuffer(text, dtype=torch.uint8), copies)
@@ -132,13 +132,13 @@ def unpack(text: bytes, most_bytes: float) -> tuple[dict[str, Any], list[Tensor]
         if not isinstance(header, dict):
             raise TypeError(f"a header of type {type(header).__name__}")
         if not all(type(size) is int and size >= 0 for _, shape in kinds for size in shape):
-            raise TypeError("shapes that no tensor has")
+            raise TypeError("invalid tensor shapes")
         sizes = [max(math.prod(shape) * DTYPES[name].itemsize, SMALLEST_TENSOR) for name, shape in kinds]
         if sum(sizes) > most_bytes:
-            raise ValueError(f"{sum(sizes)} bytes of tensors, where {most_bytes} are the most that a rank sends")
+            raise ValueError(f"{sum(sizes)} bytes of tensors exceed the limit of {most_bytes}")
         return header, [torch.empty(shape, dtype=DTYPES[name]) for name, shape in kinds]
     except (ValueError, KeyError, TypeError, RuntimeError) as error:
-        raise ValueError(f"refused a message that is not what links carry: {error}") from error
+        raise ValueError(f"refused a malformed message: {error}") from error
 
 
 def are_alike(vector: Tensor, like: Tensor) -> bool:
@@ -293,7 +293,7 @@ class Link:
         parts = [_bytes_of(tensor) for tensor in tensors]
         _wait([self._group.recv([part], self._other, DATA) for part in parts if part.numel()], deadline)
         if self._digest(parts) != whole[:start]:
-            raise ValueError("refused tensors that are not those that were signed.")
+            raise ValueError("refused tensors that do not match their signature.")
         _wait([self._group.send([torch.ones(1, dtype=torch.uint8)], self._other, ACKNOWLEDGEMENT)], deadline)
         return header, tensors
 

@@ -66,7 +66,7 @@ class PeerMail:
         kind, step = message.header["kind"], step_of(message)
         waiting = [key for key in self.messages if key[0] == kind and message.sender in self.messages[key]]
         if len(waiting) >= MOST_STEPS and (kind, step) not in waiting:
-            raise ValueError(f"{MOST_STEPS} steps before {step} wait already")
+            raise ValueError(f"{MOST_STEPS} steps before {step} are already queued")
         self.messages.setdefault((kind, step), {})[message.sender] = message
 
     def beyond(self, kind: str, step: Step) -> set[int]:
@@ -175,5 +175,5 @@ def read_entry(value: Any) -> Entry:
     """
     (round, number), state, (last_round, last_number) = value
     if not all(type(part) is int for part in (round, number, last_round, last_number)) or not isinstance(state, str):
-        raise ValueError(f"{value!r} is no entry of a pair of ranks")
+        raise ValueError(f"{value!r} is not a valid entry for a pair of ranks")
     return (round, number), state, (last_round, last_number)

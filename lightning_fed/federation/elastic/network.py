@@ -135,7 +135,7 @@ class PeerNetwork:
         """
         self._check(rank)
         if not isinstance(header, dict):
-            raise TypeError(f"a header must be a dict that JSON can hold, not {type(header).__name__}.")
+            raise TypeError(f"a header must be a JSON-serializable dict, not {type(header).__name__}.")
         text = json.dumps({"kind": "note", "sender": self.rank, "header": header})
         if rank == self.rank:
             self.inbox.put(Received(rank, json.loads(text)["header"], []))
@@ -332,7 +332,7 @@ class PeerNetwork:
                     if (mail := self.signatures.open_note(signed, place)) is not None:
                         self._handle(json.loads(mail))
                 except (AttributeError, KeyError, RecursionError, TypeError, ValueError) as error:
-                    self.signatures.refuse(f"a note that no rank writes: {error!r}")
+                    self.signatures.refuse(f"a malformed control message: {error!r}")
         except RuntimeError as error:
             if not self._closed:
                 logger.warning("rank %d has lost the store: %s", self.rank, error)
@@ -370,4 +370,4 @@ class PeerNetwork:
             case "stop":
                 pass  # the network is closed
             case unknown:
-                raise ValueError(f"a note of kind {unknown!r}")
+                raise ValueError(f"a control message of unknown kind {unknown!r}")

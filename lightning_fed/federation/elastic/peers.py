@@ -46,14 +46,14 @@ class Peers:
         address = store_address()
         if address is None:
             raise RuntimeError(
-                "on_peer_loss='drop' needs a store that outlives every rank, and whatever started this rank has none: "
-                "start with `lightning-fed launch`, with torchrun, or with plain `python` (start_method='popen'), or "
-                f"set {STORE_VARIABLE} to the host:port of a store."
+                "on_peer_loss='drop' needs a store that outlives every rank, but this launcher provides none. Start "
+                "with `lightning-fed launch`, with torchrun, or with plain `python` (start_method='popen'), or set "
+                f"{STORE_VARIABLE} to the host:port of a store."
             )
         if not (secret_of_run() or is_loopback(address[0])):
             rank_zero_warn(
-                f"whoever reaches {address[0]}:{address[1]} can take part in this run: set {SECRET_VARIABLE} on all "
-                "machines (docs/guides/security.md)."
+                f"Anyone who can reach {address[0]}:{address[1]} can take part in this run. To authenticate peers, "
+                f"set {SECRET_VARIABLE} on all machines (docs/guides/security.md)."
             )
         self.network = PeerNetwork(
             *address,
@@ -96,8 +96,8 @@ class Peers:
         start = self.network.store.value("start", lambda digest: bytes.fromhex(digest).hex())
         if start.compare_set(None, mine) != mine:
             self.refuse(
-                f"rank {self.network.rank} has another initial model than the rank that was first, but clients start "
-                "from a common one: call seed_everything(...) before the module is made, and resume from one ckpt_path."
+                f"rank {self.network.rank} has a different initial model from the first rank. Call "
+                "seed_everything(...) before creating the module, and use the same ckpt_path on all ranks."
             )
 
     def require_equal_round(self, round: int) -> None:
@@ -109,8 +109,9 @@ class Peers:
         first = self.network.store.value("first round", integer(0, MOST_COUNT)).compare_set(None, round)
         if first != round:
             self.refuse(
-                f"rank {self.network.rank} would begin in round {round}, another one in round {first}, as after a fit "
-                "that was stopped early: go on with a new Trainer and strategy, and the same ckpt_path on all ranks."
+                f"rank {self.network.rank} would begin in round {round}, but another rank in round {first}, which can "
+                "happen after a fit was stopped early. Use a new Trainer and strategy, and the same ckpt_path on all "
+                "ranks."
             )
 
     def refuse(self, why: str) -> NoReturn:
@@ -137,7 +138,8 @@ class Peers:
             if time.monotonic() > deadline:
                 # Said by each of them: rank 0 may be the one that is missing.
                 warnings.warn(
-                    f"only {started} of {self.network.num_ranks} ranks have started; going on with those.", stacklevel=2
+                    f"Only {started} of {self.network.num_ranks} ranks have started. Continuing without the others.",
+                    stacklevel=2,
                 )
                 return
             time.sleep(LOOK_INTERVAL)

@@ -49,14 +49,14 @@ def secret_of_run() -> bytes:
     try:
         secret = (Path(path).read_text() if path else secret).strip()
     except UnicodeDecodeError:
-        raise ValueError(f"{source} holds bytes that are no text: write it by `openssl rand -hex 32`.") from None
+        raise ValueError(f"{source} is not valid text. Generate a secret with `openssl rand -hex 32`.") from None
     except OSError as error:
         # Not its name, which may be a secret in the wrong variable.
         raise ValueError(f"the file that {SECRET_FILE_VARIABLE} names cannot be read: {error.strerror}.") from None
     if (secret or path) and len(secret) < SHORTEST_SECRET:
         raise ValueError(
-            f"{source} holds {len(secret)} characters, which can be guessed: use {SHORTEST_SECRET} or more, such as "
-            "those of `openssl rand -hex 32`."
+            f"{source} holds {len(secret)} characters, which is too short for a secret. Use {SHORTEST_SECRET} or "
+            "more, for example from `openssl rand -hex 32`."
         )
     return secret.encode()
 
@@ -100,7 +100,9 @@ class Signatures:
     def refuse(self, why: str) -> None:
         """Count something that was ignored, and warn of the first."""
         self.refused += 1
-        (logger.debug if self.refused > 1 else logger.warning)("ignored what a stranger may have sent: %s", why)
+        (logger.debug if self.refused > 1 else logger.warning)(
+            "ignored data that may come from an unauthenticated peer: %s", why
+        )
 
     def sign_note(self, text: str, place: str) -> bytes:
         """The same for a note that counts once."""
@@ -116,7 +118,7 @@ class Signatures:
             del self._seen[next(iter(self._seen))]
         newest = max(seen, default=mine)
         if mine in seen or mine < newest - LATEST_NOTE:
-            self.refuse(f"a copy of a note: {place}")
+            self.refuse(f"a replayed control message: {place}")
             return None
         seen.add(mine)
         if len(seen) > 2 * LATEST_NOTE:
@@ -144,7 +146,7 @@ def integer(lowest: int, highest: float) -> Callable[[Any], int]:
 
     def read(value: Any) -> int:
         if type(value) is not int or not lowest <= value <= highest:
-            raise ValueError(f"{value!r} is no integer from {lowest} to {highest}")
+            raise ValueError(f"{value!r} is not an integer from {lowest} to {highest}")
         return value
 
     return read
@@ -172,8 +174,8 @@ def asking_store() -> Iterator[None]:
         yield
     except dist.DistError as error:
         raise RuntimeError(
-            "the store of the federation is gone, without which ranks cannot meet: start all of them again, with "
-            f"ckpt_path (docs/guides/fault-tolerance.md). It said: {first_line(error)}"
+            "the store of the federation is gone, so ranks cannot connect. Restart all ranks with ckpt_path "
+            f"(docs/guides/fault-tolerance.md). Cause: {first_line(error)}"
         ) from error
 
 
@@ -208,8 +210,8 @@ class SignedStore:
         mine = self._signatures.sign(b"secret", "secret")
         if self.client.compare_set("secret", b"", mine or b"none") != (mine or b"none"):
             raise ValueError(
-                f"the other ranks have another secret than this one: set {SECRET_VARIABLE} (or {SECRET_FILE_VARIABLE}) "
-                "to the same on all machines, or on none."
+                f"The other ranks use a different secret. Set {SECRET_VARIABLE} (or {SECRET_FILE_VARIABLE}) to the "
+                "same value on all machines, or on none."
             )
 
     def value(self, key: str, read: Callable[[Any], T]) -> SharedValue[T]:
@@ -274,7 +276,7 @@ class SharedValue(Generic[T]):
                     self._last = found
                     return value
             except (RecursionError, TypeError, ValueError) as error:
-                self._signatures.refuse(f"no value of {self._key}: {error}")
+                self._signatures.refuse(f"an invalid value of {self._key}: {error}")
             self._client.compare_set(self._key, found, self._last)
         return None
 

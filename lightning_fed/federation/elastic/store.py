@@ -67,7 +67,7 @@ def connect_store(host: str, port: int, timeout: float) -> dist.TCPStore:
     try:
         return dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeout))
     except RuntimeError as error:
-        raise ConnectionError(f"no store of a federation can be reached at {host}:{port}: {error}") from error
+        raise ConnectionError(f"Cannot reach the federation's store at {host}:{port}: {error}") from error
 
 
 def next_fit_name(host: str, port: int, rank: int) -> str:

@@ -119,5 +119,5 @@ def read_leading(value: Any, num_ranks: int) -> Leading:
     """
     leader, has_ended = value
     if type(leader) is not int or not 0 <= leader < num_ranks or type(has_ended) is not bool:
-        raise ValueError(f"{value!r} does not tell which of {num_ranks} ranks leads")
+        raise ValueError(f"{value!r} does not identify a leader among {num_ranks} ranks")
     return leader, has_ended

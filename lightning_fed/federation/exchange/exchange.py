@@ -206,7 +206,9 @@ class Exchange(ABC):
         """
         clients = [client for pair in pairs for client in pair]
         if len(set(clients)) < len(clients):
-            raise ValueError(f"pairs={list(pairs)} has a client twice: who should meet several others needs mix_.")
+            raise ValueError(
+                f"pairs={list(pairs)} has a client twice. Use mix_ to average a client with several others."
+            )
         plan = plan_pairs(pairs, self.layout, self.host, rows_CP)
         rows = dict(zip(plan.columns, self._trade(rows_CP, plan)))
         rows |= {client: rows_CP[client - self.clients.start].clone() for client in clients if client in self.clients}
@@ -281,8 +283,8 @@ class Exchange(ABC):
         """
         if masks_CP.shape != rows_CP.shape:
             raise ValueError(
-                f"masks of shape {list(masks_CP.shape)} for rows of shape {list(rows_CP.shape)}: a mask has an entry "
-                "for each number of a client's row."
+                f"Got masks of shape {list(masks_CP.shape)} for rows of shape {list(rows_CP.shape)}. Pass one mask "
+                "entry per element of each row."
             )
         sent = self.gather_rows(masks_CP.sum(dim=1).cpu().numpy()) * (weights_N != 0) * rows_CP.element_size()
         self.sent_bytes += sent.astype(np.int64)
@@ -391,11 +393,14 @@ class Exchange(ABC):
         if key not in self._plans:
             if not isinstance(weights_NN, np.ndarray):
                 raise TypeError(
-                    f"a mixing matrix is a {type(weights_NN).__name__}, but it must be a NumPy array: make it once by "
-                    "np.asarray(W), and pass the same one in each round."
+                    f"The mixing matrix is a {type(weights_NN).__name__}, but it must be a NumPy array. Convert it "
+                    "once with np.asarray(W), and pass the same array in each round."
                 )
             if weights_NN.shape != (self.layout.num_clients,) * 2:
-                raise ValueError(f"a mixing matrix of shape {weights_NN.shape} for {self.layout.num_clients} clients.")
+                raise ValueError(
+                    f"Got a mixing matrix of shape {weights_NN.shape} for {self.layout.num_clients} clients. Pass one "
+                    "row and one column per client."
+                )
             # The array is kept beside its plan, so that its id cannot be given to another array meanwhile.
             self._plans[key] = weights_NN, plan_mixing(weights_NN, self.layout, self.host, rows_CP)
             if len(self._plans) > CACHED_MATRICES:

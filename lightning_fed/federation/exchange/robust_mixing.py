@@ -92,7 +92,7 @@ def combined_row(rule: RobustMix, rows_CP: Tensor, weights_N: np.ndarray, exchan
         ValueError: if there are too few rows.
     """
     members = np.flatnonzero(weights_N)
-    rule.check(len(members), "let more clients take part in a round, or expect fewer hostile ones")
+    rule.check(len(members), "sample more clients per round, or lower the assumed number of Byzantine clients")
     gathering = Gathering(members, weights_N[members] / weights_N[members].sum(), [SERVER])
     result = rows_CP.new_empty(rows_CP.shape[1])
     for columns, vectors in combined(rule, [gathering], key, partial(uploaded, rows_CP, members, exchange)):
@@ -121,7 +121,10 @@ def robust_mix_(rule: RobustMix, rows_CP: Tensor, weights_NN: np.ndarray, exchan
     """
     support = support_of(weights_NN)
     if (heard := support.sum(axis=1)).max() > 1:
-        rule.check(int(heard[heard > 1].min()), "use a topology of larger degree, or expect fewer hostile neighbours")
+        rule.check(
+            int(heard[heard > 1].min()),
+            "use a topology of larger degree, or lower the assumed number of Byzantine neighbors",
+        )
     exchange.sent_bytes += (support.sum(axis=0) - 1) * rows_CP.shape[1] * rows_CP.element_size()
     if exchange.clock is not None and (message_bytes := exchange.message_bytes(rows_CP)):
         exchange.clock.mixed(weights_NN != 0, message_bytes)

@@ -74,15 +74,15 @@ class AlwaysOn(Availability):
 
 
 class RandomChurn(Availability):
-    """Clients come and go independently; everybody is online at the start.
+    """Clients go offline and return independently; all are online at the start.
 
     Periods are geometric (rounds) or exponential (seconds), so that in the long run a client is online for a share
     ``return_rate / (crash_rate + return_rate)`` of the time.
 
     Args:
-        crash_rate: probability that an online client goes away before a round, or its rate per second; 0: nobody goes.
-        return_rate: the same for an offline client's return; 0: nobody comes back.
-        leave_fraction: share of the departures that say goodbye; by default all of them are crashes.
+        crash_rate: probability per round, or rate per second, at which an online client goes offline.
+        return_rate: probability per round, or rate per second, at which an offline client returns.
+        leave_fraction: fraction of departures that are announced; by default all are crashes.
         unit: whether the rates are per round or per second.
 
     Raises:
@@ -134,14 +134,14 @@ class RandomChurn(Availability):
 
 
 class AvailabilityTrace(Availability):
-    """Recorded online times: a CSV file with the header ``client,from,to`` and one line an interval ``[from, to)``.
+    """Recorded availability: a CSV file with the header ``client,from,to`` and one interval ``[from, to)`` per line.
 
-    Intervals that overlap or touch are one. A client without a line is offline throughout. Going offline is a crash:
-    devices in traces do not say goodbye. What lies before the start (round 1, or second 0) has happened by then.
+    Overlapping or adjacent intervals are merged. A client without a line is always offline. Going offline counts as a
+    crash. Events before round 1, or second 0, determine the initial state.
 
     Args:
-        path: of the file. ``inf`` in the column ``to`` means for ever.
-        unit: what ``from`` and ``to`` count.
+        path: path of the CSV file. ``inf`` in the column ``to`` means that the client stays online.
+        unit: the unit of ``from`` and ``to``.
     """
 
     def __init__(self, path: str, unit: Unit = "seconds") -> None:
@@ -183,14 +183,14 @@ class AvailabilityTrace(Availability):
 
 
 class MembershipSchedule(Availability):
-    """Who joins, leaves and crashes in which round, written down.
+    """A fixed schedule of client joins, departures and crashes.
 
     A client whose first change is a join is absent at the start, all others are present.
 
     Args:
-        joins: for a round (from 1), the clients that come online just before it.
-        leaves: the same for those that say goodbye.
-        crashes: the same for those that fall silent.
+        joins: maps a round (counted from 1) to the clients that come online just before it.
+        leaves: maps a round to the clients that announce their departure.
+        crashes: maps a round to the clients that fail without notice.
 
     Raises:
         ValueError: if the changes of a client contradict each other, or a round or client is out of range.
@@ -258,7 +258,7 @@ def by_round(setting: str, clients_of_round: dict[int, list[int]] | None) -> dic
         check_kinds((list, tuple), **{f"{setting}[{key}]": clients})
         wrong = [client for client in clients if not str(client).isdecimal()]
         if wrong:
-            raise ValueError(f"{setting}: {wrong} of round {key} must be numbers of clients, counted from 0.")
+            raise ValueError(f"{setting}: {wrong} of round {key} must be client indices, counted from 0.")
         rounds[int(key)] = [int(client) for client in clients]
     return rounds
 

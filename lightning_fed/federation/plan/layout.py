@@ -33,10 +33,9 @@ class Layout:
             )
         if self.num_clients < self.num_hosts:
             raise ValueError(
-                f"num_clients={self.num_clients} is smaller than the {self.num_hosts} hosts "
-                f"({self.num_ranks} ranks / ranks_per_client={self.ranks_per_client}), so some ranks would idle for "
-                "ever: raise `num_clients`, lower `devices`, or let several ranks train one client "
-                "(`ranks_per_client`)."
+                f"num_clients={self.num_clients} is smaller than the {self.num_hosts} hosts ({self.num_ranks} ranks / "
+                f"ranks_per_client={self.ranks_per_client}), so some ranks would have no client. Raise `num_clients`, "
+                "lower `devices`, or let several ranks train one client (`ranks_per_client`)."
             )
 
     @property

@@ -119,8 +119,8 @@ def client_shards(dataset: Dataset[Any], num_clients: int, seed: int) -> list[np
     if indices is None:
         size = len(dataset)  # type: ignore[arg-type]
         rank_zero_info(
-            f"{type(dataset).__name__} does not know its clients (no `client_indices`): its {size} samples are split "
-            f"IID over {num_clients} clients. Use a ClientDataModule with a partitioner for another split."
+            f"{type(dataset).__name__} is not partitioned (no `client_indices`): its {size} samples are split IID "
+            f"over {num_clients} clients. Use a ClientDataModule with a partitioner for another split."
         )
         # Sorted, so that one client alone, or a loader that does not shuffle, keeps the order of the data.
         return [part.sort().values.numpy() for part in permutation(size, Stream.SPLIT, seed).tensor_split(num_clients)]
@@ -208,9 +208,9 @@ def batching_of(loader: DataLoader[Any]) -> tuple[int, bool, bool]:
     own = [name for name, of_torch in OF_TORCH.items() if getattr(type(loader), name) is not of_torch]
     if own:
         raise ValueError(
-            f"the training loader is a {type(loader).__name__} with {own[0]} of its own, but minibatches are drawn "
-            "client by client, by a loader that is made anew: change samples in the dataset or in collate_fn, and "
-            "batches in the module's on_after_batch_transfer."
+            f"The training loader is a {type(loader).__name__} that overrides {own[0]}, which would be lost when the "
+            "loader is rebuilt for the clients. Transform samples in the dataset or in collate_fn, and batches in the "
+            "module's on_after_batch_transfer."
         )
     if isinstance(loader.dataset, IterableDataset):
         raise ValueError(
@@ -219,8 +219,9 @@ def batching_of(loader: DataLoader[Any]) -> tuple[int, bool, bool]:
         )
     if loader.batch_size is None:
         raise ValueError(
-            f"the training DataLoader has batch_size=None or a batch_sampler of its own "
-            f"({type(loader.batch_sampler).__name__}), but minibatches must be cut per client: give it a `batch_size`."
+            "The training DataLoader has batch_size=None or a custom batch_sampler "
+            f"({type(loader.batch_sampler).__name__}), but the strategy builds the minibatches of each client. Set "
+            "`batch_size` instead."
         )
     sampler = loader.sampler
     if isinstance(sampler, ClientSampler):
@@ -236,8 +237,8 @@ def batching_of(loader: DataLoader[Any]) -> tuple[int, bool, bool]:
     size, known = len(loader.dataset), len(sampler.data_source)  # type: ignore[arg-type,attr-defined]
     if known != size:
         raise ValueError(
-            f"the training DataLoader's {type(sampler).__name__} goes through {known} samples, but the dataset has "
-            f"{size}: take a torch.utils.data.Subset of it."
+            f"The training DataLoader's {type(sampler).__name__} covers {known} samples, but the dataset has {size}. "
+            "Use torch.utils.data.Subset to train on part of a dataset."
         )
     if isinstance(sampler, RandomSampler) and (sampler.replacement or sampler.num_samples != size):
         raise ValueError(

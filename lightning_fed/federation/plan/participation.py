@@ -56,7 +56,7 @@ class Participation(ABC):
 
     def cohort(self, round: int, num_clients: int, seed: int) -> np.ndarray:
         """The sorted clients of one round, int64 ``[cohort_size]``."""
-        raise NotImplementedError(f"{type(self).__name__} names no cohort: write `cohort`, or `choose`")
+        raise NotImplementedError(f"{type(self).__name__} does not select a cohort. Implement `cohort` or `choose`.")
 
     def turns(self, round: int, cohort: np.ndarray) -> Sequence[int]:
         """How many turns each client of the cohort takes in a round: how often it does its local work; by default 1."""

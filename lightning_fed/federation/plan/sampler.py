@@ -121,7 +121,7 @@ class ClientBatchSampler(Sampler[JointBatch]):
         if self._turns_in is not None or (
             len(counts) > 1 and not (self.foresees and self._everybody_trains(self.next_position()[0]))
         ):
-            raise TypeError("rounds have different numbers of joint steps, because cohorts and shard sizes differ")
+            raise TypeError("rounds have different numbers of Trainer steps, because cohorts and shard sizes differ")
         return self.rounds_per_epoch * self.work.phases * self._whole_steps(max(counts))
 
     def _everybody_trains(self, round: int) -> bool:

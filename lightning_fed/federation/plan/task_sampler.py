@@ -37,4 +37,4 @@ class TaskSampler(ClientBatchSampler):
         yield JointBatch(round, index, True, [])
 
     def __len__(self) -> int:
-        raise TypeError("how many joint steps a round has is not known beforehand")
+        raise TypeError("the number of Trainer steps per round is not known in advance")

@@ -34,10 +34,10 @@ class Distribution(ABC):
 
 
 class Constant(Distribution):
-    """The same value everywhere.
+    """The same value for every client or link.
 
     Args:
-        value: at least 0.
+        value: the constant, at least 0.
 
     Raises:
         ValueError: for a negative value.
@@ -52,7 +52,7 @@ class Constant(Distribution):
 
 
 class Uniform(Distribution):
-    """Any value of an interval.
+    """A uniform distribution on an interval.
 
     Args:
         low: the smallest value, at least 0.
@@ -74,10 +74,10 @@ class Uniform(Distribution):
 
 
 class LogNormal(Distribution):
-    """A value whose logarithm is normal: most are near the median, some are many times larger.
+    """A log-normal distribution: most values are near the median, and a few are many times larger.
 
     Args:
-        median: above 0.
+        median: the median of the distribution, above 0.
         sigma: standard deviation of the natural logarithm; two thirds of the values are within a factor
             ``exp(sigma)`` of the median.
 
@@ -96,28 +96,27 @@ class LogNormal(Distribution):
 
 
 class VirtualClock:
-    """What local steps and transfers would take, and each client's own time in the run.
+    """Simulates the duration of local steps and transfers, and tracks the virtual time of each client.
 
-    A message from i to j takes ``latency[i, j] + bytes / min(upload[i], download[j])``. What a client sends at once
-    shares its upload: to k neighbours k rows, each at ``upload[i] / k``. What it sends later waits until that is
-    through. Sending does not keep it from going on, and what it receives at once does not share its download. A
-    (virtual) server has unlimited bandwidth; its latency from and to a client is drawn like any other, or, with
-    ``latency_csv``, the mean of that client's latencies.
+    A message from i to j takes ``latency[i, j] + bytes / min(upload[i], download[j])``. A client's k concurrent uploads
+    each run at ``upload[i] / k``, and later ones queue. Sending does not block the client, and concurrent downloads do
+    not share bandwidth. The server has unlimited bandwidth. Its latency to and from a client is sampled like any other
+    or, with ``latency_csv``, is the mean of that client's latencies.
 
     Args:
-        seconds_per_step: of one optimizer step of a client; by default 0.1.
-        latency: seconds on the way of a message, for each ordered pair; by default 0.05.
-        bandwidth: bytes per second, of a client's upload and its download alike; ``inf`` is unlimited; by default
-            12.5e6 (100 Mbit/s). The defaults are round numbers of no paper.
-        devices_csv: a file with the columns ``client,seconds_per_step,upload,download``, one line a client, instead of
-            ``seconds_per_step`` and ``bandwidth``.
+        seconds_per_step: duration of one local optimizer step; by default 0.1.
+        latency: message delay in seconds for each ordered pair of clients; by default 0.05.
+        bandwidth: a client's upload and download speed in bytes per second; ``inf`` is unlimited; by default 12.5e6
+            (100 Mbit/s). The defaults are not taken from a paper.
+        devices_csv: a file with the columns ``client,seconds_per_step,upload,download``, one line per client, instead
+            of ``seconds_per_step`` and ``bandwidth``.
         latency_csv: a file with the columns ``from,to,seconds``, instead of ``latency``; one direction of a pair
             stands for both, if the other has no line.
 
     Attributes:
         now: float64 ``[N]``, each client's own time.
-        server_now: the server's.
-        training_seconds: local steps of all clients, added up: the *training resources* that a run uses.
+        server_now: the server's virtual time.
+        training_seconds: total duration of all clients' local steps, the *training resources* of a run.
 
     Raises:
         ValueError: if a quantity is given twice, or is out of range; files are read, and checked, at set-up.
@@ -137,7 +136,7 @@ class VirtualClock:
             ("latency", latency, "latency_csv", latency_csv),
         ):
             if value is not None and path is not None:
-                raise ValueError(f"{name} and {file_name}={path!r} both say the same: give one of them.")
+                raise ValueError(f"{name} and {file_name}={path!r} set the same quantity. Pass only one of them.")
         check_paths(**given(devices_csv=devices_csv, latency_csv=latency_csv))
         self.seconds_per_step = as_distribution("seconds_per_step", seconds_per_step, SECONDS_PER_STEP, "[0, inf)")
         self.latency = as_distribution("latency", latency, LATENCY, "[0, inf)")
@@ -155,10 +154,10 @@ class VirtualClock:
     # ------------------------------------------------------------------------------------------------------- set-up
 
     def bind(self, num_clients: int, seed: int) -> None:
-        """Draw or read what is fixed for each client and pair, and begin at 0; nothing happens the second time.
+        """Sample or read the client and link speeds, and start at time 0. Repeated calls have no effect.
 
         Raises:
-            ValueError: naming the file and line, or the setting, that does not fit.
+            ValueError: if a setting or a line of a file is invalid.
         """
         if self._bound == (num_clients, seed):
             return
@@ -208,15 +207,15 @@ class VirtualClock:
         return float(self._seconds_per_step[client]) * local_steps
 
     def transfer_seconds(self, sender: int, receiver: int, num_bytes: int) -> float:
-        """Seconds until a message between two clients has arrived, if its sender sends nothing else; 0 to oneself."""
+        """Seconds for a message between two clients without concurrent uploads; 0 from a client to itself."""
         return float(self._transfer(np.array(sender), np.array(receiver), num_bytes))
 
     def download_seconds(self, client: int, num_bytes: int) -> float:
-        """Seconds until a client has a message of the server."""
+        """Seconds for a message from the server to a client."""
         return self.transfer_seconds(len(self.now), client, num_bytes)
 
     def upload_seconds(self, client: int, num_bytes: int) -> float:
-        """Seconds until the server has a message of a client."""
+        """Seconds for a message from a client to the server."""
         return self.transfer_seconds(client, len(self.now), num_bytes)
 
     def _transfer(self, senders: np.ndarray, receivers: np.ndarray, num_bytes: int | np.ndarray) -> np.ndarray:
@@ -225,39 +224,39 @@ class VirtualClock:
 
     @property
     def elapsed(self) -> float:
-        """Seconds since the start, of whoever is furthest on."""
+        """The latest virtual time of any participant, in seconds."""
         return float(max(self.now.max(), self.server_now))
 
     # ------------------------------------------------------------------------------------------------ what happens
 
     def local_work(self, clients: np.ndarray, local_steps: Sequence[int] | np.ndarray) -> None:
-        """Clients take optimizer steps, each its own number of them.
+        """Advance each client's time by the duration of its local steps.
 
         Args:
-            clients: int64 ``[cohort]``.
-            local_steps: ``[cohort]``, in the order of ``clients``.
+            clients: client indices, int64 ``[cohort]``.
+            local_steps: step counts, ``[cohort]``, in the order of ``clients``.
         """
         seconds = self._seconds_per_step[clients] * np.asarray(local_steps)
         self.now[clients] += seconds
         self.training_seconds += float(seconds.sum())
 
     def mixed(self, support_NN: np.ndarray, row_bytes: int) -> None:
-        """Synchronous gossip: a client goes on when it has the messages of all its in-neighbours.
+        """Advance each client's time until the messages of all its in-neighbors have arrived (synchronous gossip).
 
         Args:
             support_NN: bool; client i waits for each j with ``support[i, j]``.
-            row_bytes: of one message.
+            row_bytes: size of one message in bytes.
         """
         receivers, senders = np.nonzero(support_NN)
         travels = receivers != senders
         self.arrived(receivers[travels], senders[travels], row_bytes)
 
     def arrived(self, receivers: np.ndarray, senders: np.ndarray, row_bytes: int) -> None:
-        """Each receiver goes on when it has the message of its sender, another client; int64 ``[messages]`` both."""
+        """Advance each receiver's time until its message has arrived; indices are int64 ``[messages]``."""
         np.maximum.at(self.now, receivers, self._send(senders, receivers, row_bytes))
 
     def uploaded(self, clients: np.ndarray, row_bytes: int | np.ndarray) -> None:
-        """Clients send so many bytes, each or all, to the server, which goes on when it has all the messages."""
+        """Advance the server's time until all uploads have arrived; sizes are per client, or one for all."""
         arrivals = self._send(np.asarray(clients), np.full(len(clients), len(self.now)), row_bytes)
         self.server_now = float(arrivals.max(initial=self.server_now))
 
@@ -273,13 +272,13 @@ class VirtualClock:
         receivers: np.ndarray,
         num_bytes: int | np.ndarray,
     ) -> np.ndarray:
-        """When messages arrive, ``[messages]``; those that leave a client at once are through together.
+        """Return the arrival times, ``[messages]``. A client's concurrent uploads finish together.
 
         Args:
-            now: when they are sent, each or all.
-            upload_is_free: float64 ``[N]``, when each client is done with what it has sent before; is updated.
-            senders: int64 ``[messages]``; ``receivers``: the same.
-            num_bytes: of each or all.
+            now: send time, per message or one for all.
+            upload_is_free: time at which each client's earlier uploads finish, float64 ``[N]``; updated in place.
+            senders: client indices, int64 ``[messages]``, like ``receivers``.
+            num_bytes: size in bytes, per message or one for all.
         """
         of_each = np.bincount(senders, np.broadcast_to(num_bytes, senders.shape), minlength=len(self.now))[senders]
         leaves = np.maximum(now, upload_is_free[senders])
@@ -288,7 +287,7 @@ class VirtualClock:
         return leaves + self._latency[senders, receivers] + np.maximum(on_uplink, num_bytes / self._download[receivers])
 
     def downloaded(self, clients: np.ndarray, row_bytes: int) -> None:
-        """The server sends to clients, each of which goes on when it has the message."""
+        """Advance each client's time until the server's message has arrived."""
         server = np.full(len(clients), len(self.now))
         arrivals = self.server_now + self._transfer(server, np.asarray(clients), row_bytes)
         self.now[clients] = np.maximum(self.now[clients], arrivals)
@@ -296,7 +295,7 @@ class VirtualClock:
     # -------------------------------------------------------------------------------------------------- checkpoints
 
     def state(self) -> dict[str, Any]:
-        """All times, and what the clock is bound to: plain values."""
+        """Return all times and the arguments of :meth:`bind` as plain values."""
         assert self._bound is not None
         num_clients, seed = self._bound
         return {
@@ -309,7 +308,7 @@ class VirtualClock:
         }
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Inverse of :meth:`state`: the devices and links of that seed, and the times."""
+        """Restore the devices, links and times from the result of :meth:`state`."""
         self.bind(state["num_clients"], state["seed"])
         self.now = np.array(state["now"], dtype=np.float64)
         self._upload_is_free = np.array(state["upload_is_free"], dtype=np.float64)

@@ -48,8 +48,9 @@ def warn_of_last_model(federation: Federation, what: str, way_out: str) -> None:
     makes_it = type(algorithm).consensus is not Algorithm.consensus and not algorithm.one_model
     if federation.joint_index and makes_it:
         rank_zero_warn(
-            f"{what} within a round has the model of the last one, for {type(algorithm).__name__} makes a new one at "
-            f"the end of a round: {way_out}, or make rounds shorter (local_steps) and more (rounds_per_epoch)."
+            f"{what} within a round uses the previous round's model, because {type(algorithm).__name__} updates the "
+            f"model only at the end of a round. Either {way_out}, or use shorter rounds (local_steps) and more of "
+            "them (rounds_per_epoch)."
         )
 
 

@@ -37,8 +37,8 @@ def take_over_written(federation: Federation, begin: Callable[[], None]) -> None
     is_first = federation.round == federation.joint_index == 0
     if not (is_first or is_written[0]):
         raise ValueError(
-            f"weights were written into the module between two rounds on rank {is_written.index(True)}, but not on "
-            "rank 0, so there is no one model to go on from: write the same on every rank."
+            f"The module's weights were written between two rounds on rank {is_written.index(True)}, but not on rank "
+            "0. Write the same weights on every rank."
         )
     if len(is_written) > 1:
         for vector in bank.consensus:  # the weights of rank 0, as under DDP
@@ -73,8 +73,8 @@ def take_over_loaded(
     if federation.ranks.is_elastic:  # which cannot talk yet
         if is_edited:
             raise ValueError(
-                "on_load_checkpoint has changed weights in checkpoint['state_dict'], which ranks that may die cannot "
-                "hand to all clients: resume with on_peer_loss='raise', or leave them as they are."
+                "on_load_checkpoint has changed weights in checkpoint['state_dict'], which is not supported with "
+                "fault tolerance. Leave them unchanged, or resume with on_peer_loss='raise'."
             )
         return
     refresh_consensus(federation)

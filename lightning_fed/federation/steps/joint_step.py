@@ -161,7 +161,7 @@ class JointStep:
         if parts:
             joint.unstack()
             if any(part.batch is None for part in parts):
-                missing_losses.warn("collate_fn has returned None: a client leaves this minibatch out.")
+                missing_losses.warn("collate_fn has returned None, so the client skips this minibatch.")
                 parts = [part for part in parts if part.batch is not None]
         local, gradient_step = self.local, self.local.gradient_step
         take_step = local.direct_step(optimizer) if self._is_plain else None
@@ -234,7 +234,7 @@ class JointStep:
         self._outcome = None if loss is None else loss.detach(), extra
         if loss is None:
             missing_losses.warn(
-                f"{type(self.module).__name__}.training_step has returned None: this client leaves the step out."
+                f"{type(self.module).__name__}.training_step has returned None, so the client skips this step."
             )
         return self._outcome[0]
 

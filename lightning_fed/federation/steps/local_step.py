@@ -163,8 +163,8 @@ class LocalStep:
         """
         if self.part is None:
             raise RuntimeError(
-                f"{type(self.module).__name__}.optimizer_step has run the closure itself, but it is the strategy that "
-                "runs it, once for each client: call optimizer.step(closure=closure) for every batch."
+                f"{type(self.module).__name__}.optimizer_step has run the closure itself, but the strategy must run "
+                "it once per client. Call optimizer.step(closure=closure) for every batch."
             )
         self._step, self._arguments, self._backward_passes = step, (args, kwargs), 0
         return step(self.part.batch, *args, **kwargs)
@@ -220,8 +220,9 @@ class LocalStep:
             self.steps_taken.add(optimizer)
         if self._second_pass is not None and not self._sees_gradients and has_gradients(optimizer):
             raise ValueError(
-                f"{type(self.module).__name__} has stepped an optimizer without self.manual_backward(loss), by which "
-                f"{type(self._second_pass).__name__} learns of the gradient: call that instead of loss.backward()."
+                f"{type(self.module).__name__} has stepped an optimizer without self.manual_backward(loss), which "
+                f"{type(self._second_pass).__name__} needs to capture the gradient. Call it instead of "
+                "loss.backward()."
             )
         if self._corrections and self.part is not None:  # gradients that have met are nobody's own
             assert self.bank.bound is not None
@@ -379,8 +380,8 @@ class LocalStep:
                 self._step(self.part.batch, *args, **kwargs)
                 raise RuntimeError(
                     f"{type(self.module).__name__}.training_step has called manual_backward {wanted} times, but fewer "
-                    f"when it was run again on the same minibatch, as {type(self._second_pass).__name__} needs it: let "
-                    "it depend on the minibatch and the batch_idx alone."
+                    f"times when {type(self._second_pass).__name__} repeated the step on the same minibatch. Make the "
+                    "number of calls depend only on the minibatch and batch_idx."
                 )
         finally:
             self._backward_passes, self._wanted_pass = wanted, None

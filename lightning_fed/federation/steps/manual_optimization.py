@@ -37,14 +37,14 @@ class StepsTaken:
         name = type(module).__name__
         if sorted(id(optimizer) for optimizer, _ in self.taken) != sorted(map(id, optimizers)):
             raise ValueError(
-                f"{reckons} counts on one step of each optimizer for a minibatch, but {name}.training_step has taken "
-                f"{len(self.taken)} with {len(optimizers)} of them: use automatic optimization, which can accumulate "
-                "gradients, or another strategy."
+                f"{reckons} requires one step of each optimizer per minibatch, but {name}.training_step has taken "
+                f"{len(self.taken)} with {len(optimizers)} optimizer(s). Use automatic optimization, which can "
+                "accumulate gradients, or another strategy."
             )
         if any(rates != rates_of(optimizer) for optimizer, rates in self.taken):
             raise ValueError(
-                f"{reckons} counts on one learning rate in a round, but {name}.training_step has changed it: step "
-                "schedulers in on_train_epoch_end."
+                f"{reckons} requires a constant learning rate within a round, but {name}.training_step has changed "
+                "it. Step schedulers in on_train_epoch_end."
             )
 
 

@@ -58,7 +58,8 @@ class OwnMetrics(_LoggerConnector):
         logs = self.client_logs
         if logs.of_wave:
             raise CannotVectorize(
-                f"{type(logs.module).__name__} looks at the Trainer's metrics in a step, where each client has its own"
+                f"{type(logs.module).__name__} reads the Trainer's metrics during a step, where they differ between "
+                "clients"
             )
         own: dict[str, Any] = {}
         for name, value, entry in logs.own_values():

@@ -57,9 +57,9 @@ class BetweenSteps:
             bank.hide_clients()
             if changed := bank.own.frozen():
                 raise ValueError(
-                    f"{min(changed)!r} has requires_grad=False, but a training step has changed it, and the noise of "
-                    "privacy does not reach it: train it, or put it into buffers with persistent=False, which no "
-                    "checkpoint of weights has."
+                    f"{min(changed)!r} has requires_grad=False, but a training step has changed it, so it is not "
+                    "protected by the privacy noise. Make it trainable, or register it as a buffer with "
+                    "persistent=False to keep it out of the saved weights."
                 )
             if not self.federation.consensus_is_shown:  # else what is written becomes every client's
                 self._sealed = None, seal_of(bank.consensus), []
@@ -138,9 +138,9 @@ class BetweenSteps:
         self._sealed = None
         if self._is_seen and len(batch.parts) > 1 and self._minibatch != marks(self._last):
             raise ValueError(
-                "a callback has changed the batch in on_train_batch_start, which is called once for all clients of a "
-                "rank, so the minibatch of one of them alone has changed: change it in the module's or the data "
-                "module's on_after_batch_transfer, which is called for each client."
+                "A callback has changed the batch in on_train_batch_start, which runs once per rank, so only one "
+                "client's minibatch was changed. Use the module's or the data module's on_after_batch_transfer, which "
+                "runs for each client."
             )
 
     @contextmanager
@@ -172,10 +172,9 @@ class BetweenSteps:
         was_written, self._was_written = self._was_written, False
         if was_written:
             raise ValueError(
-                "a callback has written weights, buffers or an optimizer's state in on_train_batch_start or "
-                "on_train_batch_end, which are called once for all clients of a rank, so one of them alone has "
-                "changed: write them in the module's own on_train_batch_end, which is called for each client, or "
-                "in on_train_epoch_end, for all."
+                "A callback has written weights, buffers or an optimizer's state in on_train_batch_start or "
+                "on_train_batch_end, which run once per rank, so only one client was changed. Use the module's own "
+                "on_train_batch_end, which runs for each client, or on_train_epoch_end, which applies to all clients."
             )
 
 

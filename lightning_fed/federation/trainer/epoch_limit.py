@@ -37,8 +37,8 @@ class EpochLimit:
         most = limit if isinstance(limit, int) else int(limit * minibatches)
         if most < 1:
             raise ValueError(
-                f"limit_train_batches={limit} of the {minibatches} minibatches that a client trains on in an epoch is "
-                "less than one: raise it, or give a number of minibatches."
+                f"limit_train_batches={limit} of a client's {minibatches} minibatches per epoch is less than one "
+                "minibatch. Increase it, or pass an integer."
             )
         return work.in_epochs_of(most, rounds, samples)
 

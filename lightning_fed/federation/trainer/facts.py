@@ -126,8 +126,8 @@ class FederationFacts(FederationProcesses):
         assert self.lightning_module is not None
         if self.fit.has_joint_step and self.fit.joint_step.local.part is not None:
             raise RuntimeError(
-                "each_client makes the module one client after the other, but a local step is going on, for which it "
-                "is one already: ask before or after it, for example in start_round, mix or server_step."
+                "each_client cannot be called during a local step. Call it before or after, for example in "
+                "start_round, mix or server_step."
             )
         data = self._training_data
         return each_client(

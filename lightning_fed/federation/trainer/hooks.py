@@ -72,8 +72,8 @@ class FederationHooks(FederationFacts):
         if not isinstance(dataloader, DataLoader):
             if trainer.training:
                 raise ValueError(
-                    f"the training data are a {type(dataloader).__name__}, but clients' minibatches are drawn from a "
-                    "torch DataLoader with a map-style data set: make one of it."
+                    f"Expected a torch DataLoader for training, got a {type(dataloader).__name__}. Wrap a map-style "
+                    "dataset in a DataLoader."
                 )
             return dataloader
         if trainer.predicting:
@@ -249,7 +249,7 @@ class FederationHooks(FederationFacts):
         assert self.lightning_module is not None
         if self.federation.has_bank and self.lightning_module.trainer.state.fn == TrainerFn.FITTING:
             bound = self.bank.bound
-            way_out = "it resumes exactly, but for a model to use save by every_n_epochs"
+            way_out = "save with every_n_epochs (resuming is exact in both cases)"
             warn_of_last_model(self.federation, "a checkpoint", way_out)
             with self.fit.between_steps.engine_at_work():
                 self.refresh_consensus()
@@ -297,8 +297,8 @@ class FederationHooks(FederationFacts):
         versioned(checkpoint)
         if self.federation.is_set_aside and "optimizer_states" in checkpoint:
             rank_zero_warn(
-                "save_checkpoint: the module has other weights than the federation has trained, as after "
-                "`test(ckpt_path='best')`, so this file has no clients, and no federation can resume from it."
+                "save_checkpoint: the module's weights differ from the trained ones, for example after "
+                "`test(ckpt_path='best')`. This file has no client state, so a federated fit cannot resume from it."
             )
         if "optimizer_states" not in checkpoint or not self.federation.has_bank:
             if self.is_global_zero:
@@ -311,8 +311,8 @@ class FederationHooks(FederationFacts):
             return
         if not self.fit.has_joint_step:
             raise ValueError(
-                "save_checkpoint: this Trainer has trained nothing, and a federation's checkpoint is one of a fit. "
-                "Keep the one that was read, or save weights by save_checkpoint(path, weights_only=True)."
+                "save_checkpoint: this Trainer has trained nothing, so there is no federated state to save. Keep the "
+                "checkpoint that was loaded, or call save_checkpoint(path, weights_only=True)."
             )
         data = data_settings(self.sampler.work, self.sampler.rounds_per_epoch, self.shards, self._order)
         settings = {**self.fixed_settings, **data, **self._optimizer_names()}

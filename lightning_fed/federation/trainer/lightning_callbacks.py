@@ -30,18 +30,18 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
         name = type(callback).__name__
         if isinstance(callback, (LearningRateFinder, BatchSizeFinder)):
             raise ValueError(
-                f"{name} (Tuner.lr_find, Tuner.scale_batch_size) trains for a while without all other callbacks, also "
-                "the one that runs a federation: find the value with a Trainer without this strategy, and set it."
+                f"{name} (Tuner.lr_find, Tuner.scale_batch_size) disables all other callbacks, including the one that "
+                "federated training needs. Tune with a Trainer without this strategy, then set the value."
             )
         if isinstance(callback, GradientAccumulationScheduler):
             raise ValueError(
-                f"{name}({callback.scheduling}) accumulates another number of minibatches in some epochs, but a "
-                "federation's rounds are planned with a fixed one: use Trainer(accumulate_grad_batches=...)."
+                f"{name}({callback.scheduling}) changes gradient accumulation between epochs, but federated rounds "
+                "need a fixed value. Use Trainer(accumulate_grad_batches=...)."
             )
         if isinstance(callback, StochasticWeightAveraging) and has_batch_norm(module):
             raise ValueError(
-                f"{name} ends with an epoch that trains nothing but BatchNorm's statistics, which a federation does "
-                "not have: use EMAWeightAveraging, or a network without BatchNorm."
+                f"{name} ends with an epoch that only updates BatchNorm statistics, which federated strategies do not "
+                "support. Use EMAWeightAveraging, or a network without BatchNorm."
             )
         if isinstance(callback, WeightAveraging):
             average_consensus(callback, federation)

@@ -29,8 +29,8 @@ def join_ray(strategy: DDPStrategy, on_peer_loss: str) -> bool:
         return False
     if on_peer_loss == "drop" and context.get_world_size() > 1:
         raise ValueError(
-            "on_peer_loss='drop' lets ranks go on when others die, but Ray Train then ends all of its workers: use "
-            "on_peer_loss='raise', and FailureConfig(max_failures=...) to go on from the last checkpoint "
+            "on_peer_loss='drop' is not supported under Ray Train, which stops all workers when one fails. Use "
+            "on_peer_loss='raise', and FailureConfig(max_failures=...) to resume from the last checkpoint "
             "(docs/guides/ray.md)."
         )
     from ray.train import lightning, torch

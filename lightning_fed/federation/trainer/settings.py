@@ -36,8 +36,8 @@ def check_work(local_epochs: int, local_steps: int | None) -> None:
     check_counts(local_epochs=local_epochs, **given(local_steps=local_steps))
     if local_steps is not None and local_epochs != 1:
         raise ValueError(
-            f"local_epochs={local_epochs} and local_steps={local_steps} both say how long a client trains in a round: "
-            "give one of them."
+            f"local_epochs={local_epochs} and local_steps={local_steps} both set the length of local training. Pass "
+            "only one of them."
         )
 
 
@@ -75,8 +75,8 @@ def check_second_passes(rules: Sequence[LocalRule]) -> None:
     twice = [type(rule).__name__ for rule in rules if rule.takes_second_pass]
     if len(twice) > 1:
         raise ValueError(
-            f"the local rules {twice[0]} and {twice[1]} both evaluate every minibatch a second time, and the second "
-            "one would undo what the first has found: leave one of them out."
+            f"The local rules {twice[0]} and {twice[1]} both evaluate every minibatch a second time, so one would "
+            "overwrite the other's gradient. Remove one of them."
         )
 
 
@@ -126,7 +126,7 @@ def check_undecided(federation: dict[str, Any], **instead: str) -> None:
     """
     for name, way_out in instead.items():
         if name in federation:
-            raise ValueError(f"{name}={federation[name]!r} is decided by the algorithm here: {way_out}.")
+            raise ValueError(f"{name}={federation[name]!r} cannot be set for this algorithm: {way_out}.")
 
 
 def check_training(federation: Federation, module: LightningModule, schedulers: Sequence[LRSchedulerConfig]) -> None:
@@ -142,16 +142,18 @@ def check_training(federation: Federation, module: LightningModule, schedulers: 
         )
     name, trainer = type(module).__name__, module.trainer
     if any(isinstance(optimizer, _MockOptimizer) for optimizer in trainer.optimizers):
-        raise ValueError(f"{name}.configure_optimizers returns None, so there is nothing for clients to train with.")
+        raise ValueError(
+            f"{name}.configure_optimizers returns None, but clients need an optimizer. Return at least one."
+        )
     for optimizer in filter(has_evaluation_point, with_inner(trainer.optimizers)):
         raise ValueError(
-            f"{type(optimizer).__name__} trains at one point and is evaluated at another, but clients would "
-            "communicate the one that they train at: use an optimizer without train() and eval(), such as AdamW."
+            f"{type(optimizer).__name__} uses different weights for training and evaluation, but clients would only "
+            "exchange the training weights. Use an optimizer without train() and eval(), such as AdamW."
         )
     if trainer.overfit_batches > 0 and federation.num_clients > 1:  # type: ignore[attr-defined]
         raise ValueError(
-            f"overfit_batches={trainer.overfit_batches} validates on the training batches, of which a federation has "  # type: ignore[attr-defined]
-            "one for each client: use num_clients=1, or a smaller data set."
+            f"overfit_batches={trainer.overfit_batches} validates on the training batches, which differ between "
+            "clients. Use num_clients=1, or a smaller dataset."
         )
     check_stepped(federation, module)
     check_participation(federation)
@@ -169,9 +171,8 @@ def check_estimate(trainer: Trainer, sampler: ClientBatchSampler) -> None:
     """
     if trainer.max_steps == -1 and sized_len(sampler) is None:
         raise ValueError(
-            "trainer.estimated_stepping_batches is asked for, but nobody knows it: cohorts are sampled from clients of "
-            "unequal size, so rounds differ in length. Plan rates by trainer.max_epochs, with interval='epoch', or set "
-            "the Trainer's max_steps."
+            "trainer.estimated_stepping_batches is unknown, because cohorts are sampled from clients of unequal size. "
+            "Schedule the learning rate by trainer.max_epochs with interval='epoch', or set the Trainer's max_steps."
         )
 
 
@@ -195,9 +196,9 @@ def check_stepped(federation: Federation, module: LightningModule) -> None:
         for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
             if id(parameter) not in known:
                 raise ValueError(
-                    f"{type(optimizer).__name__} trains a tensor of shape {list(parameter.shape)} that is no parameter "
-                    f"of {type(module).__name__}, so clients would share it: make it an nn.Parameter, and put layers "
-                    "into an nn.ModuleList instead of a list."
+                    f"{type(optimizer).__name__} trains a tensor of shape {list(parameter.shape)} that is not a "
+                    f"parameter of {type(module).__name__}, so clients would share it. Make it an nn.Parameter, and "
+                    "put layers into an nn.ModuleList instead of a list."
                 )
 
 
@@ -210,11 +211,11 @@ def check_participation(federation: Federation) -> None:
     rule, rounds = federation.participation, federation.policy.rounds_per_epoch
     if not rule.looks:
         return
-    name = f"{type(rule).__name__} chooses a cohort by how the training goes"
+    name = f"{type(rule).__name__} selects each cohort from the current training state"
     if rounds != 1:
         raise ValueError(f"{name}, but the {rounds} rounds of an epoch are planned together: set rounds_per_epoch=1.")
     if federation.ranks.is_elastic:
-        raise ValueError(f"{name}, of which ranks that may die see different things: use on_peer_loss='raise'.")
+        raise ValueError(f"{name}, which can differ between ranks under fault tolerance. Use on_peer_loss='raise'.")
 
 
 def check_schedulers(
@@ -228,15 +229,15 @@ def check_schedulers(
     watching = [config for config in configs if config.reduce_on_plateau]
     if watching and is_elastic:
         raise ValueError(
-            f"the scheduler {type(watching[0].scheduler).__name__} watches {watching[0].monitor!r}, which only the "
-            "leading rank knows with on_peer_loss='drop': use a scheduler that depends on the epoch alone."
+            f"The scheduler {type(watching[0].scheduler).__name__} monitors {watching[0].monitor!r}, which is only "
+            "available on the leading rank with on_peer_loss='drop'. Use a scheduler that depends only on the epoch."
         )
     per_step = [config for config in configs if config.interval == "step"]
     if per_step and module.automatic_optimization and layout.num_clients > layout.num_hosts:
         raise ValueError(
-            f"the scheduler {type(per_step[0].scheduler).__name__} has interval='step', which has no meaning when "
-            f"several clients share a rank (num_clients={layout.num_clients}) and take different numbers of steps: "
-            "use interval='epoch' (once a round)."
+            f"The scheduler {type(per_step[0].scheduler).__name__} has interval='step', which is not supported when "
+            f"several clients share a rank (num_clients={layout.num_clients}) and take different numbers of steps. "
+            "Use interval='epoch' (once per round)."
         )
 
 

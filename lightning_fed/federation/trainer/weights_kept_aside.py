@@ -63,9 +63,9 @@ class WeightsKeptAside:
             changed = [name for name in changed if not weights <= {*self._before[name]}]
         if changed:
             raise ValueError(
-                f"{changed[0]} keeps something for every weight, such as an average, and changes it at each step, when "
-                "the module is one client after the other: change it in on_train_epoch_end, where the module is the "
-                "consensus model; or let each client have its own, in a part of the module with requires_grad=False."
+                f"{changed[0]} keeps per-weight state, such as an average, and updates it at each step, which would "
+                "mix different clients. Update it in on_train_epoch_end, where the module is the consensus model, or "
+                "keep one copy per client in a submodule with requires_grad=False."
             )
 
     def _find(self, owners: Iterable[Any]) -> Prints:

@@ -61,7 +61,7 @@ class ClientsPerStep:
         taken = {number: 1e3 * median(seconds[1:]) for number, seconds in self._seconds.items()}
         self.is_decided, self._number = True, min(taken, key=taken.__getitem__)
         rank_zero_info(
-            f'clients_per_step="auto" goes on with {self._number}. Milliseconds a client\'s local step: '
+            f'clients_per_step="auto" selected {self._number}. Milliseconds per local step and client: '
             + ", ".join(f"{number}: {milliseconds:.3g}" for number, milliseconds in sorted(taken.items()))
             + "."
         )

@@ -50,13 +50,13 @@ class WaveLogs:
     def _record(self, name: str, value: Any, *args: Any, **settings: Any) -> None:
         if isinstance(value, Metric):
             raise CannotVectorize(
-                f"self.log({name!r}, ...) logs a {type(value).__name__}, whose state would mix the clients of a wave: "
-                "log a tensor (for example of torchmetrics.functional)"
+                f"self.log({name!r}, ...) logs a {type(value).__name__}, whose state would mix the vectorized "
+                "clients: log a tensor (for example from torchmetrics.functional)"
             )
         if isinstance(settings.get("batch_size"), Tensor):
             raise CannotVectorize(
-                f"self.log({name!r}, ..., batch_size=...) is given a tensor, which would be that of all clients of the "
-                "wave: give it a number"
+                f"self.log({name!r}, ..., batch_size=...) is given a tensor, which would cover all vectorized "
+                "clients: pass an int"
             )
         if isinstance(value, Tensor):
             self.tensors.append(value.detach().reshape(()) if value.numel() == 1 else value.detach())

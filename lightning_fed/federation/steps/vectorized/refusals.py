@@ -29,7 +29,7 @@ PACKAGE = Path(checks.__file__).parent
 LIBRARIES = [str(Path(library.__file__).parent) for library in (torch, lightning) if library.__file__] + [str(PACKAGE)]
 COLLECTIONS = (list, deque, set, dict, OrderedDict, defaultdict)
 TF32_EPS = 2.0**-10
-WAY_OUT = 'set clients_per_step=1, or "auto" to fall back on it.'
+WAY_OUT = 'set clients_per_step=1, or "auto" to fall back to sequential training.'
 
 
 class CannotVectorize(RuntimeError):
@@ -48,9 +48,9 @@ def check_vectorized(local_step: LocalStep) -> None:
     federation, module = local_step.federation, local_step.module
     ranks_per_client = federation.layout.ranks_per_client
     if not module.automatic_optimization:
-        raise CannotVectorize(f"{type(module).__name__} has automatic_optimization=False, and steps by itself")
+        raise CannotVectorize(f"{type(module).__name__} has automatic_optimization=False, which cannot be vectorized")
     if getattr(module, "_compiler_ctx", None) is not None:
-        raise CannotVectorize(f"{type(module).__name__} is compiled, and vmap does not see into compiled code")
+        raise CannotVectorize(f"{type(module).__name__} is compiled, and vmap does not support compiled code")
     if ranks_per_client > 1:
         raise CannotVectorize(f"ranks_per_client={ranks_per_client} trains one client on several ranks")
     if federation.bank.training.scaler is not None:
@@ -58,7 +58,7 @@ def check_vectorized(local_step: LocalStep) -> None:
             "precision='16-mixed' scales losses, and lets single clients skip steps: use 'bf16-mixed'"
         )
     if local_step.hooks_in_use:
-        raise CannotVectorize(f"{local_step.hooks_in_use[0]} looks into the local step of a single client")
+        raise CannotVectorize(f"{local_step.hooks_in_use[0]} needs access to the local step of a single client")
     for rule in federation.rules:
         if not rule.is_vectorizable:
             raise CannotVectorize(f"{type(rule).__name__} is a local rule for single clients (works_on_waves=False)")
@@ -88,14 +88,13 @@ def check_optimizer(optimizer: Optimizer) -> None:
             for alone, together in zip(trajectory(optimizer, own), stacked):
                 if not torch.allclose(together[client], alone, rtol=1e-3, atol=1e-4):
                     raise CannotVectorize(
-                        f"the optimizer {name} does not work entry by entry (it may take norms of whole tensors, "
-                        "factor them, or be fused, for which clients do not lie close enough), so it would mix the "
-                        "clients of a wave"
+                        f"the optimizer {name} is not elementwise (it may take norms of whole tensors, factor them, "
+                        "or use fused kernels that need contiguous memory), so it would mix the vectorized clients"
                     )
     except CannotVectorize:
         raise
     except Exception as error:
-        raise CannotVectorize(f"the optimizer {name} does not step stacked clients: {error}") from error
+        raise CannotVectorize(f"the optimizer {name} fails on stacked client parameters: {error}") from error
 
 
 def distinct_shapes(parameters: Sequence[Tensor]) -> list[Tensor]:
@@ -193,20 +192,20 @@ class Trial:
             for key, value in part.__dict__.items():
                 if leaked(value):
                     raise CannotVectorize(
-                        f"{name}.training_step keeps a tensor in `{type(part).__name__}.{key}`, which would be that of "
-                        "all clients of the wave: return it, or log it"
+                        f"{name}.training_step keeps a tensor in `{type(part).__name__}.{key}`, which would hold the "
+                        "values of all vectorized clients: return it, or log it"
                     )
         for place, mark in self._marks_of_module().items():
             if mark != self._marks.get(place):
                 raise CannotVectorize(
-                    f"{name}.training_step changes `{place}`, which clients share, and would do so once for all "
-                    "of the wave: register a persistent int64 or float buffer, so that each client has its own"
+                    f"{name}.training_step changes `{place}`, which clients share, and would do so only once for all "
+                    "vectorized clients: register a persistent int64 or float buffer, so that each client has its own"
                 )
         for generator, position in generator_positions().items():
             if position != self._positions[generator]:
                 raise CannotVectorize(
-                    f"{name}.training_step draws from {generator}, which would give all clients of a wave the same "
-                    "numbers: draw with torch"
+                    f"{name}.training_step draws from {generator}, which would give all vectorized clients the same "
+                    "random numbers: draw with torch"
                 )
         if losses is None:
             return False
@@ -222,8 +221,8 @@ class Trial:
             together = [None if gradient is None else gradient[number] for gradient in gradients]
             if (distance := relative_distance(together, alone)) > self._tolerance():
                 raise CannotVectorize(
-                    f"the gradient of client {self.parts[number].client} differs by {distance:.1%} from the one that "
-                    f"{name}.training_step gives it alone: something in it works across the clients of a wave"
+                    f"the gradient of client {self.parts[number].client} differs by {distance:.1%} from its "
+                    f"sequential gradient, so an operation in {name}.training_step mixes the vectorized clients"
                 )
             is_conclusive &= not math.isnan(distance)
         return is_conclusive

@@ -51,8 +51,8 @@ class StackedBatch:
                 shared.append(values[0])
             else:
                 raise CannotVectorize(
-                    f"the minibatches hold {type(values[0]).__name__} objects, which differ between clients and are no "
-                    "tensors"
+                    f"the minibatches hold {type(values[0]).__name__} objects, which differ between clients and are "
+                    "not tensors"
                 )
         return cls(stacked, flat[0][1], shared)
 

@@ -260,7 +260,7 @@ class Outputs:
         if loss is None:
             return []
         if loss.numel() != 1:
-            raise ValueError(f"training_step has returned a loss of shape {tuple(loss.shape)}, no scalar")
+            raise ValueError(f"training_step has returned a loss of shape {tuple(loss.shape)} instead of a scalar")
         self._extra, self._structure = tree_flatten(extra)
         tensors = [value for value in self._extra if isinstance(value, Tensor)]
         self.size = 1 + len(tensors)
