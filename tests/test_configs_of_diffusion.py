@@ -21,6 +21,8 @@ from lightning_fed.data import TensorSamples
 from lightning_fed.modules import DiffusionModule, DiffusionTraining
 from lightning_fed.modules.diffusion import EDMDenoiser
 
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:LightningCLI's args parameter")]
+
 CONFIGS = Path(__file__).parents[1] / "configs" / "diffusion"
 FOR_GPUS = sorted(path.name for path in CONFIGS.glob("*.yaml") if path.name.startswith(("cifar10", "imagenet64")))
 SHORT = "--trainer.max_epochs 1 --trainer.limit_train_batches 6 --trainer.enable_model_summary false"
@@ -65,7 +67,6 @@ def for_gpus(
     return cli.model, cli.trainer, (3, side, side)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FOR_GPUS)
 def test_a_configuration_for_gpus_is_valid(name: str, in_tmp_path: Path) -> None:
     module, trainer, shape = for_gpus(name, in_tmp_path)
