@@ -1,4 +1,4 @@
-"""Compressors of what clients send."""
+"""Compressors for gradients and model updates."""
 
 from lightning_fed.compression.compressor import Compressor, DenseVector, Identity, Layer, SparseVector
 from lightning_fed.compression.low_rank import LowRank

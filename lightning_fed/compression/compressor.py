@@ -25,11 +25,11 @@ Scope = Literal["model", "layer"]
 
 @dataclass(frozen=True)
 class Layer:
-    """One tensor of the model, as a stretch of a row.
+    """One parameter tensor, as a segment of the flattened model.
 
     Attributes:
-        name: for messages to the user.
-        shape: of the tensor.
+        name: the parameter name, used in error messages.
+        shape: the shape of the tensor.
     """
 
     name: str
@@ -42,11 +42,11 @@ class Layer:
 
 @dataclass(frozen=True)
 class SparseVector:
-    """An unpacked message of few entries.
+    """An unpacked sparse message.
 
     Attributes:
-        indices: places in the row, distinct, int64 ``[K]``.
-        values: ``[K]``.
+        indices: distinct indices into the flattened model, int64 ``[K]``.
+        values: the values at those indices, ``[K]``.
     """
 
     indices: Tensor
@@ -69,20 +69,20 @@ class DenseVector:
 
 
 class Compressor(ABC):
-    """``v -> C(v)`` with a wire format: what :meth:`unpack` returns is what the sender takes for sent, to the bit.
+    """A compressor ``v -> C(v)`` with a wire format; sender and receiver obtain bitwise identical values.
 
-    The constructor takes plain settings; :meth:`bind` makes a copy that knows the rows. All messages of a bound
+    The constructor takes plain settings; :meth:`bind` returns a copy for a specific model. All messages of a bound
     compressor have the same number of bytes.
 
     Args:
         scope: compress the whole ``"model"`` as one vector, or every ``"layer"`` (parameter tensor) by itself.
 
     Attributes:
-        layers: of the rows, once bound.
-        width: P, once bound.
-        dtype: of the numbers on the wire, once bound.
-        device: of the rows, once bound.
-        state: what each client keeps from message to message ``[C, ...]`` (a warm start); saved in checkpoints.
+        layers: the layers of the model, once bound.
+        width: P, the number of elements in the model, once bound.
+        dtype: the dtype of the transmitted values, once bound.
+        device: the device of the client models, once bound.
+        state: per-client state kept between messages, such as a warm start, ``[C, ...]``; saved in checkpoints.
     """
 
     def __init__(self, scope: Scope = "model") -> None:
@@ -95,12 +95,12 @@ class Compressor(ABC):
         self.state: Tensor | None = None
 
     def member(self) -> Member:
-        """What the compressor needs of the other settings, and what it breaks."""
+        """The compressor's constraints on the other options."""
         breaks = {} if self.is_contractive else {"contraction": "leave out the scaling (unbiased=False)"}
         return Member(f"compressor={self}", breaks=breaks)
 
     def bind(self, layers: Sequence[Layer], rows_CP: Tensor) -> Self:
-        """A copy for rows of these layers; ``rows`` tells C, dtype and device.
+        """Return a copy bound to these layers, with the client count, dtype and device of ``rows``.
 
         Raises:
             ValueError: if a setting does not suit the layers.
@@ -116,7 +116,7 @@ class Compressor(ABC):
         """Compute what depends on the layers, when bound; called once."""
 
     def of_rows(self, rows: slice) -> Self:
-        """The same for some of the rows alone; what it keeps of them is the same memory."""
+        """Return a compressor for a subset of the clients that shares their state with this one."""
         if self.state is None:
             return self
         part = copy.copy(self)
@@ -125,7 +125,7 @@ class Compressor(ABC):
 
     @property
     def blocks(self) -> list[int]:
-        """Lengths of the stretches of a row that are compressed by themselves."""
+        """Lengths of the segments that are compressed independently."""
         return [self.width] if self.scope == "model" else [layer.size for layer in self.layers]
 
     @property
@@ -135,13 +135,13 @@ class Compressor(ABC):
 
     @property
     def delta_is_typical(self) -> bool:
-        """Whether vectors as they occur come near delta; not if it is a worst case that says little about them."""
+        """Whether delta describes typical vectors, rather than a rare worst case."""
         return True
 
     @property
     @abstractmethod
     def delta(self) -> float:
-        """The largest such delta that holds for all ``v``; of a compressor by layers the smallest over the layers."""
+        """The largest contraction factor delta that holds for all ``v``; the minimum over layers if layer-wise."""
 
     @property
     @abstractmethod
@@ -153,8 +153,8 @@ class Compressor(ABC):
         """Compress each row into a message, uint8 ``[C, B]``.
 
         Args:
-            rows_CP: finite numbers; left as they are.
-            seeds: one a row, known to sender and receiver.
+            rows_CP: the finite vectors to compress; they are not modified.
+            seeds: one seed per vector, known to sender and receiver.
         """
 
     @abstractmethod
@@ -172,7 +172,7 @@ class Compressor(ABC):
 
 
 class Identity(Compressor):
-    """``C(v) = v``, to compare with: 4 bytes a number in float32."""
+    """``C(v) = v``, the uncompressed baseline: 4 bytes per element in float32."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -208,7 +208,8 @@ class Sparsifier(Compressor):
         check_numbers(ratio=ratio)
         if not 0 < ratio <= 1:
             raise ValueError(
-                f"ratio={ratio} of {type(self).__name__} must be in (0, 1]: it is the share of the entries that travel."
+                f"ratio={ratio} of {type(self).__name__} must be in (0, 1]: it is the fraction of entries that are "
+                "sent."
             )
         self.ratio = ratio
 

@@ -20,17 +20,17 @@ class LowRank(Compressor):
     """One warm-started power step for each layer (PowerSGD; Vogels, Karimireddy, Jaggi 2019, algorithm 1).
 
     A tensor of two or more dimensions is a matrix, its first dimension against the rest. ``P = M Q``, orthonormalised;
-    ``Q = M^T P``; ``C(M) = P Q^T``. P and Q are the message, R (m + n) numbers in the rows' dtype; Q is where the
+    ``Q = M^T P``; ``C(M) = P Q^T``. P and Q are the message, R (m + n) elements in the model's dtype; Q is where the
     client's next message starts, so one matrix sent again and again comes out ever closer to its best approximation of
     this rank. The very first Q is Gaussian, and the same for all clients. Vectors, and matrices that would not get
-    shorter, travel whole.
+    shorter, are sent uncompressed.
 
     ``C(M)`` is an orthogonal projection of the columns of M, so it never expands: ``||C(M) - M||^2 = ||M||^2 -
     ||C(M)||^2``. But a single step may start at a right angle to M and then returns 0: there is no delta above 0 that
     holds for all matrices. ``delta`` is therefore 0; with the warm start it works in practice with error feedback.
 
     Args:
-        rank: R. PowerSGD's experiments use 1 to 4, and find 4 to match SGD throughout.
+        rank: R, the rank of the approximation. PowerSGD's experiments use 1 to 4, and find 4 to match SGD throughout.
 
     Attributes:
         state: Q of the matrices one after another, each client's last one, ``[C, sum of n R]``.

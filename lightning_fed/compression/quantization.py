@@ -26,7 +26,7 @@ class ScaledSign(Compressor):
 
     ``||C(v) - v||^2 = (1 - ||v||_1^2 / (d ||v||_2^2)) ||v||^2``, so delta is 1/d in the worst case, of a single
     non-zero entry; ``||C(v) - v||^2`` is about ``(1 - 2/pi) ||v||^2`` for normally distributed ones. The message: the
-    signs of the whole row, eight a byte, then a scale for each block in the rows' dtype.
+    signs of the whole vector, eight per byte, then a scale for each block in the model's dtype.
 
     Args:
         scope: see :class:`~lightning_fed.compression.compressor.Compressor`.
@@ -64,7 +64,7 @@ class ScaledSign(Compressor):
 class Quantize(Compressor):
     """Stochastic rounding to ``2^bits - 1`` even levels between plus and minus a norm (QSGD, Alistarh et al. 2017).
 
-    Each block is cut into buckets, of which the 2-norm travels in the rows' dtype, then the levels as a stream of
+    Each block is cut into buckets, whose 2-norms are sent in the model's dtype, then the levels as a stream of
     ``bits`` bits each. With ``s = 2^(bits-1) - 1`` levels on either side of zero, rounding v / ||v|| of a bucket of d
     entries to a neighbouring level, without bias, has the variance ``omega ||v||^2`` at most, where
 
@@ -76,10 +76,10 @@ class Quantize(Compressor):
     ``1 / (1 + omega)``. More bits or smaller buckets raise it, at the price of bytes.
 
     Args:
-        bits: of an entry, 1 to 8.
+        bits: number of bits per entry, 1 to 8.
         scope: see :class:`~lightning_fed.compression.compressor.Compressor`.
-        bucket_size: d, at most; the last bucket of a block may be smaller. 512 is the size of QSGD's experiments with 4
-            bits. None: each block is one bucket.
+        bucket_size: d, the number of entries per bucket; the last bucket of a block may be smaller. 512 is the size of
+            QSGD's experiments with 4 bits. None: each block is one bucket.
         unbiased: leave out the division, so that ``E C(v) = v``: not contractive, and not for error feedback; delta is
             given as 0.
 
@@ -94,7 +94,9 @@ class Quantize(Compressor):
         check_counts(bits=bits, **given(bucket_size=bucket_size))
         check_flags(unbiased=unbiased)
         if bits > 8:
-            raise ValueError(f"bits={bits!r} of Quantize must be an integer from 1 to 8: it is what an entry costs.")
+            raise ValueError(
+                f"bits={bits!r} of Quantize must be an integer from 1 to 8: it is the number of bits per entry."
+            )
         self.bits = bits
         self.bucket_size = bucket_size
         self.unbiased = unbiased

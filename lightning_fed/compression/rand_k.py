@@ -20,13 +20,13 @@ SORTED_SHARE = 0.02  # of a block; from this share on it is faster to mark the e
 class RandK(Sparsifier):
     """K entries of each block, drawn uniformly without replacement; K = max(1, round(ratio d)).
 
-    Only the K values travel, in the rows' dtype: sender and receivers draw the same indices from the message's seed.
-    They must run the same version of NumPy, which may change its streams between versions.
+    Only the K values are sent, in the model's dtype: sender and receivers draw the same indices from the message's
+    seed. They must run the same version of NumPy, which may change its streams between versions.
 
     Without scaling, ``E||C(v) - v||^2 = (1 - K/d) ||v||^2``, so delta is K/d.
 
     Args:
-        ratio: K/d, in (0, 1].
+        ratio: fraction of entries to send, K/d, in (0, 1].
         scope: see :class:`~lightning_fed.compression.compressor.Compressor`.
         unbiased: multiply by d/K, so that ``E C(v) = v``. The variance is then ``(d/K - 1) ||v||^2``: not contractive,
             and not for error feedback; delta is given as 0.

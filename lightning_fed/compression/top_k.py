@@ -25,11 +25,11 @@ CACHED = 131_072  # entries that stay in a processor's cache from one pass to th
 class TopK(Sparsifier):
     """The K entries of largest magnitude of each block, K = max(1, round(ratio d)).
 
-    delta is K/d: ``||C(v) - v||^2 <= (1 - K/d) ||v||^2``. The message: K values in the rows' dtype, the lower 16 bits
-    of their ascending indices, and for each stretch of 65,536 entries how many of the indices lie in it (int32).
+    delta is K/d: ``||C(v) - v||^2 <= (1 - K/d) ||v||^2``. The message: K values in the model's dtype, the lower 16 bits
+    of their ascending indices, and for each segment of 65,536 entries how many of the indices lie in it (int32).
 
     Args:
-        ratio: K/d, in (0, 1].
+        ratio: fraction of entries to send, K/d, in (0, 1].
         scope: see :class:`~lightning_fed.compression.compressor.Compressor`.
 
     Raises:

@@ -218,7 +218,7 @@ class LiveFederation(Environment):
         self._suspects.discard(received.sender)
         message, sender = decode(received), received.header["sender"]
         if sender not in self.layout.clients_of(received.sender):
-            raise ValueError(f"client {sender} is not one of its own")
+            raise ValueError(f"client {sender} does not belong to the sending rank")
         if isinstance(message, ModelMessage):
             self._require_like_ours(message.model)
             if len(message.view.last_active) != self.layout.num_clients:
@@ -233,7 +233,7 @@ class LiveFederation(Environment):
 
     def _require_like_ours(self, model: Tensor) -> None:
         if not are_alike(model, self.newest[1]):
-            raise ValueError("it is another model, or not finite")
+            raise ValueError("the received model does not match this one, or is not finite")
 
     def _deliver(self, sender: int, receiver: int, message: Message) -> None:
         if isinstance(message, AggregatedModel):
@@ -305,7 +305,7 @@ class LiveFederation(Environment):
 
         def read(value: Any) -> list[int]:
             if not are_counts(value, len(self.layout.clients_of(rank))):
-                raise ValueError("no counts of its clients")
+                raise ValueError("invalid client counts")
             return list(value)
 
         return read

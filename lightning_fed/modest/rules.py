@@ -16,8 +16,8 @@ DEFAULT_WINDOW = 50
 CERTAINTY = 5
 # What only a simulation can do: real processes live and die in real time, and know each other by messages alone.
 SIMULATION = (
-    Member("availability", needs={"simulated_rounds": "it plays who is there"}),
-    Member("clock", needs={"simulated_rounds": "it counts their time"}),
+    Member("availability", needs={"simulated_rounds": "it simulates which nodes are online"}),
+    Member("clock", needs={"simulated_rounds": "it measures simulated time"}),
     Member("evaluate='consensus'"),
     Member("evaluate", needs={"simulated_rounds": "real processes see their own clients only"}),
     Member("rounds_per_epoch=1"),

@@ -173,7 +173,9 @@ class Simulation(Environment):
             LookupError: if the round is forgotten.
         """
         if round < self._first_known:
-            raise LookupError(f"the plan of round {round} is forgotten; a new simulation begins with the first.")
+            raise LookupError(
+                f"The plan of round {round} is no longer stored. Use replay() to simulate again from the first round."
+            )
         while self._settled < round:
             self._step()
             while self._is_settled(self._settled + 1):

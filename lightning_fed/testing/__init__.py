@@ -1,6 +1,6 @@
-"""Verify an algorithm against its equations: :func:`check_algorithm` trains it in every way that a federation can be.
+"""Verify an algorithm against its equations: :func:`check_algorithm` trains it in every execution mode.
 
-Use what is exported here; the other modules are its parts.
+Only the names exported here are public.
 """
 
 from lightning_fed.testing.check import Report, check_algorithm

@@ -65,23 +65,25 @@ def check_algorithm(
         make_strategy: makes a new strategy from settings of the federation, which it passes on: ``num_clients``,
             ``seed``, ``rounds_per_epoch``, and in some modes ``clients_per_step``, ``evaluate``, and ``cohort_size`` or
             ``participation``.
-        equations: return the server's model after each round ``[rounds, P]``, or all clients' rows ``[rounds, N, P]``
-            (copies, if a later round changes them in place).
-        bytes_per_round: all bytes that clients and server send in a round, from the problem and the round's number. A
-            row has ``8 * len(problem.start)``.
-        leave_out: modes that the algorithm does not have, by name.
+        equations: a function that returns the global model after each round ``[rounds, P]``, or all clients' rows
+            ``[rounds, N, P]`` (copies, if a later round changes them in place).
+        bytes_per_round: maps the problem and the round index to the total bytes that clients and server should send.
+            One model takes ``8 * len(problem.start)`` bytes.
+        leave_out: names of the modes that the algorithm does not support.
         tolerance: the largest difference between two numbers that counts as rounding.
 
     Returns:
-        for each mode the largest difference and the seconds it took; can be printed.
+        A printable report with the largest difference and the duration of each mode.
 
     Raises:
-        AssertionError: if a mode does not do what it should. It names the mode, the first round that differs, the
+        AssertionError: if a mode fails. The message names the mode, the first round that differs, the
             client, the parameter, and what that usually means.
         ValueError: for the name of a mode that does not exist.
     """
     if unknown := set(leave_out) - MODES.keys():
-        raise ValueError(f"leave_out={sorted(unknown)} names no mode: there are {', '.join(map(repr, MODES))}.")
+        raise ValueError(
+            f"leave_out={sorted(unknown)} contains unknown modes. Choose from {', '.join(map(repr, MODES))}."
+        )
     __tracebackhide__ = True  # pytest then shows the caller's line
     report = Report()
     with leaving_no_trace() as directory:
@@ -95,7 +97,7 @@ def check_algorithm(
             except Mismatch as mismatch:
                 lines = [f'mode "{name}": {mismatch}', mode.hint]
                 if isinstance(mismatch.__cause__, ValueError) and len(report):  # it may refuse this mode alone
-                    lines.insert(1, f'If the algorithm has no such mode, say leave_out=["{name}"].')
+                    lines.insert(1, f'If the algorithm does not support this mode, pass leave_out=["{name}"].')
                 raise AssertionError("\n".join(lines)) from mismatch.__cause__
             report[name] = Passed(difference, time.perf_counter() - begin)
     return report
@@ -110,7 +112,7 @@ class Passed:
 
 
 class Report(dict[str, Passed]):
-    """What :func:`check_algorithm` has found, by mode."""
+    """The results of :func:`check_algorithm` for each mode."""
 
     def __str__(self) -> str:
         lines = [f"{name:<20}{mode.difference:>10.1e}{mode.seconds:>8.1f} s" for name, mode in self.items()]
@@ -165,8 +167,8 @@ class Check:
             return max(difference, self.follows_equations(self.train(evaluate="clients", **settings)))
         except Mismatch as mismatch:
             raise Mismatch(
-                f"it is right as long as idle clients have no rows, but with evaluate='clients' they do: {mismatch} "
-                "Multiply by `self.here` what is added to own state."
+                f"the result is wrong only when idle clients have rows, as with evaluate='clients': {mismatch} "
+                "Multiply by `self.here` when updating per-client state."
             ) from mismatch.__cause__
 
     def waves(self) -> float:
@@ -272,11 +274,11 @@ class Check:
         try:
             difference = largest(from_run(run, whole), self.tolerance if tolerance is None else tolerance)
             if any(seen.total_bytes != whole.rounds[round].total_bytes for round, seen in run.rounds.items()):
-                raise Mismatch("other numbers of bytes were counted.")
+                raise Mismatch("the byte counts differ.")
             return difference
         except Mismatch as mismatch:
             raise Mismatch(
-                f"{how} it is not what it is uninterrupted, one by one and on one rank: {mismatch}"
+                f"{how} the result differs from an uninterrupted, sequential run on one rank: {mismatch}"
             ) from None
 
 
@@ -308,37 +310,37 @@ class Mode:
 MODES = {
     "one by one": Mode(
         Check.one_by_one,
-        "Nothing special is asked of the algorithm here. If round 0 differs, look at weights, signs and local steps; "
-        "if a later one does, at what is kept from round to round.",
+        "This is the basic mode. If round 0 differs, check weights, signs and local steps; if a later round does, "
+        "check the state that is kept between rounds.",
     ),
     "two learning rates": Mode(
         Check.two_learning_rates,
-        "With one rate it is right: a formula that divides or multiplies by the learning rate takes that of the "
-        "optimizer's first parameter group for all parameters.",
+        "The check passes with one learning rate. Look for a formula that applies the learning rate of the "
+        "optimizer's first parameter group to all parameters.",
     ),
     "sampled cohort": Mode(
         Check.sampled_cohort,
-        "With all clients it is right: weights must be those of the cohort, a mean over all clients divides by N, and "
-        "who is absent keeps what it has.",
+        "The check passes with full participation. With client sampling, weights must be those of the cohort, a mean "
+        "over all clients divides by N, and absent clients keep their state.",
     ),
     "waves": Mode(
         Check.waves,
-        "One by one it is right: `correct`, or a local rule, sees the gradients and rows of M clients at once, [M, P], "
-        "and takes them for one. Norms, means and anchors are each client's own.",
+        "The check passes sequentially. When vectorized, `correct` and local rules receive the gradients and rows of "
+        "M clients at once, [M, P]. Compute norms, means and anchors per client.",
     ),
     "resumed": Mode(
         Check.resumed,
-        "Uninterrupted it is right: something that the next round needs is not in the checkpoint. Declare it in "
-        "`shared` if all ranks have the same, in `own` if each client has its own.",
+        "The check passes without resuming, so state that the next round needs is not in the checkpoint. Declare it "
+        "in `shared` if it is equal on all ranks, or in `own` if it is per client.",
     ),
     "two ranks": Mode(
         Check.two_ranks,
-        "On one rank it is right: a rank has the rows of its own clients only. Sums and means over clients go through "
-        "the exchange, and the number of a row is not that of its client.",
+        "The check passes on one rank. A rank has the rows of its own clients only, so sums and means over clients "
+        "must go through the exchange, and a row index is not a client index.",
     ),
     "BatchNorm": Mode(
         Check.batch_norm,
-        "Without float buffers it is right: they are averaged over the cohort, and nothing else. The default of "
-        "mix_buffers calls mix, so write it if mix does more than average.",
+        "The check passes without float buffers, which must only be averaged over the cohort. By default mix_buffers "
+        "calls mix, so override it if mix does more than average.",
     ),
 }

@@ -93,7 +93,7 @@ def largest(differences: Iterable[Difference], tolerance: float) -> float:
         return max((difference.size for difference in found), default=0.0)
     first = min(difference.round for difference in beyond)
     worst = max((difference for difference in beyond if difference.round == first), key=lambda each: each.size)
-    allowed = f"{tolerance:g} is allowed" if tolerance else "not a bit is allowed"
+    allowed = f"{tolerance:g} is allowed" if tolerance else "must be bitwise identical"
     raise Mismatch(
         f"round {first} is the first that differs, most of all {worst.model}: by {worst.size:.3g} in {worst.place} "
         f"({allowed})."

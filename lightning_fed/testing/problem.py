@@ -21,21 +21,21 @@ Correction = Callable[[np.ndarray, np.ndarray], np.ndarray]
 
 
 class Problem:
-    """A small federation: clients of unequal size, each with data of its own kind, and a network of two layers.
+    """A small test problem: non-IID clients of unequal size and a two-layer network.
 
     Args:
-        turns: how often each client does its local work in each phase, int64 ``[phases, N]`` a round; 0 for who does
-            not take part. By default everybody does it once, in one phase.
+        turns: how often each client trains in each phase, int64 ``[phases, N]`` per round; 0 for absent clients. By
+            default every client trains once, in one phase.
         layer_rates: the learning rates of the first and of the second layer.
         local_epochs: passes over a client's shard in a phase.
         local_steps: minibatches in a phase, instead of whole passes.
 
     Attributes:
-        num_clients: N.
-        rounds: how many the algorithm is to run.
-        phases: how many a round has.
+        num_clients: number of clients, N.
+        rounds: number of rounds to run.
+        phases: number of phases per round.
         start: the model at the beginning, float64 ``[P]``.
-        rates: the learning rate eta of each number of a row, float64 ``[P]``.
+        rates: the learning rate eta of each parameter element, float64 ``[P]``.
         sizes: samples of each client, int64 ``[N]``.
     """
 
@@ -65,7 +65,7 @@ class Problem:
         return self.sizes[cohort] / self.sizes[cohort].sum()
 
     def minibatches(self, client: int, round: int, phase: int = 0) -> list[Minibatch]:
-        """What a client trains on in a phase of a round, one minibatch for each local step; none if it is absent."""
+        """A client's minibatches in one phase of a round, one per local step; empty if the client is absent."""
         shard = self._shards[client]
         one_pass = [shard[start : start + BATCH] for start in range(0, len(shard), BATCH)]
         count = self._local_epochs * len(one_pass) if self._local_steps is None else self._local_steps
@@ -75,7 +75,7 @@ class Problem:
         return [(self._inputs[cut], self._labels[cut]) for cut in cuts]
 
     def gradient(self, x: np.ndarray, minibatch: Minibatch) -> np.ndarray:
-        """Of the minibatch's mean cross-entropy of ``softmax(V tanh(U a + b) + c)`` at the model x; both ``[P]``."""
+        """Gradient of the minibatch's mean cross-entropy of ``softmax(V tanh(U a + b) + c)`` at x; both ``[P]``."""
         inputs, labels = minibatch
         U, b, V, c = np.split(x, np.cumsum([HIDDEN * FEATURES, HIDDEN, CLASSES * HIDDEN]))
         U, V = U.reshape(HIDDEN, FEATURES), V.reshape(CLASSES, HIDDEN)
@@ -89,14 +89,14 @@ class Problem:
     def local_sgd(
         self, x: np.ndarray, client: int, round: int, correct: Correction | None = None, phase: int = 0
     ) -> np.ndarray:
-        """Where a client's local steps of a round lead from x: ``y <- y - eta g``; ``[P]``.
+        """Run a client's local steps of one round, ``y <- y - eta g``, and return the model ``[P]``.
 
         Args:
-            x: the model it begins with, ``[P]``.
-            client: its number.
-            round: of the federation.
-            correct: makes the g of a step from (the minibatch's gradient, y), for example ``g + mu (y - x)``.
-            phase: of the round, from 0.
+            x: the starting model, ``[P]``.
+            client: the client index.
+            round: the round index.
+            correct: maps the minibatch gradient and y to the gradient to use, for example ``g + mu (y - x)``.
+            phase: the phase index within the round, from 0.
         """
         y = x
         for minibatch in self.minibatches(client, round, phase):

@@ -43,7 +43,9 @@ def on_ranks(number: int, function: Callable[[], Any], seconds: float = SECONDS)
         RankFailed: with the traceback of the first rank that failed.
     """
     if torch.distributed.is_initialized():
-        raise RuntimeError("this process is a rank itself: check an algorithm in a process without a process group.")
+        raise RuntimeError(
+            "This process is already a distributed rank. Call check_algorithm in a process without a process group."
+        )
     fork, port = multiprocessing.get_context("fork"), free_port()
     pipes: list[Connection] = []
     ranks: list[Any] = []
@@ -96,11 +98,11 @@ def receive(pipe: Connection, rank: int) -> Any:
     try:
         message = json.loads(pipe.recv_bytes())
     except EOFError:
-        raise RankFailed(f"rank {rank} died without a word.") from None
+        raise RankFailed(f"rank {rank} exited without reporting an error.") from None
     if CANNOT_DIFFERENTIATE in message.get("error", ""):
         raise RankFailed(
-            "this process has trained while it saw a GPU, after which torch cannot train in forks of it: set "
-            "CUDA_VISIBLE_DEVICES='' for the process that checks algorithms, or let it do so first."
+            "torch cannot train in forks of this process, because it has already trained with a GPU visible. Set "
+            "CUDA_VISIBLE_DEVICES='', or call check_algorithm before any other training."
         )
     if "error" in message:
         raise RankFailed(f"on rank {rank}:\n{message['error']}")

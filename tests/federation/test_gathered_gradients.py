@@ -88,7 +88,7 @@ def test_an_overflow_is_left_out_by_all_and_lowers_the_one_scale() -> None:
     module = Classifier(norm=False)
     start = torch.cat([parameter.detach().reshape(-1).clone() for parameter in module.parameters()]).numpy()
     strategy = EControlStrategy(TopK(0.2), num_clients=2)
-    with pytest.warns(UserWarning, match="not finite, so all clients leave this step out"):
+    with pytest.warns(UserWarning, match="not finite, so all clients skip this step"):
         rows = fit(strategy, module, (DataLoader(dataset, 4),), max_epochs=3, plugins=[fp16()])
     np.testing.assert_array_equal(rows, [start, start])
     scales = [float(strategy.bank.state_of(client)["scaler"][0]) for client in range(2)]
@@ -108,7 +108,7 @@ def test_a_step_that_is_left_out_after_a_resume_undoes_what_came_before_it(tmp_p
 
         callbacks = [] if resume else [LambdaCallback(on_train_batch_end=save)]
         trainer = silent_trainer(strategy, max_epochs=1, accumulate_grad_batches=2, callbacks=callbacks)
-        with pytest.warns(UserWarning, match="all clients leave this step out"):
+        with pytest.warns(UserWarning, match="all clients skip this step"):
             trainer.fit(Classifier(), DataLoader(dataset, 4), ckpt_path=resume)
         return strategy.bank.buffers.matrix
 

@@ -136,7 +136,7 @@ def test_what_is_forgotten_changes_nothing_of_what_follows() -> None:
         forgets.forget_before(round)
         assert_same(remembers.plan(round), forgets.plan(round))
     assert len(remembers._plans) >= 60 and len(forgets._plans) <= 5
-    with pytest.raises(LookupError, match="round 59 is forgotten"):
+    with pytest.raises(LookupError, match="round 59 is no longer stored"):
         forgets.plan(59)
 
 

@@ -115,12 +115,14 @@ def test_the_documented_strategy_trains() -> None:
 
 def test_what_has_no_losses_to_tell_is_refused() -> None:
     strategy = GossipStrategy(num_clients=4, participation=PowerOfChoice(2, 3))
-    with pytest.raises(ValueError, match="PowerOfChoice asks for losses of the server's model, which GossipStrategy"):
+    with pytest.raises(ValueError, match="PowerOfChoice needs the losses of a global model, which GossipStrategy"):
         silent_trainer(strategy, max_epochs=1).fit(FastClassifier(norm=False), *loaders(clients(4)))
     module = FastClassifier(norm=False)
     module.automatic_optimization = False
     strategy = FedAvgStrategy(num_clients=4, participation=ClientCurriculum(2, rounds=3))
-    with pytest.raises(ValueError, match=r"ClientCurriculum asks training_step for losses, .* manual optimization"):
+    with pytest.raises(
+        ValueError, match=r"ClientCurriculum calls training_step to measure losses, .* manual optimization"
+    ):
         silent_trainer(strategy, max_epochs=1).fit(module, *loaders(clients(4)))
 
 

@@ -269,5 +269,5 @@ def test_what_clients_would_share_is_refused(module: type[Net], message: str) ->
     ids=["momentum", "Adam"],
 )
 def test_algorithms_that_count_on_plain_steps_refuse_others(strategy: Any, optimizer: Any, says: str) -> None:
-    with pytest.raises(ValueError, match=f"{strategy.__name__} counts on .* which {says} does not take"):
+    with pytest.raises(ValueError, match=f"{strategy.__name__} requires plain SGD steps, .* diverge with {says}"):
         fit(Net(optimizer), strategy(num_clients=3))

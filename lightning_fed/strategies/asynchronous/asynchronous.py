@@ -29,21 +29,21 @@ COHORTS_BY_ARRIVAL = {"uniform_cohorts": "leave out {it}"}
 
 
 class AsynchronousStrategy(ServerStrategy):
-    """All clients train all the time, each at its own pace; the server takes what arrives, and sends its new model.
+    """Base class for asynchronous federated learning: clients train at their own pace, and the server does not wait.
 
-    A round, and so by default a Lightning epoch, is a stretch of virtual time in which no client arrives twice: the
-    fastest client arrives once in it, and the server may make several versions of its model. What is validated, logged
-    and saved is the version at the round's end.
+    A round, by default one Lightning epoch, is an interval of virtual time in which the fastest client reports once and
+    no client reports twice. The server may update the global model several times per round. The version at the end of
+    the round is validated, logged and saved.
 
-    An algorithm writes :meth:`server_step`, which is called at each :class:`~.timeline.Moment`.
+    Subclasses implement :meth:`server_step`, which is called at each :class:`~.timeline.Moment`.
 
     Args:
-        **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`; ``clock`` must be given, and who
-            takes part is decided by it.
+        **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`; ``clock`` is required and
+            determines which clients take part.
 
     Attributes:
-        sends: what clients send, their ``"models"`` y_i or their ``"changes"`` y_i - (what they began from).
-        moment: the present one, in :meth:`server_step`.
+        sends: whether clients send their ``"models"`` y_i, or the ``"changes"`` from their starting models.
+        moment: the current server event, available in :meth:`server_step`.
 
     Raises:
         ValueError: if there is no clock, or a setting is out of range.
@@ -58,35 +58,35 @@ class AsynchronousStrategy(ServerStrategy):
 
     def __init__(self, **server: Any) -> None:
         name = type(self).__name__
-        by_clock = "clients take part as the clock lets them arrive"
+        by_clock = "the clock determines which clients take part"
         check_undecided(server, cohort_size=by_clock, cohort_fraction=by_clock, participation=by_clock)
         if server.get("clock") is None:
             raise ValueError(
-                f"{name} needs a clock, for its server acts on arrivals in virtual time: set clock=VirtualClock(...), "
-                "with a distribution for seconds_per_step if clients should differ."
+                f"{name} needs a clock to order the client updates in virtual time. Set clock=VirtualClock(...), with "
+                "a distribution for seconds_per_step to simulate stragglers."
             )
         super().__init__(cohort_size=None, cohort_fraction=None, participation=ByArrival(self), **server)
 
     def company(self) -> list[Member]:
-        """What the settings need of each other, and what they break."""
+        """The constraints that the compatibility check applies to the options."""
         return [Member(type(self).__name__, breaks=COHORTS_BY_ARRIVAL), *super().company()]
 
     # -------------------------------------------------------------------------------------- what an algorithm writes
 
     @abstractmethod
     def server_step(self, messages: Tensor) -> None:
-        """Make of what has arrived at this :attr:`moment` a new ``self.x``, or keep it for later.
+        """Update the global model with the messages that arrive at this :attr:`moment`, or buffer them.
 
         Args:
-            messages: of the round's clients on this rank, ``[C, P]``; :meth:`collect` adds up those that have arrived.
+            messages: the messages of this rank's clients, ``[C, P]``; :meth:`collect` sums those that have arrived.
         """
 
     def go_on(self, y: Tensor) -> Tensor:
-        """What the clients go on from that were at the server, given what they had trained ``[M, P]``: by default x."""
+        """Return the models that reporting clients continue from, given their trained ones ``[M, P]``; by default x."""
         return self.x
 
     def new_timeline(self) -> Timeline:
-        """When the server acts; by default at every arrival."""
+        """Create the schedule of server events; by default one per arrival."""
         return Timeline(self.num_clients, self.seconds_of)
 
     # ---------------------------------------------------------------------------------------------- what it is given
@@ -99,12 +99,12 @@ class AsynchronousStrategy(ServerStrategy):
 
     @property
     def arrived(self) -> np.ndarray:
-        """Whose work the server takes at this moment, but for clients that were dropped; int64."""
+        """Indices of the clients whose updates arrive at this moment, excluding dropped clients; int64."""
         return np.setdiff1d(self.moment.clients, self.dropped).astype(np.int64)
 
     @property
     def staleness(self) -> np.ndarray:
-        """s_i, versions that the server has made since each client that has arrived began; 0 for others, ``[N]``."""
+        """s_i, the number of server updates since each arriving client started; 0 for other clients, ``[N]``."""
         staleness = np.zeros(self.num_clients)
         staleness[self.moment.clients] = self.moment.version - np.array(self.moment.began)
         return staleness
@@ -116,18 +116,18 @@ class AsynchronousStrategy(ServerStrategy):
         return weights / weights.sum()
 
     def seconds_of(self, client: int, turns: int = 1) -> float:
-        """tau_i, virtual seconds from the server's sending its model to the arrival of what a client makes of it."""
+        """tau_i, the virtual seconds from sending the global model to receiving the client's update."""
         assert self.clock is not None
         seconds = self.seconds_until_it_asks(client, turns) + self.clock.upload_seconds(client, self._message_bytes)
         if not seconds:
             raise ValueError(
-                f"client {client} takes no time by the clock, so it would arrive endlessly often: set seconds_per_step "
-                "or latency above 0."
+                f"client {client} takes no time on the virtual clock, so it would send infinitely many updates. Set "
+                "seconds_per_step or latency above 0."
             )
         return seconds
 
     def seconds_until_it_asks(self, client: int, turns: int = 1) -> float:
-        """The same, if it sends nothing."""
+        """Like :meth:`seconds_of`, for a client that requests the model without uploading an update."""
         assert self.clock is not None
         steps = self.sampler.work.optimizer_steps_per_phase(len(self.shards[client]), turns)
         return self.clock.download_seconds(client, self._message_bytes) + self.clock.compute_seconds(client, steps)
@@ -153,7 +153,7 @@ class AsynchronousStrategy(ServerStrategy):
         self.timeline = self.new_timeline()
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
-        """Give each client what the server had sent it when it began, however long ago."""
+        """Restore each client's starting model, which may be stale."""
         self.timeline.forget_before(self.round - 1)
         exchange.server_bytes += len(self.cohort) * exchange.message_bytes(rows)
         slots = self.federation.contributing_slots
@@ -180,7 +180,7 @@ class AsynchronousStrategy(ServerStrategy):
             self.start[slots] = self.go_on(rows[slots]).to(self.start)
 
     def mix_buffers(self, buffers: Tensor, exchange: Exchange) -> None:
-        """``b <- b + sum_i p_i (b_i - b_0)``, b_0 at the round's begin: averages, whatever the weights are."""
+        """Average float buffers: ``b <- b + sum_i p_i (b_i - b_0)``, with b_0 from the start of the round."""
         changes = buffers - self.server_buffers
         for moment in self.timeline.moments(self.round):
             self.moment, slots = moment, self._slots()

@@ -21,11 +21,15 @@ class FedASMUStrategy(AsynchronousStrategy):
     adapt the coefficients, by formulas that it does not state; here they stay as they are given.
 
     Args:
-        lam: share of a fresh model at the beginning; sigma: discount of an old one.
-        iota: what remains of it in the long run. 0.05 is of no paper: with 0 learning stops like ``1 / sqrt(t)``.
-        gamma: share of the server's model midway, in the beginning; upsilon: how much less if it is hardly newer.
-        max_staleness: versions after which a client's model is left out; by default none is.
-        refreshes: clients do ask for the server's model midway. Their local steps or epochs are those of each half.
+        lam: initial weight of a fresh client model.
+        sigma: exponent of the staleness discount.
+        iota: long-run weight of a client model. The default is not from the paper; with 0, updates decay like ``1 /
+            sqrt(t)``.
+        gamma: initial weight of the global model in a client's refresh.
+        upsilon: reduction of that weight at low staleness.
+        max_staleness: staleness above which a client model is discarded; by default unlimited.
+        refreshes: whether clients fetch the global model halfway. ``local_steps`` and ``local_epochs`` then apply to
+            each half.
         **server: see :class:`~lightning_fed.strategies.asynchronous.asynchronous.AsynchronousStrategy`.
     """
 
@@ -45,7 +49,7 @@ class FedASMUStrategy(AsynchronousStrategy):
         check_numbers("[0, inf)", lam=lam, sigma=sigma, iota=iota, gamma=gamma, upsilon=upsilon)
         check_counts(0, **given(max_staleness=max_staleness))
         check_flags(refreshes=refreshes)
-        check_undecided(server, weighting="a model counts by its age; FedFixStrategy weighs clients")
+        check_undecided(server, weighting="models are weighted by staleness; use FedFixStrategy for client weights")
         super().__init__(weighting="uniform", **server)
         self.lam, self.sigma, self.iota, self.gamma, self.upsilon = lam, sigma, iota, gamma, upsilon
         self.max_staleness, self.refreshes = max_staleness, refreshes

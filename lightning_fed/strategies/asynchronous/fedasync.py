@@ -13,8 +13,8 @@ class FedAsyncStrategy(AsynchronousStrategy):
     """``x <- (1 - a) x + a y_i``, ``a = alpha (1 + s)^-e`` for a model that is s versions old (Xie et al. 2019).
 
     Args:
-        alpha: the share of a fresh model. 0.6 is the paper's.
-        staleness_exponent: e; 0 is no discount. 0.5 is the paper's.
+        alpha: weight of a fresh client model. The paper uses 0.6.
+        staleness_exponent: e, the exponent of the staleness discount; 0 disables it. The paper uses 0.5.
         **server: see :class:`~lightning_fed.strategies.asynchronous.asynchronous.AsynchronousStrategy`.
     """
 
@@ -23,7 +23,9 @@ class FedAsyncStrategy(AsynchronousStrategy):
     def __init__(self, alpha: float = 0.6, staleness_exponent: float = 0.5, **server: Any) -> None:
         check_numbers("(0, 1]", alpha=alpha)
         check_numbers("[0, inf)", staleness_exponent=staleness_exponent)
-        check_undecided(server, weighting="a model counts alpha, whoever has trained it; FedFixStrategy weighs clients")
+        check_undecided(
+            server, weighting="models are weighted by alpha and staleness; use FedFixStrategy for client weights"
+        )
         super().__init__(weighting="uniform", **server)
         self.alpha, self.staleness_exponent = alpha, staleness_exponent
 

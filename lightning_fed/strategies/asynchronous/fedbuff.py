@@ -19,11 +19,11 @@ class FedBuffStrategy(AsynchronousStrategy):
     et al. 2023): ``d_i = p_i tau_i sum_j 1 / tau_j / M``, tau_i the time that a client takes.
 
     Args:
-        buffer_size: M. 10 is the paper's; with 1 the server steps at every arrival.
-        staleness_exponent: e, of the discount of a change that began s versions ago. 0.5 is the paper's.
-        server_lr: of the server's steps.
-        unbiased: let slow clients count as much as fast ones; needs ``staleness_exponent=0``.
-        weighting: p_i; by default every client counts the same, as in the paper.
+        buffer_size: M, the number of client updates per server step. The paper uses 10.
+        staleness_exponent: e, the exponent of the staleness discount; 0 disables it. The paper uses 0.5.
+        server_lr: server learning rate.
+        unbiased: whether to give slow and fast clients equal influence; requires ``staleness_exponent=0``.
+        weighting: the client weights p_i; uniform by default, as in the paper.
         **server: see :class:`~lightning_fed.strategies.asynchronous.asynchronous.AsynchronousStrategy`.
     """
 
@@ -45,8 +45,8 @@ class FedBuffStrategy(AsynchronousStrategy):
         check_flags(unbiased=unbiased)
         if unbiased and staleness_exponent:
             raise ValueError(
-                f"unbiased=True and staleness_exponent={staleness_exponent} contradict each other, for slow clients' "
-                "changes are the stale ones: set staleness_exponent=0, or unbiased=False."
+                f"unbiased=True and staleness_exponent={staleness_exponent} contradict each other, because "
+                "discounting stale updates penalizes slow clients. Set staleness_exponent=0, or unbiased=False."
             )
         super().__init__(weighting=weighting, **server)
         self.buffer_size, self.staleness_exponent = buffer_size, staleness_exponent

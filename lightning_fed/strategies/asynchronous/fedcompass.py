@@ -17,10 +17,10 @@ class FedCompassStrategy(AsynchronousStrategy):
     :class:`~lightning_fed.strategies.asynchronous.compass.Compass`.
 
     Args:
-        min_steps: local steps that a client takes at least; ``max_steps``: at most, and the first time. 20 and 100 are
-            the paper's.
-        staleness_exponent: e; 0 is no discount. 0.5 is the paper's.
-        server_lr: of the server's steps. 0.9 is the paper's.
+        min_steps: minimum number of local steps. The paper uses 20.
+        max_steps: maximum number of local steps, also used for a client's first update. The paper uses 100.
+        staleness_exponent: e, the exponent of the staleness discount; 0 disables it. The paper uses 0.5.
+        server_lr: server learning rate. The paper uses 0.9.
         **server: see :class:`~lightning_fed.strategies.asynchronous.asynchronous.AsynchronousStrategy`.
     """
 

@@ -17,8 +17,8 @@ class FedFixStrategy(AsynchronousStrategy):
     which come rarely, count as much as fast ones, and the server minimizes ``sum_i p_i f_i`` whatever their speed.
 
     Args:
-        interval: seconds of virtual time between the server's steps. If all clients are as fast, it is FedAvg.
-        server_lr: of the server's steps.
+        interval: seconds of virtual time between the server's steps. If all clients finish within it, this is FedAvg.
+        server_lr: server learning rate.
         **server: see :class:`~lightning_fed.strategies.asynchronous.asynchronous.AsynchronousStrategy`.
     """
 

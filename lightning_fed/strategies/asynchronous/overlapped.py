@@ -47,9 +47,9 @@ class Underway:
 class OverlappedStrategy(ServerStrategy):
     """``x <- x - d'`` or a step of ``server_optimizer`` along d', where ``d' = x' - sum_k p_k y_k`` of the last round.
 
-    While clients train a round, their messages of the last one are on their way, so that ranks do not wait for the
-    network unless it takes longer than the local steps. The first round only sends, and what the last one sends is not
-    used. With ``torch.optim.SGD`` and Nesterov's momentum it is DiLoCo with a round of delay.
+    Communication overlaps with the next round's training, so ranks wait for the network only if it is slower than the
+    local steps. Updates are applied one round late, and those of the final round are unused. With ``torch.optim.SGD``
+    and Nesterov momentum, this is DiLoCo with one round of delay.
 
     Args:
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
@@ -62,12 +62,12 @@ class OverlappedStrategy(ServerStrategy):
         super().__init__(**server)
         if self.clock is not None:
             raise ValueError(
-                f"{type(self).__name__} cannot have a clock={type(self.clock).__name__}, which lets clients wait for "
-                "messages that travel while they train here: leave it out."
+                f"{type(self).__name__} does not support clock={type(self.clock).__name__}, which cannot simulate "
+                "communication that overlaps with training. Remove the clock."
             )
 
     def company(self) -> list[Member]:
-        """What the settings need of each other, and what they break."""
+        """The constraints that the compatibility check applies to the options."""
         return [Member(type(self).__name__, breaks=SUMS_UNDERWAY), *super().company()]
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
@@ -80,7 +80,7 @@ class OverlappedStrategy(ServerStrategy):
         self.step(of_last_round)
 
     def step(self, d: Tensor) -> None:
-        """Let the server step along what it has received."""
+        """Update the global model with the received pseudo-gradient."""
         self.server.step(d)
 
     @override
@@ -93,10 +93,10 @@ class CO2Strategy(OverlappedStrategy):
     """``m <- momentum m + d' / gap``, ``x <- x - server_lr clip(m)`` (Sun et al., ICLR 2024).
 
     Args:
-        momentum: of the server. 0.5 is the paper's; with a round of delay much more diverges.
-        server_lr: of the server's steps.
-        gap: what a change of the last round is divided by, the paper's Lambda.
-        clip: the largest step of a number; by default there is no limit, as in the authors' code.
+        momentum: server momentum. The paper uses 0.5; much larger values diverge because of the delay.
+        server_lr: server learning rate.
+        gap: divisor of the delayed update, the paper's Lambda.
+        clip: elementwise bound on the server step; by default there is no limit, as in the authors' code.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 

@@ -13,16 +13,17 @@ from lightning_fed.strategies.cohorts.losses import losses_of
 
 
 class ClientCurriculum(Participation):
-    """Clients are ordered by the loss of x; the first g of them take part, in turn, then they are ordered anew.
+    """Curriculum client sampling: rank clients by the global model's loss, train the first g, then rank again.
 
     ``g = min(N, start N + (1 - start) N t / (rounds size))``, t the times that clients have taken part so far. For
     ``participation=`` of strategies with a server.
 
     Args:
-        size: clients in a cohort; fewer in the last one before a new order.
-        rounds: after about so many all clients take part. In the published scripts 80 % of the training.
-        start: share of the clients that begin.
-        first: those with low losses (``"easy"``), or with high ones (``"hard"``, the paper's anti-curriculum).
+        size: number of clients per round; the last cohort before a new ranking may be smaller.
+        rounds: approximate number of rounds until all clients take part. The published scripts use 80 % of training.
+        start: fraction of clients that take part initially.
+        first: whether to start with low-loss clients (``"easy"``) or high-loss ones (``"hard"``, the paper's
+            anti-curriculum).
 
     Raises:
         ValueError: if a setting is out of range.

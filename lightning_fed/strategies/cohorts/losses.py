@@ -29,13 +29,13 @@ def losses_of(clients: np.ndarray, course: Course, chosen: int) -> np.ndarray:
     rule, has_server = type(strategy.participation).__name__, isinstance(strategy, ServerStrategy)
     if not has_server:
         raise ValueError(
-            f"participation={rule} asks for losses of the server's model, which {type(strategy).__name__} does not "
-            "have: use FedAvgStrategy or another strategy with a server."
+            f"participation={rule} needs the losses of a global model, which {type(strategy).__name__} does not have. "
+            "Use FedAvgStrategy or another strategy with a server."
         )
     if not strategy.lightning_module.automatic_optimization:
         raise ValueError(
-            f"participation={rule} asks training_step for losses, which with manual optimization would train: set "
-            "cohort_size instead."
+            f"participation={rule} calls training_step to measure losses, which would train the model under manual "
+            "optimization. Set cohort_size instead."
         )
     exchange = strategy.exchange
     exchange.server_bytes += (len(clients) - chosen) * exchange.message_bytes(strategy.federation.rows)

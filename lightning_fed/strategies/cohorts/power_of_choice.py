@@ -11,17 +11,17 @@ from lightning_fed.strategies.cohorts.losses import losses_of
 
 
 class PowerOfChoice(Participation):
-    """``cohort = the S of d candidates with the highest loss of x``, candidates drawn with odds in proportion to n_k.
+    """Sample d candidates in proportion to their data size, and select the S with the highest global-model loss.
 
-    For ``participation=`` of strategies with a server. The paper averages the cohort with ``weighting="uniform"``, for
-    large clients are drawn more often already.
+    For ``participation=`` of strategies with a server. The paper averages the cohort with ``weighting="uniform"``,
+    because large clients are drawn more often already.
 
     Args:
-        size: S, clients in a cohort.
-        candidates: d. With d = S it is a random cohort; the larger d, the more rounds go to the worst clients.
+        size: S, the number of clients per round.
+        candidates: d, the number of candidates. d = S gives a random cohort; larger values favor high-loss clients.
 
     Raises:
-        ValueError: if there are fewer candidates than places.
+        ValueError: if ``candidates`` is less than ``size``.
     """
 
     def __init__(self, size: int, candidates: int) -> None:

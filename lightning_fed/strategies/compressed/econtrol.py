@@ -16,7 +16,7 @@ from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.strategies.compressed.error_feedback import ErrorFeedbackStrategy
 
-SEVERAL = "FedEControlStrategy is for several local steps"
+SEVERAL = "use FedEControlStrategy for several local steps"
 
 
 class EControlStrategy(ErrorFeedbackStrategy):
@@ -26,9 +26,9 @@ class EControlStrategy(ErrorFeedbackStrategy):
     schedulers and clipping work as always.
 
     Args:
-        compressor: C; by default the largest 1 % of the entries.
+        compressor: the gradient compressor C; by default top-k with 1 % of the entries.
         rounds_per_epoch: steps in one Lightning epoch; by default ``"pass"``, in which the largest shard is seen once.
-        **settings: ``error_feedback``, ``eta``, ``h0`` and those of every federation, see
+        **settings: ``error_feedback``, ``eta``, ``h0`` and the common options, see
             :class:`~lightning_fed.strategies.compressed.error_feedback.ErrorFeedbackStrategy`. A round is one step, and
             optimizers keep their state.
     """
@@ -61,7 +61,7 @@ class EControlStrategy(ErrorFeedbackStrategy):
         return None if h is None else h.expand(len(gradients), -1)
 
     def pass_time(self, clock: VirtualClock, cohort: np.ndarray, local_steps: np.ndarray) -> None:
-        """It has passed before the gradients were sent."""
+        """Do nothing: the clock was advanced before the gradients were sent."""
 
     def mix(self, rows: Tensor, exchange: Exchange) -> None:
         # Gradients are already aggregated. The check stalls a GPU, where it waits for a skipped step or the last one.
@@ -76,4 +76,4 @@ class EControlStrategy(ErrorFeedbackStrategy):
         return rows[0].clone()
 
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
-        """The rows are all there is."""
+        """Do nothing: there are no model copies to update besides the client models."""

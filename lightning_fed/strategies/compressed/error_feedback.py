@@ -25,9 +25,7 @@ from lightning_fed.federation.strategy import FederatedStrategy
 
 SETTINGS = (
     Member("error_feedback='none'"),
-    Member(
-        "error_feedback", needs={"contraction": "the error would grow without bound, but for error_feedback='none'"}
-    ),
+    Member("error_feedback", needs={"contraction": "the error would grow without bound unless error_feedback='none'"}),
 )
 
 
@@ -37,7 +35,7 @@ def compresses(algorithm: str) -> Member:
         algorithm,
         needs={
             "full_participation": "h is the mean of what all clients send",
-            "all_ranks_live": "without the messages of one, h would never again be the mean of the clients' h_i",
+            "all_ranks_live": "after a lost message, h would no longer be the mean of the clients' h_i",
         },
         breaks={"one_update": "use FedAvgStrategy", "whole_rows": "use FedAvgStrategy"},
     )
@@ -116,7 +114,7 @@ class ErrorFeedbackStrategy(FederatedStrategy):
         """
         h = self.estimate.estimate(vectors, self.exchange)
         if h is None:
-            rank_zero_warn(f"round {self.round}: a gradient is not finite, so all clients leave this step out.")
+            rank_zero_warn(f"round {self.round}: a gradient is not finite, so all clients skip this step.")
         return h
 
     def require_finite(self, model: Tensor) -> None:

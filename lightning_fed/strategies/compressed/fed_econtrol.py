@@ -12,7 +12,7 @@ class FedEControlStrategy(ErrorFeedbackStrategy, ServerStrategy):
     """Clients train y_i from x, and estimate the mean h of ``x - y_i``; then ``x <- x - h``, or ``server_optimizer``.
 
     Args:
-        compressor: C; by default the largest 1 % of the entries.
+        compressor: the update compressor C; by default top-k with 1 % of the entries.
         error_feedback: ``"econtrol"``, ``"ef21"``, ``"ef"`` or ``"none"``.
         eta: how strongly EControl feeds its error back.
         h0: the clients' estimates after the first round.

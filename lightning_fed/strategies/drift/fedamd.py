@@ -24,8 +24,8 @@ class FedAMDStrategy(ServerStrategy):
     one, all are anchors in the first round.
 
     Args:
-        anchors: probability that a client of the cohort is one. 0.2 is the default of the authors' code.
-        local_rule: what else changes the local step.
+        anchors: probability that a sampled client is an anchor. 0.2 is the default of the authors' code.
+        local_rule: additional rules that modify the local step.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
@@ -48,7 +48,7 @@ class FedAMDStrategy(ServerStrategy):
 
     @property
     def miners(self) -> np.ndarray:
-        """Who is one in this round, if it takes part; the others are anchors. Bool ``[N, 1]``."""
+        """Mask of the clients that are miners if sampled in this round; the others are anchors. Bool ``[N, 1]``."""
         draws = np.random.default_rng(derive_seed(Stream.ROLE, self.seed, self.round)).random((self.num_clients, 1))
         return (draws >= self.anchors) & (self.round > 0)
 

@@ -15,7 +15,7 @@ class FedCMStrategy(ServerStrategy):
     m is the mean gradient of the last round: ``(x - mean y) / (K eta)``, K the mean number of local steps.
 
     Args:
-        beta: share of the client's own gradient; 1 is FedAvg. 0.1 is the default of the published simulations.
+        beta: weight of the client's own gradient; 1 is FedAvg. 0.1 is the default of the published simulations.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 

@@ -8,12 +8,12 @@ from lightning_fed.strategies.drift.scaffold import ScaffoldStrategy
 
 
 class FedGammaStrategy(ScaffoldStrategy):
-    """Clients step along ``g(y + rho g / ||g||) - c_i + c``; c_i too is made of gradients at worst points.
+    """Clients step along ``g(y + rho g / ||g||) - c_i + c``; c_i also uses the SAM gradients.
 
     Args:
-        rho: radius of the ball. 0.1 is the default of the published simulations.
+        rho: SAM perturbation radius. 0.1 is the default of the published simulations.
         server_lr: see :class:`~lightning_fed.strategies.drift.scaffold.ScaffoldStrategy`.
-        local_rule: what else changes the local step.
+        local_rule: additional rules that modify the local step.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 

@@ -17,7 +17,7 @@ class FedInitStrategy(ServerStrategy):
     """FedAvg from relaxed starts ``x + beta (x - y_i)``, where y_i is client i's own last result.
 
     Args:
-        beta: how far a client goes beyond the server's model; 0 is FedAvg. 0.1 is the default of the authors' code.
+        beta: extrapolation factor beyond the global model; 0 is FedAvg. 0.1 is the default of the authors' code.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 

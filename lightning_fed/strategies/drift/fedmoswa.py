@@ -10,10 +10,10 @@ from lightning_fed.strategies.drift.fedswa import FedSWAStrategy
 
 
 class FedMoSWAStrategy(FedSWAStrategy):
-    """m follows the clients' mean gradients c_i; eta_k is the falling rate of FedSWA.
+    """m follows the clients' mean gradients c_i; eta_k is the decaying learning rate of FedSWA.
 
     Args:
-        gamma: share of the last cohort in m. The paper's default.
+        gamma: weight of the latest cohort in m. The default is the paper's.
         **fedswa: see :class:`~lightning_fed.strategies.drift.fedswa.FedSWAStrategy`.
     """
 

@@ -22,9 +22,9 @@ class FedSMOOStrategy(FedDynStrategy):
     s is the direction of the cohort's mean mu_i, of length rho, as in the authors' code; the paper has one term more.
 
     Args:
-        rho: radius of the ball. 0.1 is the default of the authors' code.
+        rho: SAM perturbation radius. 0.1 is the default of the authors' code.
         alpha: see :class:`~lightning_fed.strategies.drift.feddyn.FedDynStrategy`.
-        local_rule: what else changes the local step.
+        local_rule: additional rules that modify the local step.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 

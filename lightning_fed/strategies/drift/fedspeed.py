@@ -14,10 +14,10 @@ class FedSpeedStrategy(FedDynStrategy):
     cohort alone, the server's state is the mean over all N clients: the other one does not settle if few take part.
 
     Args:
-        rho: radius of the ball. 0.1 is the default of the authors' code.
-        share: of the second gradient; 1 in the authors' code.
+        rho: SAM perturbation radius. 0.1 is the default of the authors' code.
+        share: weight of the SAM gradient; 1 in the authors' code.
         alpha: see :class:`~lightning_fed.strategies.drift.feddyn.FedDynStrategy`.
-        local_rule: what else changes the local step.
+        local_rule: additional rules that modify the local step.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 

@@ -15,11 +15,12 @@ from lightning_fed.strategies.server.server import ServerStrategy
 
 
 class FedSWAStrategy(ServerStrategy):
-    """Local step k of K has the rate ``eta (1 - (1 - rho) k / K)``; then ``x <- x + alpha (mean y - x)``.
+    """Local step k of K has the learning rate ``eta (1 - (1 - rho) k / K)``; then ``x <- x + alpha (mean y - x)``.
 
     Args:
-        rho: what the rate falls to within a round, as a share of the module's; 1 leaves it alone. The paper's default.
-        server_lr: alpha; more than 1 extrapolates. The paper's default.
+        rho: final learning rate of a round as a fraction of the initial one; 1 disables the decay. The default is the
+            paper's.
+        server_lr: server learning rate alpha; values above 1 extrapolate. The default is the paper's.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
@@ -38,6 +39,6 @@ class FedSWAStrategy(ServerStrategy):
         self.move_to(self.x + self.server_lr * (self.upload(rows) - self.x))
 
     def fall(self, local: Local) -> Tensor:
-        """``(1 - rho) k / K``, by how much the rates of the clients at work have fallen; ``[M, 1]``."""
+        """``(1 - rho) k / K``, the relative learning rate decay of the active clients; ``[M, 1]``."""
         K = self.x.new_tensor(self.federation.steps_of(np.array(local.clients))).unsqueeze(1)
         return (1 - self.rho) * local.step / K

@@ -11,9 +11,9 @@ class MoFedSAMStrategy(FedCMStrategy):
     """Clients step along ``beta g(y + rho g / ||g||) + (1 - beta) m``.
 
     Args:
-        rho: radius of the ball. 0.1 is the default of the published simulations.
+        rho: SAM perturbation radius. 0.1 is the default of the published simulations.
         beta: see :class:`~lightning_fed.strategies.drift.fedcm.FedCMStrategy`.
-        local_rule: what else changes the local step.
+        local_rule: additional rules that modify the local step.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 

@@ -10,10 +10,10 @@ from lightning_fed.strategies.server.server import ServerStrategy
 
 
 class ScaffoldStrategy(ServerStrategy):
-    """Algorithm 1 with option II; reaches the common optimum also if clients differ and few take part.
+    """SCAFFOLD (Algorithm 1, option II): corrects client drift under non-IID data and client sampling.
 
     Args:
-        server_lr: eta_g.
+        server_lr: server learning rate eta_g.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 

@@ -16,11 +16,11 @@ from lightning_fed.strategies.server.server import ServerStrategy
 class ScaffoldMStrategy(ServerStrategy):
     """Clients step along ``beta (g - c_i + c) + (1 - beta) m``; c_i is the mean gradient of a client's last round.
 
-    Of c and m they need ``v = beta c + (1 - beta) m`` alone, so that a message is no longer than SCAFFOLD's. m is the
+    Clients only need ``v = beta c + (1 - beta) m``, so a message is no longer than SCAFFOLD's. m is the
     cohort's mean step, ``(x - mean y) / (K eta)``.
 
     Args:
-        beta: share of the corrected gradient; 1 is SCAFFOLD. 0.1 as in :class:`FedCMStrategy`.
+        beta: weight of the corrected gradient; 1 is SCAFFOLD. 0.1 as in :class:`FedCMStrategy`.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 

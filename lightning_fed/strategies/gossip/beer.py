@@ -10,14 +10,14 @@ NO_PROXIMAL = Member("BEERStrategy", breaks={"proximal_step": "use CDProxSGTStra
 
 
 class BEERStrategy(CompressedTrackingStrategy):
-    """Compressed gradient tracking that mixes what is public already, then publishes (Algorithm 1).
+    """Compressed gradient tracking that mixes the public copies before updating them (Algorithm 1).
 
     ``V += gamma (W G - G) + g^t - g^{t-1};  G += C(V - G);  X += gamma (W H - H) - eta V;  H += C(X - H)``, with V the
     trackers, G and H the public copies of V and X. The first tracker is not published, as in the paper.
     """
 
     def company(self) -> list[Member]:
-        """What the settings need of each other, and what they break."""
+        """The constraints that the compatibility check applies to the options."""
         return [NO_PROXIMAL, *super().company()]
 
     def track(self, gradients: Tensor, exchange: Exchange, step: int) -> None:

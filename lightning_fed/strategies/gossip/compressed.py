@@ -28,9 +28,9 @@ def keeps_copies(algorithm: str) -> Member:
     return Member(
         algorithm,
         needs={
-            "full_participation": "neighbours keep an account of each other",
-            "all_ranks_live": "neighbours keep an account of each other, which a rank that was away would lack",
-            "contraction": "else public copies would not follow the models",
+            "full_participation": "neighbors keep copies of each other's models",
+            "all_ranks_live": "neighbors keep copies of each other's models, which a rejoining rank would lack",
+            "contraction": "the public copies would not track the models otherwise",
         },
         breaks={"whole_rows": "use GossipStrategy"},
     )
@@ -84,8 +84,8 @@ class CompressedGossipStrategy(GossipStrategy):
         super().setup_distributed()
         if self.topology.period(self.num_clients) != 1:
             raise ValueError(
-                f"topology={type(self.topology).__name__} changes from round to round, but with a compressor clients "
-                "keep the sum of what their neighbours have sent: use a topology that stays."
+                f"topology={type(self.topology).__name__} changes from round to round, but compressed gossip "
+                "accumulates the messages of fixed neighbors. Use a static topology."
             )
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:

@@ -17,10 +17,10 @@ class DFedSAMStrategy(GossipStrategy):
     ``x_i <- sum_l w_il y_l``, Q times. The paper's local optimizer is SGD without momentum.
 
     Args:
-        topology: who talks to whom, or the short name of a topology that needs no arguments.
-        rho: radius of SAM's ball. 0.05 is the default of the SAM paper (Foret et al. 2021); tune it.
-        gossip_steps: Q. More of them cost Q times the bytes.
-        local_rule: what else changes the local step.
+        topology: the communication topology, or the short name of a topology that needs no arguments.
+        rho: SAM perturbation radius. 0.05 is the default of the SAM paper (Foret et al. 2021); tune it.
+        gossip_steps: Q, the number of gossip steps per round; communication grows in proportion.
+        local_rule: additional rules that modify the local step.
         **federation: see :class:`~lightning_fed.federation.strategy.FederatedStrategy`.
 
     Raises:

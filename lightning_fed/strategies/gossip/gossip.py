@@ -46,21 +46,20 @@ class GossipStrategy(FederatedStrategy):
     With one local SGD step it is D-PSGD in its adapt-then-combine form, ``x_i <- sum_j w_ij (x_j - eta g_j)`` (Lian et
     al. 2017; the paper's own form takes the gradient before mixing, ``sum_j w_ij x_j - eta g_i``); with more steps
     DFedAvg, and with ``torch.optim.SGD(momentum=theta)`` DFedAvgM, whose heavy ball restarts every round (Sun, Li, Wang
-    2022, Algorithm 1). Algorithms that tell neighbours something else override :meth:`gossip`.
+    2022, Algorithm 1). Algorithms that send other messages override :meth:`gossip`.
 
     Args:
-        topology: who talks to whom, or the short name of a topology that needs no arguments.
-        gossip_steps: Q, times that the rows are mixed in one round.
-        message_dtype: what clients send their neighbours: their ``"row"`` as it is, or rounded to ``"bf16"``, which
-            halves what float32 rows cost. A client's own row enters its average exactly, and all neighbours see the
-            same rounded one, wherever they are hosted. The mean over clients is then conserved up to that rounding
-            (2^-9 of each number that travels) only.
-        max_update_norm: clip what a round's local steps have changed of a client's row to this 2-norm before it is
-            mixed. It costs a second matrix of rows.
+        topology: the communication topology, or the short name of a topology that needs no arguments.
+        gossip_steps: Q, the number of gossip steps per round.
+        message_dtype: ``"row"`` sends models in their own dtype; ``"bf16"`` rounds them, which halves float32 traffic.
+            A client's own model enters its average exactly, and neighbors on all ranks receive the same rounded copy.
+            The mean over clients is then preserved only up to rounding (2^-9 of each element sent).
+        max_update_norm: clip each client's update per round to this 2-norm before mixing. This keeps a second copy of
+            the client models.
         robust: a robust aggregator of a client's model and its neighbours' (docs/guides/byzantine-robustness.md). The
-            topology's weights then only say who is a neighbour. With ``NearestNeighborAverage``, one local step and SGD
+            topology's weights then only define the neighbors. With ``NearestNeighborAverage``, one local step and SGD
             with momentum it is MoNNA (Farhadkhani et al., ICML 2023).
-        attack: simulated hostile clients.
+        attack: a simulated attack by Byzantine clients.
         **federation: see :class:`~lightning_fed.federation.strategy.FederatedStrategy`.
 
     Raises:
@@ -98,7 +97,7 @@ class GossipStrategy(FederatedStrategy):
         check_company(self.company())
 
     def company(self) -> list[Member]:
-        """What the settings need of each other, and what they break."""
+        """The constraints that the compatibility check applies to the options."""
         steps = {"local_steps": self.local_steps, "gossip_steps": self.gossip_steps}
         return [
             *super().company(),
@@ -164,7 +163,7 @@ class GossipStrategy(FederatedStrategy):
             self.average(buffers, exchange, step)
 
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
-        """The rows are all there is."""
+        """Do nothing: there are no model copies to update besides the client models."""
 
     # -------------------------------------------------------------------------------------------------------- set-up
 
@@ -174,7 +173,7 @@ class GossipStrategy(FederatedStrategy):
         weights = self.topology.weights(self.num_clients)  # refuses a bad graph before anything is loaded
         if self.is_elastic and not np.allclose(weights, weights.T, rtol=0, atol=SUM_TOLERANCE):
             raise ValueError(
-                "the weights of a directed topology are not doubly stochastic when ranks die: with "
+                "The weights of a directed topology are not doubly stochastic after a rank fails. With "
                 "on_peer_loss='drop' use an undirected topology (ring, torus, star, complete, ...)."
             )
         if not isinstance(self.participation, FullParticipation):
@@ -189,7 +188,9 @@ class GossipStrategy(FederatedStrategy):
         for step in range(self.topology.period(self.num_clients) or 1):
             fewest = fewest_combined(self.topology.weights(self.num_clients, step))
             name = type(self.topology).__name__
-            rule.check(fewest, f"with topology={name} a client has {fewest - 1} neighbours; use one of more")
+            rule.check(
+                fewest, f"with topology={name} a client has {fewest - 1} neighbours, so use a topology of larger degree"
+            )
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         if declared(self, "shared") and state_dtype(rows) != rows.dtype:

@@ -32,9 +32,9 @@ def tracks(algorithm: str) -> Member:
     return Member(
         algorithm,
         needs={
-            "full_participation": "trackers add up to the gradients of all",
-            "all_ranks_live": "trackers add up to the gradients of all, also of a rank that is away",
-            "one_step": "gradients meet at every step",
+            "full_participation": "the trackers must sum to the gradients of all clients",
+            "all_ranks_live": "the trackers must sum to the gradients of all clients, including those of a failed rank",
+            "one_step": "gradients are exchanged at every step",
         },
         breaks={
             "whole_rows": "use GossipStrategy",
@@ -131,7 +131,7 @@ class TrackingStrategy(GossipStrategy):
         self._left_out = not all_finite(gradients, exchange)()
         if self._left_out:
             self.skipped += 1
-            rank_zero_warn(f"round {self.round}: a gradient is not finite, so all clients leave this step out.")
+            rank_zero_warn(f"round {self.round}: a gradient is not finite, so all clients skip this step.")
             return None
         self.track(gradients, exchange, self.round - self.skipped)
         return self.trackers.y

@@ -14,13 +14,13 @@ from lightning_fed.strategies.server.server import ServerStrategy
 
 
 class FedLAMAStrategy(ServerStrategy):
-    """In a round clients do their local work ``interval`` times; in between, some layers are averaged already.
+    """Layer-wise adaptive aggregation: a round has ``interval`` training phases, with some layers averaged after each.
 
-    Those on which clients agree wait for the end of the round: see :func:`intervals`. In the first round none does.
+    From the second round on, layers with low discrepancy are averaged only once per round; see :func:`intervals`.
 
     Args:
-        interval: the paper's phi, 2 or 4 there.
-        weighting: of all averages.
+        interval: number of training phases per round, phi. The paper uses 2 or 4.
+        weighting: the client weights used in all averages.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
@@ -36,7 +36,7 @@ class FedLAMAStrategy(ServerStrategy):
         super().__init__(weighting=weighting, **server)
 
     def company(self) -> list[Member]:
-        """What the settings need of each other, and what they break."""
+        """The constraints that the compatibility check applies to the options."""
         breaks = dict.fromkeys(("whole_rows", "own_steps"), "leave out {it}")
         return [Member(type(self).__name__, breaks=breaks), *super().company()]
 
@@ -45,7 +45,7 @@ class FedLAMAStrategy(ServerStrategy):
 
     @property
     def sizes(self) -> Tensor:
-        """Numbers in each layer, ``[layers]``."""
+        """Number of elements in each layer, ``[layers]``."""
         return torch.tensor([layer.size for layer in self.federation.layers])
 
     def start_phase(self, phase: str, rows: Tensor, exchange: Exchange) -> None:

@@ -11,10 +11,10 @@ from lightning_fed.strategies.server.server import ServerStrategy
 
 
 class FedLDStrategy(ServerStrategy):
-    """Of each layer's updates the main directions count, by how much of all updates lies along them.
+    """Aggregates each layer's updates along their principal directions, weighted by each direction's share.
 
-    The first round, and parameters of a single number, are averaged. Clients' losses have a term of their own, which is
-    the module's: see docs/strategies/fedavg-family.md. Settings are those of
+    The first round and scalar parameters use plain averaging. The module must add the paper's loss term itself; see
+    docs/strategies/fedavg-family.md. Settings are those of
     :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 

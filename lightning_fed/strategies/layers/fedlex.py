@@ -27,7 +27,7 @@ class FedLExStrategy(ServerStrategy):
     G: Tensor
 
     def company(self) -> list[Member]:
-        """What the settings need of each other, and what they break."""
+        """The constraints that the compatibility check applies to the options."""
         return [Member(type(self).__name__, breaks={"whole_rows": "leave out {it}"}), *super().company()]
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:

@@ -18,11 +18,11 @@ class DiLoCoStrategy(ServerStrategy):
     """``d = x - mean y;  m <- mu m + d;  x <- x - lr (d + mu m)``; the module's optimizer, AdamW, keeps its state.
 
     Args:
-        local_steps: H, the steps between two communications.
-        outer_lr: lr.
-        outer_momentum: mu.
-        weighting: of the mean; the paper has equal shares of the data.
-        optimizer_state: of the clients' optimizers.
+        local_steps: H, the number of local steps per round.
+        outer_lr: learning rate of the outer optimizer.
+        outer_momentum: Nesterov momentum mu of the outer optimizer.
+        weighting: the client weights; the paper uses shards of equal size.
+        optimizer_state: whether to ``"keep"`` or ``"reset"`` the clients' optimizer state between rounds.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 

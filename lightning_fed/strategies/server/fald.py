@@ -25,8 +25,8 @@ class FALDStrategy(ServerStrategy):
     of the posterior, if the loss is a negative log likelihood. The optimizer's weight decay is a Gaussian prior.
 
     Args:
-        correlation: rho, the part of the noise that all clients draw together. 0 hides a client's update best.
-        temperature: 1 is the posterior, 0 is FedAvg.
+        correlation: rho, which sets how much of the noise all clients share. 0 hides a client's update best.
+        temperature: sampling temperature; 1 samples the posterior, and 0 is FedAvg.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
@@ -35,13 +35,17 @@ class FALDStrategy(ServerStrategy):
     def __init__(self, correlation: float = 0.0, temperature: float = 1.0, **server: Any) -> None:
         check_numbers("[0, 1]", correlation=correlation)
         check_numbers("[0, inf)", temperature=temperature)
-        check_undecided(server, weighting="clients count by samples", server_optimizer="the chain is the mean itself")
+        check_undecided(
+            server,
+            weighting="clients are always weighted by their sample counts",
+            server_optimizer="posterior sampling requires the plain mean of the client models",
+        )
         super().__init__(weighting="samples", server_optimizer=None, **server)
         self.correlation, self.temperature = correlation, temperature
 
     def company(self) -> list[Member]:
-        """What the settings need of each other, and what they break."""
-        needs = {"full_participation": "the samples would be of another distribution"}
+        """The constraints that the compatibility check applies to the options."""
+        needs = {"full_participation": "the samples would follow a different distribution"}
         return [Member(type(self).__name__, needs=needs), *super().company()]
 
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
@@ -56,6 +60,6 @@ class FALDStrategy(ServerStrategy):
         self.x = self.upload(rows)
 
     def noise(self, client: int, step: int, like: Tensor) -> Tensor:
-        """Standard normal numbers ``[P]`` of a client, or of all together."""
+        """Standard normal noise ``[P]``, for one client or shared by all."""
         draw = np.random.default_rng(derive_seed(Stream.LANGEVIN, self.seed, self.round, step, client))
         return torch.from_numpy(draw.standard_normal(like.shape[1])).to(like)

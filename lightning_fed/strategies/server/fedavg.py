@@ -12,14 +12,14 @@ from lightning_fed.strategies.server.server import ServerStrategy
 
 
 class FedAvgStrategy(ServerStrategy):
-    """A (virtual) server sends its model to a cohort, and averages what comes back (McMahan et al. 2017, Algorithm 1).
+    """Federated averaging: sampled clients train the global model and are averaged (McMahan et al. 2017, Algorithm 1).
 
     The pseudo-gradient of a round is ``x - sum_k p_k x_k``. Without a server optimizer the server takes the average as
     it is; with one it steps along the pseudo-gradient: ``torch.optim.SGD`` with momentum is FedAvgM, and those of Reddi
     et al. (2021) are :mod:`~lightning_fed.strategies.server.optimizers`.
 
     Args:
-        cohort_size: clients a round; by default all.
+        cohort_size: number of clients sampled per round; by default all.
         mu: weight of FedProx's term ``mu / 2 ||y - x||^2`` in every local loss (Li et al. 2020); 0 is FedAvg.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
 

@@ -15,7 +15,7 @@ from lightning_fed.strategies.server.server import ServerStrategy
 class FedExPStrategy(ServerStrategy):
     """``x <- x + eta_g D``, D the mean update; eta_g is half of the updates' mean square over that of D, at least 1.
 
-    x may swing, so what is evaluated and exported is the mean of the last two, as in the paper.
+    Because x may oscillate, the mean of the last two global models is evaluated and exported, as in the paper.
 
     Args:
         eps: keeps eta_g finite where updates cancel. The published script has 0.001 for images in colour and 0.1

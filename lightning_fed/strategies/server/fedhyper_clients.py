@@ -13,7 +13,7 @@ from lightning_fed.strategies.server.server import ServerStrategy
 
 
 class FedHyperSLStrategy(ServerStrategy):
-    """Clients' rates are multiplied by ``1 + a``; ``a <- a + <D, D of the last round>``, D the mean update.
+    """Local learning rates are multiplied by ``1 + a``; ``a <- a + <D, D of the last round>``, D the mean update.
 
     Settings are those of :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
@@ -36,7 +36,7 @@ class FedHyperSLStrategy(ServerStrategy):
 
 
 class FedHyperCLStrategy(ServerStrategy):
-    """Each client multiplies its rate by b, which grows while its steps u agree with the one before and with D.
+    """Each client scales its learning rate by b, which grows while its step u agrees with the previous one and D.
 
     ``b <- b min(1.1, 1 + <u, last u> + 0.1 / S <u, D>)``, from the second step of a round on; before it b is 1, and the
     last u is D, the mean update of the last round.

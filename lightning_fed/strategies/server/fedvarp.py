@@ -25,7 +25,7 @@ class FedVARPStrategy(ServerStrategy):
         self.move_to(x)
 
     def news(self, rows: Tensor) -> Tensor:
-        """``mean_S (D_i - u_i)``; from now on the u_i are the new updates."""
+        """Return ``mean_S (D_i - u_i)``, and store the new updates as u_i."""
         D = self.upload(rows) - self.x
         last = self.exchange.average(self.u_i, self.aggregation_weights())
         self.u_i += self.here * (self.updates(rows) - self.u_i)
@@ -33,7 +33,7 @@ class FedVARPStrategy(ServerStrategy):
 
 
 class MIFAStrategy(FedVARPStrategy):
-    """``x <- x + u``, u the mean of all N clients' last updates, however old; 0 for who has not come yet.
+    """``x <- x + u``, u the mean of all N clients' last updates, however old; 0 before a client's first round.
 
     Settings are those of :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """

@@ -74,7 +74,7 @@ class FedAdam(AdaptiveOptimizer):
 
 
 class FedYogi(FedAdam):
-    """``v <- v - (1 - beta2) d^2 sign(v - d^2)``, and else as :class:`FedAdam`."""
+    """``v <- v - (1 - beta2) d^2 sign(v - d^2)``, otherwise like :class:`FedAdam`."""
 
     def second_moment(self, v: Tensor, d: Tensor, group: dict[str, Any]) -> Tensor:
         return v - (1 - group["beta2"]) * d.square() * torch.sign(v - d.square())

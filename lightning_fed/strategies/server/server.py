@@ -53,30 +53,31 @@ OWN_COHORTS = {"uniform_cohorts": "set cohort_size instead"}
 
 
 class ServerStrategy(FederatedStrategy):
-    """A (virtual) server with the model ``self.x``; the base of FedAvg, SCAFFOLD and their like.
+    """Base class of strategies with a virtual server and a global model ``self.x``, such as FedAvg and SCAFFOLD.
 
     Args:
-        cohort_size: clients a round; by default all.
-        cohort_fraction: the same as a fraction, C in McMahan et al. (2017).
-        participation: another rule of the cohort, for example one that looks at clients' losses.
-        weighting: p_k proportional to the clients' numbers of ``"samples"``, over the cohort, or ``"uniform"``; or a
+        cohort_size: number of clients sampled per round; by default all.
+        cohort_fraction: fraction of clients sampled per round, C in McMahan et al. (2017).
+        participation: a custom client sampling rule, for example one based on client losses.
+        weighting: the aggregation weights p_k: proportional to the number of ``"samples"``, or ``"uniform"``; or a
             rule such as ``FedNova()``, see :class:`~lightning_fed.strategies.weights.client_weights.ClientWeights`. By
-            default ``"samples"``, or ``"uniform"`` where an algorithm's equations hold for nothing else.
+            default ``"samples"``, or ``"uniform"`` if the algorithm requires it.
         server_optimizer: makes an optimizer from the server's parameters, for example ``partial(FedAdam, lr=0.01)``.
         server_scheduler: makes a learning rate scheduler from that optimizer, for example ``partial(CosineAnnealingLR,
-            T_max=100)``; it takes a step a round.
+            T_max=100)``; it steps once per round.
         max_update_norm: clip every client's update ``x_k - x`` to this 2-norm before it is averaged.
         privacy: user-level differential privacy (docs/guides/privacy.md); needs ``weighting="uniform"``.
         robust: a robust aggregator that replaces ``sum_k p_k x_k`` (docs/guides/byzantine-robustness.md); all but
             ``GeometricMedian`` need ``weighting="uniform"``.
-        attack: simulated hostile clients.
+        attack: a simulated attack by Byzantine clients.
         **federation: see :class:`~lightning_fed.federation.strategy.FederatedStrategy`.
 
     Attributes:
-        sent_down: what the server sends to the cohort, beside ``"x"`` names of shared vectors ``[P]``.
-        needs_uniform_weights: the algorithm's equations hold for clients that count the same only.
-        needs_plain_steps: they hold for local steps of SGD without momentum only.
-        looks_at_updates: it uses more of clients' updates than :meth:`upload` returns, which privacy would not cover.
+        sent_down: names of the vectors ``[P]`` that clients download: ``"x"`` and any shared state.
+        needs_uniform_weights: whether the algorithm requires uniform client weights.
+        needs_plain_steps: whether it requires local SGD without momentum.
+        looks_at_updates: whether it reads client updates outside :meth:`upload`, which privacy would not cover.
+        may_skip_updates: whether :meth:`server_step` may leave the global model unchanged without a warning.
 
     Raises:
         ValueError: if a setting is out of range.
@@ -114,8 +115,8 @@ class ServerStrategy(FederatedStrategy):
         sampled = cohort_size is not None or cohort_fraction is not None
         if participation is not None and (sampled or isinstance(participation, (FullParticipation, UniformSample))):
             raise ValueError(
-                f"participation={type(participation).__name__} says what cohort_size or cohort_fraction says: set "
-                "one of these alone."
+                f"participation={type(participation).__name__} duplicates the client sampling of cohort_size or "
+                "cohort_fraction. Use one of those two for uniform sampling, or participation alone for another rule."
             )
         if participation is None:
             sample = UniformSample if privacy is None else SecretSample
@@ -133,7 +134,7 @@ class ServerStrategy(FederatedStrategy):
         check_company(self.company())
 
     def company(self) -> list[Member]:
-        """What the settings need of each other, and what they break."""
+        """The constraints that the compatibility check applies to the options."""
         name, rule = type(self).__name__, self.participation
         itself = without_own_row(name)
         if declared(self, "own") or len(self.sent_down) > 1:
@@ -162,17 +163,17 @@ class ServerStrategy(FederatedStrategy):
 
     @abstractmethod
     def server_step(self, rows: Tensor) -> None:
-        """Make the server's new model ``self.x`` of what the clients have trained.
+        """Aggregate the trained client models, and update the global model with :meth:`move_to`.
 
         Args:
-            rows: y_k of the clients on this rank that have rows, ``[C, P]``; :attr:`here` tells who contributes.
+            rows: the flattened client models y_k on this rank, ``[C, P]``; :attr:`here` marks the contributors.
         """
 
     # ---------------------------------------------------------------------------------------------- what it is given
 
     @property
     def x(self) -> Tensor:
-        """The server's model, ``[P]``; set it to a new one."""
+        """The global model, ``[P]``. Assigning it bypasses the server optimizer; see :meth:`move_to`."""
         return self.server.row
 
     @x.setter
@@ -180,7 +181,7 @@ class ServerStrategy(FederatedStrategy):
         self.server.become(model)
 
     def move_to(self, model: Tensor) -> None:
-        """Let the server's optimizer step along ``x - model``; without one the server takes the model as it is."""
+        """Step the server optimizer along ``x - model``, or set the global model to ``model`` if there is none."""
         if self.server.has_optimizer:
             self.server.step(self.x - model.to(self.x))
         else:
@@ -188,7 +189,7 @@ class ServerStrategy(FederatedStrategy):
 
     @property
     def cohort_size(self) -> int:
-        """S, clients a round."""
+        """S, the number of clients per round."""
         sample, everybody = self.participation, self.num_clients
         return sample.cohort_size(everybody) if isinstance(sample, UniformSample) else everybody
 
@@ -207,41 +208,41 @@ class ServerStrategy(FederatedStrategy):
 
     @property
     def mean_steps(self) -> float:
-        """K, local steps of a contributor, by the clients' weights."""
+        """K, the weighted mean of the contributors' local step counts."""
         steps, weights = np.zeros(self.num_clients), self.aggregation_weights()
         steps[self.cohort] = self.federation.local_steps
         return float(steps @ weights)
 
     @property
     def rates(self) -> Tensor:
-        """eta, the clients' learning rate beside each number of a row, as it was in this round; ``[P]``, never 0."""
+        """eta, this round's local learning rate for each parameter element; ``[P]``, never 0."""
         return self.bank.rates
 
     def updates(self, rows: Tensor) -> Tensor:
-        """y_k - x ``[C, P]``, x as clients have received it: rounded, where rows have less than float32."""
+        """The client updates y_k - x, ``[C, P]``, with x rounded to the dtype in which clients received it."""
         return rows - self.x.to(rows).to(self.x.dtype)
 
     def products_of_updates(self, columns: slice = slice(None)) -> np.ndarray:
         """``<y_i - x, y_j - x>`` of all contributors i and j, float64 ``[S, S]``; costs a pass over all rows.
 
-        The same bits on every rank, and on any number of them. Not counted: the server has the rows.
+        The result is bitwise identical on every rank and for any number of ranks. It adds nothing to the byte count.
         """
         rows = self.federation.rows[:, columns]
         sent = self.x.to(rows)[columns]
         return inner_products(rows, sent, self.contributors, self.exchange)
 
     def upload(self, *messages: Tensor, phase: str | None = None, weights: np.ndarray | None = None) -> Any:
-        """What the contributors' messages are together: the mean, by the clients' weights, or what a robust rule says.
+        """Aggregate the contributors' messages with the weighted mean or the robust aggregator.
 
-        All of them are one message: counted and timed once, and judged as a whole.
+        A client's tensors form one message for byte counting, timing and robust aggregation.
 
         Args:
-            *messages: of this rank's clients, ``[C, P]`` each; the first one are rows.
-            phase: only those who have trained in it send something; by default all contributors.
-            weights: in the place of the clients' own, ``[N]``; 0 for who sends nothing.
+            *messages: tensors of this rank's clients, ``[C, P]`` each; the first holds the client models.
+            phase: restricts the upload to clients that trained in this phase; by default all contributors send.
+            weights: replacement aggregation weights, ``[N]``; 0 for clients that send nothing.
 
         Returns:
-            one ``[P]`` for each, alone if it is one.
+            One aggregate ``[P]`` per message, or a single tensor for a single message.
         """
         x = self.x
         received = x.to(messages[0].dtype).to(x.dtype)
@@ -260,11 +261,11 @@ class ServerStrategy(FederatedStrategy):
         return results[0] if len(messages) == 1 else results
 
     def clip_updates(self, messages: Tensor, start: Tensor) -> None:
-        """Bring what the contributors have changed to ``max_update_norm``, in place, if there is one.
+        """Clip the contributors' updates in place to ``max_update_norm``, if it is set.
 
         Args:
-            messages: of this rank's clients, ``[C, L]``.
-            start: what a client would send that has not moved, ``[L]``, or ``[C, L]`` if that differs.
+            messages: the messages of this rank's clients, ``[C, L]``.
+            start: the message that corresponds to a zero update, ``[L]``, or ``[C, L]`` if it differs per client.
         """
         if self.max_update_norm is not None:
             clipping = UpdateClipping(self.max_update_norm, "whole", [Layer("message", messages.shape[1:])])
@@ -273,7 +274,7 @@ class ServerStrategy(FederatedStrategy):
                 clipping.clip_(messages[slot], starts[slot].to(messages.dtype))
 
     def aggregation_weights(self, phase: str | None = None) -> np.ndarray:
-        """p_k ``[N]``: zero for who does not contribute, or not in this phase, sum 1 over the others.
+        """The weights p_k ``[N]``, which sum to 1; 0 for clients that do not contribute to this round or phase.
 
         Raises:
             RuntimeError: if all clients of the phase were dropped.
@@ -298,13 +299,13 @@ class ServerStrategy(FederatedStrategy):
 
     @property
     def keeps_rows(self) -> bool:
-        """Idle clients need no row, unless somebody is going to look at it; it costs P numbers each."""
+        """Whether the models of idle clients are kept, at a cost of P elements each."""
         has_own_part = self.float_buffers == "local" or bool(self.federation.policy.own_parameters)
         return self.evaluate != "consensus" or has_own_part or self.is_elastic
 
     @property
     def hides_clients(self) -> bool:
-        """A client's own model has no noise."""
+        """Whether client models are withheld because they carry no privacy noise."""
         return self.privacy is not None
 
     @property
@@ -319,7 +320,9 @@ class ServerStrategy(FederatedStrategy):
         if self.attack is not None:
             self.attack.validate(self.num_clients)
         if self.robust is not None:
-            self.robust.check(self.cohort_size, "raise cohort_size (or num_clients), or expect fewer hostile clients")
+            self.robust.check(
+                self.cohort_size, "raise cohort_size (or num_clients), or lower the assumed number of Byzantine clients"
+            )
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         model = self.bank.consensus[0][: rows.shape[1]]
@@ -391,7 +394,7 @@ class ServerStrategy(FederatedStrategy):
         self.server_buffers = torch.where(changed, buffers.to(self.server_buffers), self.server_buffers)
 
     def epsilon(self, rounds: int | None = None) -> float:
-        """The accountant's epsilon after so many rounds, by default those so far; infinite without privacy."""
+        """The privacy budget spent after ``rounds`` rounds, by default those so far; infinite without privacy."""
         if self.privacy is None:
             return math.inf
         rounds = self.round if rounds is None else rounds
@@ -412,6 +415,6 @@ def check_plain(optimizers: Iterable[Optimizer], algorithm: str) -> None:
         if momentum or not isinstance(optimizer, SGD):
             what = f"SGD(momentum={momentum[0]})" if momentum else type(optimizer).__name__
             raise ValueError(
-                f"{algorithm} counts on local steps of rate times gradient, which {what} does not take, so that "
-                "training may diverge: use torch.optim.SGD without momentum."
+                f"{algorithm} requires plain SGD steps, and training may diverge with {what}. Use torch.optim.SGD "
+                "without momentum."
             )

@@ -42,8 +42,8 @@ class ServerModel:
         self._schedule = scheduler(self._optimizer) if scheduler is not None and self._optimizer is not None else None
         if isinstance(self._schedule, ReduceLROnPlateau):
             raise ValueError(
-                "server_scheduler=ReduceLROnPlateau looks at a metric, which a server has not: use a scheduler that "
-                "looks at the number of rounds alone."
+                "server_scheduler=ReduceLROnPlateau monitors a metric, which the server does not have. Use a "
+                "scheduler that depends only on the round."
             )
 
     @property

@@ -33,7 +33,7 @@ class ClientWeights(ABC):
     remembers: ClassVar[int] = 0
     history: np.ndarray = np.empty((0, 0))
     present: np.ndarray = np.empty(0)
-    needs: ClassVar[Mapping[str, str]] = {"all_ranks_live": "all of them must find the same weights"}
+    needs: ClassVar[Mapping[str, str]] = {"all_ranks_live": "all ranks must compute the same weights"}
 
     def begin_round(self, federation: Federation) -> None:
         """Weigh anew, when clients have contributed."""
@@ -122,5 +122,5 @@ def weights_named(weighting: str | ClientWeights) -> ClientWeights:
         return weighting
     named = {"samples": BySamples, "uniform": Uniform}
     if weighting not in named:
-        raise ValueError(f"weighting={weighting!r} is not one of {tuple(named)}, and no ClientWeights.")
+        raise ValueError(f"weighting={weighting!r} is not one of {tuple(named)} or a ClientWeights instance.")
     return named[weighting]()

@@ -13,11 +13,11 @@ class FedAU(ClientWeights):
     """``x <- x + 1/N sum_k w_k (y_k - x)``, w_k the mean number of rounds from one participation of k to its next.
 
     Args:
-        cutoff: the paper's K: after so many rounds of absence an interval ends, which bounds the weights. By default
-            none does, as in the published script; then the first update of a rare client may be very large.
+        cutoff: maximum interval in rounds (the paper's K), which bounds the weights. By default there is none, as in
+            the published script, so the first update of a rarely sampled client may be very large.
 
     Raises:
-        ValueError: if the cutoff is no whole number of at least 1.
+        ValueError: if ``cutoff`` is not a positive integer.
     """
 
     are_shares = False

@@ -14,7 +14,7 @@ from lightning_fed.strategies.weights.client_weights import ClientWeights
 
 
 class FedCE(ClientWeights):
-    """``p_k`` in proportion to ``c_k + e_k``, each brought to a sum of 1 before.
+    """``p_k`` in proportion to ``c_k + e_k``, each first normalized to sum to 1.
 
     ``c_k = 1 - mean over rounds of cos(k's update, the others' mean update)``; e_k is the loss on k's training data of
     the others' mean model of the last round, which costs a pass over the data each round.
@@ -23,7 +23,7 @@ class FedCE(ClientWeights):
         combine: ``"plus"``, or ``"times"`` for ``c_k e_k``.
 
     Raises:
-        ValueError: for another choice.
+        ValueError: if ``combine`` is unknown.
     """
 
     remembers = 4  # last weight, rounds, their mean cosine, last loss
@@ -37,8 +37,8 @@ class FedCE(ClientWeights):
         strategy: Any = federation.algorithm
         if not strategy.lightning_module.automatic_optimization:
             raise ValueError(
-                f"weighting={self!r} asks training_step for losses, which with manual optimization would train: use "
-                "another rule."
+                f"weighting={self!r} calls training_step to measure losses, which would train the model under manual "
+                "optimization. Use another weighting."
             )
 
     def of(self, contributors: np.ndarray, federation: Federation) -> np.ndarray:
@@ -53,7 +53,7 @@ class FedCE(ClientWeights):
         return weights[contributors]
 
     def weights(self, cosines: np.ndarray, losses: np.ndarray) -> np.ndarray:
-        """Of clients with such mean cosines and such losses of the others' models, ``[S]`` each."""
+        """Compute client weights from the mean cosines and the losses of the others' models, ``[S]`` each."""
         c, e = shares(1 - cosines), shares(losses)
         return shares(c + e if self.combine == "plus" else c * e)
 

@@ -17,9 +17,9 @@ class FedDisco(ClientWeights):
     A client's discrepancy is the Kullback-Leibler divergence of its labels from the target.
 
     Args:
-        a: what discrepancy takes away. 0.5 and 0.1 are the defaults of the published code.
-        b: what everybody gets beside.
-        target: ``"uniform"`` over classes, or the labels of all clients' ``"data"`` together.
+        a: penalty on the discrepancy. The published code uses 0.5.
+        b: offset added to every weight. The published code uses 0.1.
+        target: the target label distribution: ``"uniform"``, or that of all clients' ``"data"``.
 
     Raises:
         ValueError: if a setting is out of range; before training, if the data have no labels.
@@ -39,7 +39,7 @@ class FedDisco(ClientWeights):
                 labels = [strategy.labels_of(client) for client in range(federation.num_clients)]
             except ValueError as error:
                 raise ValueError(
-                    f"weighting={self!r} looks at the labels of the training data, which have none ({error}): use "
+                    f"weighting={self!r} needs labels, but the training data has none ({error}). Use "
                     "weighting='samples'."
                 ) from error
             classes = 1 + max(int(each.max()) for each in labels)
@@ -53,7 +53,7 @@ class FedDisco(ClientWeights):
         return self.weights(self._counts[contributors], everybody / everybody.sum())
 
     def weights(self, counts: np.ndarray, target: np.ndarray) -> np.ndarray:
-        """Of clients with so many samples of each class, ``[S, classes]``."""
+        """Compute client weights from the sample counts per class, ``[S, classes]``."""
         samples = counts.sum(axis=1)
         q = counts / samples[:, None]
         d = np.sum(q * np.log(np.where(q > 0, q / np.where(target > 0, target, 1), 1)), axis=1)

@@ -18,7 +18,7 @@ class FedNova(ClientWeights):
         shares: p_k, proportional to the clients' numbers of ``"samples"``, as in the paper, or ``"uniform"``.
 
     Raises:
-        ValueError: for other shares.
+        ValueError: if ``shares`` is unknown.
     """
 
     are_shares = False

@@ -30,7 +30,7 @@ class IDA(ClientWeights):
         return self.weights(strategy.products_of_updates())
 
     def weights(self, products: np.ndarray) -> np.ndarray:
-        """Of clients with such inner products of their updates, ``[S, S]``."""
+        """Compute client weights from the inner products of the updates, ``[S, S]``."""
         from_mean = np.eye(len(products)) - 1 / len(products)
         distances = np.sqrt(np.maximum(0, np.diag(from_mean @ products @ from_mean)))
         relative = distances / distances.mean() if distances.any() else distances
