@@ -112,5 +112,5 @@ MOVED = {
     "strategies.fedavg": "strategies.server.fedavg",
     "strategies.gossip": "strategies.gossip.gossip",
     "strategies.gossip_methods": "compat.api.gossip_methods",
-    "strategies.modest": "strategies.modest.modest",
+    "strategies.modest": "strategies.modest.modest strategies.modest.last_checkpoint",
 }

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import warnings
 from collections import OrderedDict
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader
 
 from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.plan.joint_batch import JointBatch
@@ -21,7 +18,9 @@ from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback, is_in_use
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.fit import Fit
+from lightning_fed.federation.trainer.leader_only import leave_to_leader, log_apart
 from lightning_fed.federation.trainer.lightning_callbacks import adapt_callbacks
+from lightning_fed.federation.trainer.runtime_checks import check_monitors, check_single_loader, check_unchanged
 
 
 class Companion(EngineCallback):
@@ -45,9 +44,9 @@ class Companion(EngineCallback):
         # collectives as soon as one rank has more batches.
         trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None  # type: ignore[method-assign]
         if self.federation.ranks.is_elastic:
-            self._leave_to_leader(trainer)
+            leave_to_leader(self.federation, trainer)
             if not self.federation.ranks.is_global_zero:
-                self._log_apart(trainer)
+                log_apart(self.federation, trainer)
         # What steps log is reduced over ranks already; what hooks log is compared if it is monitored.
         warnings.filterwarnings("ignore", r"It is recommended to use `self\.log\(.*sync_dist=True")
         before_transfer = type(pl_module)._on_before_batch_transfer
@@ -104,38 +103,8 @@ class Companion(EngineCallback):
                 callback.__dict__.pop(replaced, None)
         trainer.callbacks = callbacks_of_user(trainer)  # type: ignore[attr-defined]  # another Trainer may get them
 
-    def _log_apart(self, trainer: Trainer) -> None:
-        """A rank that takes over must log beside what other leaders have logged: a CSVLogger would delete that."""
-        for logger in trainer.loggers:
-            if getattr(logger, "_experiment", None) is None and hasattr(logger, "_version"):
-                version = f"version_{logger.version}" if isinstance(logger.version, int) else logger.version
-                logger._version = f"{version}_rank_{self.federation.ranks.global_rank}"
-
-    def _leave_to_leader(self, trainer: Trainer) -> None:
-        """In an elastic federation one rank validates, and only there callbacks find the metrics that they monitor."""
-        ranks, loop = self.federation.ranks, trainer.fit_loop.epoch_loop
-        is_due = loop._should_check_val_fx
-        loop._should_check_val_fx = lambda data_fetcher: (  # type: ignore[method-assign]
-            ranks.is_global_zero and is_due(data_fetcher)
-        )
-        callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
-        for callback in callbacks:
-            for skips in ("_should_skip_check", "_should_skip_saving_checkpoint"):
-                if isinstance(callback, (EarlyStopping, ModelCheckpoint)) and hasattr(type(callback), skips):
-                    callback.__dict__[skips] = partial(self._is_not_mine, getattr(type(callback), skips), callback)
-
-    def _is_not_mine(self, skips: Callable[[Any, Trainer], bool], callback: Callback, trainer: Trainer) -> bool:
-        return not self.federation.ranks.is_global_zero or skips(callback, trainer)
-
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        loader = trainer.fit_loop._combined_loader
-        if loader is not None and not isinstance(loader.iterables, DataLoader):
-            raise ValueError(
-                f"{len(loader.flattened)} training loaders were given in a {type(loader.iterables).__name__}, but a "
-                "client draws its minibatches from one that stands alone: combine the data sets, or call one loader "
-                "inside a collate function."
-            )
-
+        check_single_loader(trainer)
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs)
         # Lightning would look at the signature of `training_step` again for every batch.
         trainer.fit_loop.epoch_loop._build_kwargs = self._arguments_of_step  # type: ignore[method-assign]
@@ -146,32 +115,9 @@ class Companion(EngineCallback):
             kwargs["batch_idx"] = batch_idx
         return kwargs
 
-    def _check_unchanged(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Before an epoch's first step, when all hooks have done what they do at its start.
-
-        Raises:
-            ValueError: if parameters or a setting have changed that a federation was made for.
-        """
-        in_rows = {id(parameter) for parameter in self.federation.bank.parameters}
-        thawed = [
-            name for name, value in pl_module.named_parameters() if value.requires_grad and id(value) not in in_rows
-        ]
-        if thawed:
-            raise ValueError(
-                f"the parameters {thawed[:5]} became trainable during the fit, but rows hold those that were trainable "
-                "at its start, so clients would share them unknowingly: set requires_grad before the fit, or unfreeze "
-                "them in a callback of the class BaseFinetuning."
-            )
-        work = self.federation.sampler.work
-        if trainer.accumulate_grad_batches != work.accumulate:
-            raise ValueError(
-                f"accumulate_grad_batches changed from {work.accumulate} to {trainer.accumulate_grad_batches} during "
-                "the fit, but a federation's rounds are planned with a fixed number: set it in the Trainer alone."
-            )
-
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         if batch_idx == 0:
-            self._check_unchanged(trainer, pl_module)
+            check_unchanged(self.federation, trainer, pl_module)
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer) -> None:
         self.fit.joint_step.local.before_optimizer_step(optimizer)
@@ -242,31 +188,7 @@ class Companion(EngineCallback):
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.fit.evaluation.sort_results()
         if trainer.state.fn == "fit":
-            self._check_monitors(trainer)
-
-    def _check_monitors(self, trainer: Trainer) -> None:
-        """Refuse a monitored metric that ranks disagree on: they would save and stop at different times.
-
-        Runs after each validation, that of the sanity check included, which comes before the first training step
-        (unless ``num_sanity_val_steps=0``).
-
-        Raises:
-            ValueError: naming the metric and each rank's value.
-        """
-        callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
-        monitors = [c.monitor for c in callbacks if isinstance(c, (ModelCheckpoint, EarlyStopping))]
-        monitors += [config.monitor for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
-        metrics = trainer.callback_metrics
-        mine = {name: float(metrics[name]) for name in monitors if name is not None and name in metrics}
-        ranks = self.federation.ranks.gather_plain(mine)
-        for name in {name for values in ranks for name in values}:
-            values = [values.get(name) for values in ranks]
-            if len({str(value) for value in values}) > 1:
-                raise ValueError(
-                    f"the monitored metric {name!r} differs between ranks ({values}; None: not logged), so they would "
-                    "save and stop at different times: log it in `validation_step`, where it is reduced over ranks, or "
-                    "with sync_dist=True."
-                )
+            check_monitors(self.federation, trainer)
 
 
 def callbacks_of_user(trainer: Trainer) -> list[Callback]:

@@ -5,14 +5,11 @@ Shapes: N = clients (the nodes), C = clients on this rank, P = numbers in a row.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection
-from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor
 from torch.utils.data import DataLoader
 
@@ -34,6 +31,9 @@ from lightning_fed.modest.live import LiveFederation
 from lightning_fed.modest.rules import SIMULATION, Rules
 from lightning_fed.modest.simulation import SEED_MODEL, FederationDied, Model, RoundPlan, Simulation
 from lightning_fed.robust import RobustMix
+from lightning_fed.strategies.modest import live_rounds
+from lightning_fed.strategies.modest.last_checkpoint import last_checkpoint
+from lightning_fed.strategies.modest.models import Models
 
 UNDER_WAY = (
     "weights were written into the module while the nodes of MoDeSTStrategy(on_peer_loss='drop') are under way with "
@@ -185,7 +185,8 @@ class MoDeSTStrategy(FederatedStrategy):
         try:
             return self.simulation.plan(round + 1)
         except FederationDied as death:
-            raise RuntimeError(f"{death}: {self._last_checkpoint()}.") from None
+            assert self.lightning_module is not None
+            raise RuntimeError(f"{death}: {last_checkpoint(self.lightning_module.trainer)}.") from None
 
     def trained_in(self, round: int) -> Collection[int]:
         """The clients that train in a round; between real processes, those of this rank that have begun to."""
@@ -201,7 +202,11 @@ class MoDeSTStrategy(FederatedStrategy):
     # ------------------------------------------------------------------------------------------------------ numbers
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
-        if self._live and self._is_under_way() and not torch.equal(self._live.first_model, self._model_of_module()):
+        if (
+            self._live
+            and self._is_under_way()
+            and not torch.equal(self._live.first_model, live_rounds.model_of_module(self))
+        ):
             raise ValueError(UNDER_WAY)
         self._simulation = None
         model, buffers, _ = (vector.to(rows.device) for vector in self.bank.consensus)
@@ -240,7 +245,7 @@ class MoDeSTStrategy(FederatedStrategy):
 
     def mix(self, rows: Tensor, exchange: Exchange) -> None:
         if self._live is not None:
-            self._adopt_newest(exchange)
+            live_rounds.adopt_newest(self, self._live, self.models, exchange)
             return
         starts = self._next_starts()  # first, for an average of this round may still be added meanwhile
         plan, next_round = self.plan(self.round), self.round + 2
@@ -318,19 +323,7 @@ class MoDeSTStrategy(FederatedStrategy):
         if self.peers is None:
             return super().make_sampler(loader, **plan)
         if not self._is_under_way():
-            assert self.lightning_module is not None
-            epochs, survivors = self.lightning_module.trainer.max_epochs, self.peers.survivors
-            self._live = LiveFederation(
-                self.peers,
-                self.layout,
-                self.rules,
-                self.seed,
-                round=self.round + 1,
-                model=self._model_of_module(),
-                sent_bytes=self.exchange.sent_bytes,
-                last_round=epochs + 1 if epochs is not None and epochs >= 0 else math.inf,
-                leader=lambda: survivors.leader,
-            )
+            self._live = live_rounds.start_nodes(self, self.rules)
         lookahead = 1 + loader.num_workers * (loader.prefetch_factor or 0)
         return TaskSampler(self._take, lookahead, **plan)
 
@@ -338,112 +331,19 @@ class MoDeSTStrategy(FederatedStrategy):
         """Whether nodes run already in this fit, which has a network of its own."""
         return self._live is not None and self.peers is not None and self._live.network is self.peers.network
 
-    def _model_of_module(self) -> Tensor:
-        return torch.cat(self.bank.consensus[: len(self._widths())]).cpu()
-
     def _take(self, round: int) -> list[int] | None:
         """Wait for clients of this rank to train in a round, and give them the models from which they start."""
-        assert self._live is not None and self.peers is not None
-        if round + 2 < self._live.last_round:
-            self.peers.survivors.update_soon()
-        else:  # somebody must validate the result
-            self.peers.survivors.update()
-        tasks = self._live.take(round + 1)
-        if tasks is None:
-            return None
-        self.bank.bind_nothing()
-        for client, model in tasks.items():
-            for row, part in zip(self._parts_of(client), model.split(self._widths())):
-                row.copy_(part)
-            if self.optimizer_state_policy == "reset":
-                self.bank.forget(client)
-        self._trained_here.setdefault(round, set()).update(tasks)
-        self.federation.set_cohorts()
-        return sorted(tasks)
+        assert self._live is not None
+        clients = live_rounds.receive_tasks(self, self._live, round)
+        if clients is not None:
+            self._trained_here.setdefault(round, set()).update(clients)
+            self.federation.set_cohorts()
+        return clients
 
     def after_joint_step(self, joint: JointBatch) -> None:
         """Send out the models of clients that have done their work."""
-        if self._live is None or not joint.parts:
-            return
-        self._live.give_sign()
-        minibatches = self.sampler.work.batches_per_round
-        done = [part.client for part in joint.parts if part.index + 1 == minibatches(len(self.shards[part.client]))]
-        if done:
-            self.bank.bind_nothing()
-        for client in done:
-            model = torch.cat(self._parts_of(client)).cpu()
-            is_finite = bool(torch.isfinite(model).all())
-            self._live.trained(client, joint.round + 1, model if is_finite else None)
-            if not is_finite and self.on_nonfinite == "raise":
-                raise RuntimeError(
-                    f"the model of client {client} is not finite at the end of round {joint.round}: lower the learning "
-                    "rate or clip gradients, or set on_nonfinite='drop' to go on without it."
-                )
-
-    def _parts_of(self, client: int) -> list[Tensor]:
-        """What of a client travels: parameters, and float buffers unless they are local."""
-        matrices = (self.bank.rows, self.bank.buffers) if self.float_buffers == "mix" else (self.bank.rows,)
-        return [matrix.matrix[self.bank.slot(client)] for matrix in matrices]
-
-    def _widths(self) -> list[int]:
-        return [len(part) for part in self._parts_of(self.exchange.clients.start)]
-
-    def _adopt_newest(self, exchange: Exchange) -> None:
-        """The round is over: take its aggregated model, which the leader is shown, or the newest that is here."""
-        assert self._live is not None
-        awaits = self.is_global_zero or self.round + 2 == self._live.last_round
-        patience = self.ping_timeout if awaits else 0.0
-        model = self._live.await_model(self.round + 2, patience)
-        exchange.sent_bytes[:] = self._live.count_bytes()
-        device, newest = self.bank.rows_device, Model(self.round + 2, SEED_MODEL.client, False)
-        self.models.replace(newest, {newest: [part.to(device) for part in model.split(self._widths())]})
-
-    # -------------------------------------------------------------------------------------------------- checkpoints
-
-    def _last_checkpoint(self) -> str:
-        """Where a federation that has died can be taken up again, for a message."""
-        assert self.lightning_module is not None
-        callbacks = self.lightning_module.trainer.checkpoint_callbacks
-        files = [Path(path) for c in callbacks if isinstance(c, ModelCheckpoint) for path in saved_by(c)]
-        files = [path for path in files if path.exists()]
-        if not files:
-            return "no checkpoint was saved; add a ModelCheckpoint callback to keep what was reached"
-        return f"the last checkpoint is {str(max(files, key=lambda path: path.stat().st_mtime))!r}"
-
-
-class Models:
-    """The models that a next round may begin from, as their vectors: parameters, and float buffers.
-
-    Args:
-        initial: of the model that all nodes have at the start.
-
-    Attributes:
-        newest: the one that is evaluated.
-        queues_uploads: of the simulation that chose them, which a resumed run must replay with the same timing.
-    """
-
-    def __init__(self, initial: list[Tensor]) -> None:
-        self.vectors: dict[Model, list[Tensor]] = {SEED_MODEL: initial}
-        self.newest = SEED_MODEL
-        self.queues_uploads = True
-
-    def replace(self, newest: Model, others: dict[Model, list[Tensor]]) -> None:
-        """Forget all but the initial one, and keep these."""
-        self.newest, self.vectors = newest, {SEED_MODEL: self.vectors[SEED_MODEL], **others}
-
-    def state(self) -> dict[str, Any]:
-        """For a checkpoint: tensors and plain values."""
-        models = [(list(model), vectors) for model, vectors in self.vectors.items()]
-        return {"newest": list(self.newest), "models": models, "queues_uploads": self.queues_uploads}
-
-    def load_state(self, state: dict[str, Any]) -> None:
-        """Inverse of :meth:`state`."""
-        like = self.vectors[SEED_MODEL]
-        self.newest, self.queues_uploads = Model(*state["newest"]), state["queues_uploads"]
-        self.vectors = {
-            Model(*model): [vector.to(template) for vector, template in zip(vectors, like)]
-            for model, vectors in state["models"]
-        }
+        if self._live is not None and joint.parts:
+            live_rounds.send_trained(self, self._live, joint)
 
 
 class HashSample(Participation):
@@ -461,8 +361,3 @@ class HashSample(Participation):
                 f"sample_size={self.strategy.rules.sample_size} is larger than num_clients={num_clients}: lower the "
                 "sample size, or add clients."
             )
-
-
-def saved_by(callback: ModelCheckpoint) -> list[str]:
-    """The files that a callback has written and not deleted."""
-    return [path for path in (callback.last_model_path, *callback.best_k_models, callback.best_model_path) if path]

@@ -1,0 +1,95 @@
+"""MoDeST between real processes: moves models between a rank's clients and the running protocol."""
+
+from __future__ import annotations
+
+import math
+
+import torch
+from torch import Tensor
+
+from lightning_fed.federation.exchange.exchange import Exchange
+from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.modest.live import LiveFederation
+from lightning_fed.modest.rules import Rules
+from lightning_fed.modest.simulation import SEED_MODEL, Model
+from lightning_fed.strategies.modest.models import Models
+
+
+def start_nodes(strategy: FederatedStrategy, rules: Rules) -> LiveFederation:
+    """Start this rank's nodes from the module's current model."""
+    assert strategy.lightning_module is not None and strategy.peers is not None
+    epochs, survivors = strategy.lightning_module.trainer.max_epochs, strategy.peers.survivors
+    return LiveFederation(
+        strategy.peers,
+        strategy.layout,
+        rules,
+        strategy.seed,
+        round=strategy.round + 1,
+        model=model_of_module(strategy),
+        sent_bytes=strategy.exchange.sent_bytes,
+        last_round=epochs + 1 if epochs is not None and epochs >= 0 else math.inf,
+        leader=lambda: survivors.leader,
+    )
+
+
+def receive_tasks(strategy: FederatedStrategy, live: LiveFederation, round: int) -> list[int] | None:
+    """Wait for clients to be sampled and load their starting models; None once the round is over."""
+    assert strategy.peers is not None
+    if round + 2 < live.last_round:
+        strategy.peers.survivors.update_soon()
+    else:  # somebody must validate the result
+        strategy.peers.survivors.update()
+    tasks = live.take(round + 1)
+    if tasks is None:
+        return None
+    strategy.bank.bind_nothing()
+    for client, model in tasks.items():
+        for row, part in zip(_parts_of(strategy, client), model.split(_widths(strategy))):
+            row.copy_(part)
+        if strategy.optimizer_state_policy == "reset":
+            strategy.bank.forget(client)
+    return sorted(tasks)
+
+
+def send_trained(strategy: FederatedStrategy, live: LiveFederation, joint: JointBatch) -> None:
+    """Send the models of the clients that finished local training in this step."""
+    live.give_sign()
+    minibatches = strategy.sampler.work.batches_per_round
+    done = [part.client for part in joint.parts if part.index + 1 == minibatches(len(strategy.shards[part.client]))]
+    if done:
+        strategy.bank.bind_nothing()
+    for client in done:
+        model = torch.cat(_parts_of(strategy, client)).cpu()
+        is_finite = bool(torch.isfinite(model).all())
+        live.trained(client, joint.round + 1, model if is_finite else None)
+        if not is_finite and strategy.on_nonfinite == "raise":
+            raise RuntimeError(
+                f"the model of client {client} is not finite at the end of round {joint.round}: lower the learning "
+                "rate or clip gradients, or set on_nonfinite='drop' to go on without it."
+            )
+
+
+def adopt_newest(strategy: FederatedStrategy, live: LiveFederation, models: Models, exchange: Exchange) -> None:
+    """End a round with its aggregated model, which the leader receives, or else the newest one on this rank."""
+    awaits = strategy.is_global_zero or strategy.round + 2 == live.last_round
+    patience = strategy.ping_timeout if awaits else 0.0
+    model = live.await_model(strategy.round + 2, patience)
+    exchange.sent_bytes[:] = live.count_bytes()
+    device, newest = strategy.bank.rows_device, Model(strategy.round + 2, SEED_MODEL.client, False)
+    models.replace(newest, {newest: [part.to(device) for part in model.split(_widths(strategy))]})
+
+
+def model_of_module(strategy: FederatedStrategy) -> Tensor:
+    """The module's model as the vector that nodes exchange."""
+    return torch.cat(strategy.bank.consensus[: len(_widths(strategy))]).cpu()
+
+
+def _parts_of(strategy: FederatedStrategy, client: int) -> list[Tensor]:
+    """What of a client travels: parameters, and float buffers unless they are local."""
+    matrices = (strategy.bank.rows, strategy.bank.buffers) if strategy.float_buffers == "mix" else (strategy.bank.rows,)
+    return [matrix.matrix[strategy.bank.slot(client)] for matrix in matrices]
+
+
+def _widths(strategy: FederatedStrategy) -> list[int]:
+    return [len(part) for part in _parts_of(strategy, strategy.exchange.clients.start)]
