@@ -16,6 +16,7 @@ import torch
 import yaml
 from documentation import ROOT
 
+from lightning_fed.cli import compare as command
 from lightning_fed.comparison import comparison
 from lightning_fed.comparison.configs import config_of_run, nested, read_config
 from lightning_fed.comparison.results import History, Results, as_latex
@@ -57,7 +58,7 @@ def test_the_configuration_that_a_run_has_saved_is_a_base(tmp_path: Path) -> Non
 @pytest.mark.integration
 def test_the_variants_of_the_example_are_what_fit_takes() -> None:
     file = str(ROOT / "configs" / "comparison" / "digits.yaml")
-    settings = comparison.parser_of_settings().parse_args(["--config", file]).as_dict()
+    settings = command.parser_of_settings().parse_args(["--config", file]).as_dict()
     for name, changes in settings["variants"].items():
         assert read_config([BASE], changes, name)["trainer"]["strategy"]["class_path"].startswith("lightning_fed.")
 
@@ -116,7 +117,7 @@ def test_two_variants_of_one_name_are_refused(tmp_path: Path, capsys: pytest.Cap
     file = tmp_path / "two.yaml"
     file.write_text(f"base: {BASE}\nout: {tmp_path / 'out'}\nvariants:\n  A: {{}}\n  B: {{}}\n  A: {{model.lr: 1}}\n")
     with pytest.raises(SystemExit, match="2"):
-        comparison.main(["--config", str(file)])
+        command.main(["--config", str(file)])
     assert f"'A' comes a second time in line 6 of {file}" in capsys.readouterr().err
     assert not (tmp_path / "out").exists()
 

@@ -19,11 +19,11 @@ from lightning.pytorch.loggers import CSVLogger
 from lightning_fed import FedAvgStrategy, FedBuffStrategy, GossipStrategy, Uniform, VirtualClock
 from lightning_fed.callbacks import FederationMonitor
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
+from lightning_fed.cli.report import main
 from lightning_fed.comparison.results import History, Results
 from lightning_fed.data import DigitsDataModule
 from lightning_fed.modules import ImageClassifier
 from lightning_fed.report import write_report
-from lightning_fed.report.report import main
 from lightning_fed.report.run_folder import RunFolder, history_of
 from lightning_fed.report.run_page import run_page
 

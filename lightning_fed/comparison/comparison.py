@@ -1,20 +1,10 @@
-"""``lightning-fed compare``: algorithms or settings side by side, with error bars, at an equal budget.
-
-::
-
-    lightning-fed compare --config configs/comparison.yaml --jobs 2
-
-Each run is an ordinary ``lightning-fed fit`` in a process and a folder of its own. What is done is not run again: after
-an interrupt, or with more variants or seeds, the same command goes on.
-"""
+"""Tunes and trains the variants of a comparison, and writes its results."""
 
 from __future__ import annotations
 
 import itertools
 import math
 import shutil
-import signal
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
@@ -22,44 +12,13 @@ from typing import Any, Literal
 import yaml
 
 from lightning_fed.checks import check_choice, check_counts
-from lightning_fed.comparison.configs import BASELINES, Config, check_names_differ, config_of_run, read_config
+from lightning_fed.comparison.configs import BASELINES, Config, config_of_run, read_config
 from lightning_fed.comparison.results import SETTINGS, History, Results, as_markdown
 from lightning_fed.comparison.runs import Run, run_all
 from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
-from lightning_fed.configuration.federated_cli import FederatedParser
 
 BUDGETS = ("rounds", "local_steps", "bytes", "virtual_seconds")
 TUNING_SEED = 1000
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run ``lightning-fed compare``; returns the exit status.
-
-    Args:
-        arguments: what follows ``compare``; None for those of the process.
-    """
-    parser = parser_of_settings()
-    settings = parser.parse_args(arguments).as_dict()
-    files = settings.pop("config") or []
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # else runs would outlive this program
-    try:
-        for file in files:
-            check_names_differ(Path(str(file)))
-        compare(**settings)
-    except ValueError as error:
-        parser.error(str(error))
-    except RuntimeError as error:
-        print(error, file=sys.stderr)
-        return 1
-    return 0
-
-
-def parser_of_settings() -> FederatedParser:
-    """Reads the settings of :func:`compare`."""
-    parser = FederatedParser(prog="lightning-fed compare", description=(__doc__ or "").partition("::")[0])
-    parser.add_argument("--config", action="config", help="file with any of these settings")
-    parser.add_function_arguments(compare)
-    return parser
 
 
 # A plain `dict` and `list`: in one of `Any`, jsonargparse would give each `class_path` all defaults of its class.

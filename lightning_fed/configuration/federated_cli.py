@@ -38,12 +38,12 @@ from lightning_fed.federation.checkpoints.manifest import peek
 
 # Name, module whose `main` takes the rest of the command line, and what `lightning-fed --help` says.
 OWN_SUBCOMMANDS = {
-    "compare": ("lightning_fed.comparison.comparison", "Compare algorithms or settings over several seeds."),
+    "compare": ("lightning_fed.cli.compare", "Compare algorithms or settings over several seeds."),
     "configs": ("lightning_fed.cli.configs", "Write the example configurations into ./configs."),
     "doctor": ("lightning_fed.cli.doctor.command", "Check training, resuming and bandwidth on this hardware."),
     "launch": ("lightning_fed.cli.launch", "Start ranks, of which some may die without the others."),
     "merge": ("lightning_fed.cli.merge", "Make one model of several."),
-    "report": ("lightning_fed.report.report", "Make one page of a run or a comparison."),
+    "report": ("lightning_fed.cli.report", "Make one page of a run or a comparison."),
     "sample": ("lightning_fed.cli.sample", "Draw images from a trained generator."),
 }
 

@@ -1,18 +1,7 @@
-"""``lightning-fed report``: one HTML page about a run, or about a comparison of runs.
-
-::
-
-    lightning-fed report runs/quickstart/version_0
-    lightning-fed report runs/comparison --out comparison.html
-
-The page needs no network and no other file. It is drawn from what ``lightning-fed fit`` and ``lightning-fed compare``
-have written: a run tells most with a CSVLogger and a FederationMonitor.
-"""
+"""Writes the HTML report of a run or a comparison."""
 
 from __future__ import annotations
 
-import argparse
-from collections.abc import Sequence
 from pathlib import Path
 
 from lightning_fed.comparison.results import NUMBERS
@@ -20,26 +9,6 @@ from lightning_fed.report.comparison_page import comparison_page
 from lightning_fed.report.page import write_page
 from lightning_fed.report.run_folder import RunFolder, runs_within
 from lightning_fed.report.run_page import run_page
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run ``lightning-fed report``; returns the exit status.
-
-    Args:
-        arguments: what follows ``report``; None for those of the process.
-    """
-    parser = argparse.ArgumentParser(
-        prog="lightning-fed report", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("folder", help="of a run (the one with config.yaml or metrics.csv), or of a comparison")
-    parser.add_argument("--out", help="the page, an .html (default: report.html in the folder)")
-    options = parser.parse_args(arguments)
-    try:
-        page = write_report(options.folder, options.out)
-    except (ValueError, OSError) as error:
-        parser.error(str(error))
-    print(f"{'report:':<13}{page}")
-    return 0
 
 
 def write_report(folder: str | Path, out: str | Path | None = None) -> Path:

@@ -1,0 +1,37 @@
+"""``lightning-fed report``: one HTML page about a run, or about a comparison of runs.
+
+::
+
+    lightning-fed report runs/quickstart/version_0
+    lightning-fed report runs/comparison --out comparison.html
+
+The page needs no network and no other file. It is drawn from what ``lightning-fed fit`` and ``lightning-fed compare``
+have written: a run tells most with a CSVLogger and a FederationMonitor.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+
+from lightning_fed.report import write_report
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run ``lightning-fed report``; returns the exit status.
+
+    Args:
+        arguments: what follows ``report``; None for those of the process.
+    """
+    parser = argparse.ArgumentParser(
+        prog="lightning-fed report", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("folder", help="of a run (the one with config.yaml or metrics.csv), or of a comparison")
+    parser.add_argument("--out", help="the page, an .html (default: report.html in the folder)")
+    options = parser.parse_args(arguments)
+    try:
+        page = write_report(options.folder, options.out)
+    except (ValueError, OSError) as error:
+        parser.error(str(error))
+    print(f"{'report:':<13}{page}")
+    return 0
