@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -199,3 +199,13 @@ class ClientDataModule(LightningDataModule):
         order = np.random.default_rng([self.seed, client]).permutation(shard)
         held_out = max(min(round(self.client_eval_split * len(shard)), len(shard) - 1), 0)
         return np.sort(order[held_out:]), np.sort(order[:held_out])
+
+
+def client_options(arguments: Mapping[str, Any], default_partitioner: Partitioner | None = None) -> dict[str, Any]:
+    """Select the arguments that a built-in data module passes on to :class:`ClientDataModule`.
+
+    Subclasses cannot use ``**kwargs`` for them: they accept them by position, with defaults of their own.
+    """
+    names = ("num_clients", "batch_size", "eval_batch_size", "num_workers", "client_eval_split", "drop_last", "seed")
+    partitioner = default_partitioner if arguments["partitioner"] is None else arguments["partitioner"]
+    return {name: arguments[name] for name in names} | {"partitioner": partitioner}

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch.utils.data import TensorDataset
 
-from lightning_fed.data.client_data_module import ClientDataModule, Splits
+from lightning_fed.data.client_data_module import ClientDataModule, Splits, client_options
 from lightning_fed.partition import Dirichlet, Partitioner
 
 VALIDATION_SAMPLES, TEST_SAMPLES = 200, 400
@@ -49,16 +49,7 @@ class DigitsDataModule(ClientDataModule):
         seed: int = 0,
         pixels: DigitsPixels = "unit",
     ) -> None:
-        super().__init__(
-            num_clients=num_clients,
-            partitioner=partitioner if partitioner is not None else Dirichlet(alpha=0.3),
-            batch_size=batch_size,
-            eval_batch_size=eval_batch_size,
-            num_workers=num_workers,
-            client_eval_split=client_eval_split,
-            drop_last=drop_last,
-            seed=seed,
-        )
+        super().__init__(**client_options(locals(), default_partitioner=Dirichlet(alpha=0.3)))
         if not isinstance(pixels, str) or pixels not in get_args(DigitsPixels):
             raise ValueError(f'pixels={pixels!r} is unknown: use "unit" for [0, 1] or "symmetric" for [-1, 1].')
         self.pixels: DigitsPixels = pixels

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from lightning_fed.checks import check_choice, check_counts, check_numbers
-from lightning_fed.data.client_data_module import ClientDataModule, Splits
+from lightning_fed.data.client_data_module import ClientDataModule, Splits, client_options
 from lightning_fed.partition import Partitioner, Shards
 
 MixtureLayout = Literal["ring", "grid"]
@@ -67,16 +67,7 @@ class GaussianMixtureDataModule(ClientDataModule):
         drop_last: bool = False,
         seed: int = 0,
     ) -> None:
-        super().__init__(
-            num_clients=num_clients,
-            partitioner=partitioner if partitioner is not None else Shards(1),
-            batch_size=batch_size,
-            eval_batch_size=eval_batch_size,
-            num_workers=num_workers,
-            client_eval_split=client_eval_split,
-            drop_last=drop_last,
-            seed=seed,
-        )
+        super().__init__(**client_options(locals(), default_partitioner=Shards(1)))
         check_choice("layout", layout, *get_args(MixtureLayout))
         check_counts(modes=modes, train_samples=train_samples, eval_samples=eval_samples)
         check_numbers("(0, inf)", std=std, extent=extent)

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from lightning_fed.checks import check_counts, check_flags, check_paths
-from lightning_fed.data.client_data_module import ClientDataModule, Splits
+from lightning_fed.data.client_data_module import ClientDataModule, Splits, client_options
 from lightning_fed.partition import Partitioner
 
 
@@ -84,16 +84,7 @@ class ImageFolderDataModule(ClientDataModule):
         drop_last: bool = False,
         seed: int = 0,
     ) -> None:
-        super().__init__(
-            num_clients=num_clients,
-            partitioner=partitioner,
-            batch_size=batch_size,
-            eval_batch_size=eval_batch_size,
-            num_workers=num_workers,
-            client_eval_split=client_eval_split,
-            drop_last=drop_last,
-            seed=seed,
-        )
+        super().__init__(**client_options(locals()))
         check_paths(root=root)
         check_counts(image_size=image_size)
         check_flags(mirror=mirror)

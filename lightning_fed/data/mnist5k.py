@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
-from lightning_fed.data.client_data_module import ClientDataModule, Splits
+from lightning_fed.data.client_data_module import ClientDataModule, Splits, client_options
 from lightning_fed.partition import Dirichlet, Partitioner
 
 
@@ -46,16 +46,7 @@ class MNIST5kDataModule(ClientDataModule):
         drop_last: bool = False,
         seed: int = 0,
     ) -> None:
-        super().__init__(
-            num_clients=num_clients,
-            partitioner=partitioner if partitioner is not None else Dirichlet(alpha=0.3),
-            batch_size=batch_size,
-            eval_batch_size=eval_batch_size,
-            num_workers=num_workers,
-            client_eval_split=client_eval_split,
-            drop_last=drop_last,
-            seed=seed,
-        )
+        super().__init__(**client_options(locals(), default_partitioner=Dirichlet(alpha=0.3)))
 
     @property
     def num_classes(self) -> int:

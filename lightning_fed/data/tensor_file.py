@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from lightning_fed.checks import check_kinds, check_paths, first_line, given
-from lightning_fed.data.client_data_module import ClientDataModule, Splits
+from lightning_fed.data.client_data_module import ClientDataModule, Splits, client_options
 from lightning_fed.partition import Partitioner
 
 
@@ -97,16 +97,7 @@ class TensorFileDataModule(ClientDataModule):
         drop_last: bool = False,
         seed: int = 0,
     ) -> None:
-        super().__init__(
-            num_clients=num_clients,
-            partitioner=partitioner,
-            batch_size=batch_size,
-            eval_batch_size=eval_batch_size,
-            num_workers=num_workers,
-            client_eval_split=client_eval_split,
-            drop_last=drop_last,
-            seed=seed,
-        )
+        super().__init__(**client_options(locals()))
         check_paths(train=train, **given(val=val))
         self.train, self.val = train, val
 

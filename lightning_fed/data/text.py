@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from lightning_fed.checks import check_counts, check_paths, given
-from lightning_fed.data.client_data_module import ClientDataModule
+from lightning_fed.data.client_data_module import ClientDataModule, client_options
 from lightning_fed.partition import ByAttribute, Partitioner
 
 
@@ -71,15 +71,8 @@ class TextDataModule(ClientDataModule):
             train,
             val if len(val) else None,
             test if len(test) else None,
-            num_clients=num_clients,
-            partitioner=partitioner if partitioner is not None else ByAttribute(documents[places < 8].tolist()),
             labels=documents[places < 8],
-            batch_size=batch_size,
-            eval_batch_size=eval_batch_size,
-            num_workers=num_workers,
-            client_eval_split=client_eval_split,
-            drop_last=drop_last,
-            seed=seed,
+            **client_options(locals(), default_partitioner=ByAttribute(documents[places < 8].tolist())),
         )
 
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset
 
 from lightning_fed.checks import check_flags, check_names, check_numbers, check_paths
-from lightning_fed.data.client_data_module import ClientDataModule, Splits
+from lightning_fed.data.client_data_module import ClientDataModule, Splits, client_options
 from lightning_fed.partition import Partitioner
 
 VisionName = Literal["cifar10", "cifar100", "emnist", "svhn", "mnist", "fashion-mnist"]
@@ -98,16 +98,7 @@ class VisionDataModule(ClientDataModule):
         seed: int = 0,
         pixels: VisionPixels = "standard",
     ) -> None:
-        super().__init__(
-            num_clients=num_clients,
-            partitioner=partitioner,
-            batch_size=batch_size,
-            eval_batch_size=eval_batch_size,
-            num_workers=num_workers,
-            client_eval_split=client_eval_split,
-            drop_last=drop_last,
-            seed=seed,
-        )
+        super().__init__(**client_options(locals()))
         check_names(name=name, pixels=pixels)
         check_paths(root=root)
         check_flags(download=download, augment=augment)
