@@ -8,12 +8,33 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from difflib import get_close_matches
 from hashlib import blake2b
 from numbers import Integral, Real
 from pathlib import Path
 from typing import Any
+
+# Names from papers and other libraries, and the options that mean the same here, in order of preference.
+SYNONYMS = {
+    (
+        "clients_per_round",
+        "num_clients_per_round",
+        "client_num_per_round",
+        "min_fit_clients",
+        "cohort_size",
+        "sample_size",
+    ): ("cohort_size", "sample_size"),
+    ("fraction_fit", "fraction_train", "client_fraction", "participation_rate", "join_ratio"): ("cohort_fraction",),
+    ("clients", "total_clients", "num_users", "num_supernodes", "num_partitions"): ("num_clients",),
+    ("epochs", "epochs_per_round"): ("local_epochs",),
+    ("inner_steps", "steps_per_round", "sync_every"): ("local_steps",),
+    ("proximal_mu",): ("mu",),
+    ("learning_rate",): ("lr",),
+    ("graph",): ("topology",),
+    ("aggregator",): ("robust",),
+}
+ROUND_COUNTS = ("rounds", "num_rounds", "n_rounds", "max_rounds", "num_server_rounds", "comm_round", "global_rounds")
 
 
 def given(**settings: Any) -> dict[str, Any]:
@@ -24,6 +45,20 @@ def given(**settings: Any) -> dict[str, Any]:
 def first_line(error: BaseException) -> str:
     """What an error says before it explains, as torch does for many lines."""
     return str(error).strip().partition("\n")[0]
+
+
+def suggestion(name: str, options: Collection[str]) -> str:
+    """Suggest a replacement for an unknown option, by meaning or else by spelling; empty if there is none."""
+    if name in ROUND_COUNTS:
+        return "set the Trainer's max_epochs (an epoch has rounds_per_epoch rounds)."
+    meanings = next((ours for theirs, ours in SYNONYMS.items() if name in theirs), None)
+    if meanings is None:
+        matches = get_close_matches(name, options, n=1)
+    else:  # a similar spelling would mislead: clients_per_step does not sample clients
+        matches = [option for option in meanings if option in options]
+        if not matches and "participation" in options and meanings[0].startswith("cohort_"):
+            matches = ["participation"]
+    return f"did you mean {matches[0]}?" if matches else ""
 
 
 def check_known(unknown: Mapping[str, Any], known: Iterable[str]) -> None:
@@ -38,10 +73,9 @@ def check_known(unknown: Mapping[str, Any], known: Iterable[str]) -> None:
     """
     if unknown:
         name, *_ = unknown
-        there_are = sorted(set(known) - unknown.keys())
-        nearest = get_close_matches(name, there_are, n=1)
-        way_out = f"did you mean {nearest[0]}?" if nearest else f"there are {', '.join(there_are)}."
-        raise TypeError(f"got an unexpected keyword argument {name!r}: {way_out}")
+        options = sorted(set(known) - unknown.keys())
+        fix = suggestion(name, options) or f"the options are {', '.join(options)}."
+        raise TypeError(f"got an unexpected keyword argument {name!r}: {fix}")
 
 
 def check_counts(least: int = 1, /, **counts: Any) -> None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import sys
 import warnings
+from contextlib import nullcontext
 from importlib import import_module
 
 from lightning.pytorch.cli import ArgsType
 
+from lightning_fed.cli.errors import concise_errors
 from lightning_fed.configuration.federated_cli import OWN_SUBCOMMANDS, FederatedCLI
 
 __all__ = ["FederatedCLI", "main"]
@@ -24,7 +26,8 @@ def main(args: ArgsType = None) -> None:
     # Lightning's use of torch's trees, of which a user can change nothing.
     warnings.filterwarnings("ignore", ".*LeafSpec")
     arguments = sys.argv[1:] if args is None else args
-    if isinstance(arguments, list) and arguments[:1] and arguments[0] in OWN_SUBCOMMANDS:
-        module, _ = OWN_SUBCOMMANDS[arguments[0]]
-        sys.exit(import_module(module).main(arguments[1:]))
-    FederatedCLI(args)
+    with concise_errors() if args is None else nullcontext():  # a caller in Python gets the exception
+        if isinstance(arguments, list) and arguments[:1] and arguments[0] in OWN_SUBCOMMANDS:
+            module, _ = OWN_SUBCOMMANDS[arguments[0]]
+            sys.exit(import_module(module).main(arguments[1:]))
+        FederatedCLI(args)

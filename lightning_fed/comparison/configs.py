@@ -38,6 +38,9 @@ class ParsingCLI(ReadyToFit):
     def init_parser(self, **settings: Any) -> LightningArgumentParser:
         return super().init_parser(**settings, exit_on_error=False)
 
+    def _share_num_clients(self, args: Any) -> None:
+        """Left to each run, so that the settings still equal those stored with finished runs."""
+
     def _set_seed(self) -> None:
         pass
 

@@ -15,7 +15,7 @@ from difflib import get_close_matches
 from importlib import import_module
 from pathlib import Path
 from tempfile import NamedTemporaryFile
-from typing import Any
+from typing import Any, NoReturn
 
 import lightning
 import torch
@@ -34,6 +34,8 @@ import lightning_fed
 from lightning_fed import FederatedStrategy
 from lightning_fed.compat.api.deprecation import without_deprecated_defaults
 from lightning_fed.compat.storage import upgrade_checkpoint
+from lightning_fed.configuration.num_clients import share_num_clients
+from lightning_fed.configuration.unknown_options import with_suggestion
 from lightning_fed.federation.checkpoints.manifest import peek
 
 # Name, module whose `main` takes the rest of the command line, and what `lightning-fed --help` says.
@@ -72,7 +74,10 @@ def without_secrets(setting: Any) -> Any:
 
 
 class FederatedParser(LightningArgumentParser):
-    """Prints an error alone."""
+    """Prints errors without the usage text, and with a suggestion for an unknown option."""
+
+    def error(self, message: str, ex: Exception | None = None) -> NoReturn:
+        super().error(with_suggestion(message), ex)
 
     def print_usage(self, *args: Any, **kwargs: Any) -> None:
         """Nothing: jsonargparse prints it before each error, and it has 45 lines. ``--help`` has its own."""
@@ -130,6 +135,12 @@ class FederatedCLI(LightningCLI):
         with without_deprecated_defaults():
             super().parse_arguments(parser, args)
             self._expand_strategy_name(parser)
+        self._share_num_clients(sys.argv[1:] if args is None else args)
+
+    def _share_num_clients(self, args: ArgsType) -> None:
+        subcommand = self.config.get("subcommand")
+        config = self.config[subcommand] if subcommand else self.config
+        share_num_clients(config, args if isinstance(args, list) else [], is_fit=subcommand in (None, "fit"))
 
     def _expand_strategy_name(self, parser: LightningArgumentParser) -> None:
         subcommand = self.config.get("subcommand")

@@ -22,7 +22,7 @@ def test_a_misspelt_setting(strategy: Any) -> None:
 
 
 def test_a_setting_that_resembles_none() -> None:
-    with pytest.raises(TypeError, match=r"unexpected keyword argument 'xyz': there are .*, mu, .*num_clients"):
+    with pytest.raises(TypeError, match=r"unexpected keyword argument 'xyz': the options are .*, mu, .*num_clients"):
         FedAvgStrategy(xyz=1)
 
 
