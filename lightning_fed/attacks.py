@@ -92,7 +92,7 @@ class Attack(ABC):
         """What the attack needs of the other settings, and what it breaks."""
         return Member(
             f"attack={type(self).__name__}(clients={self.clients})",
-            needs={"all_ranks_live": "attackers see the rows of all of them", "whole_rows": "it replaces them"},
+            needs={"all_ranks_live": "attackers read the models of all ranks", "whole_rows": "it replaces them"},
             breaks={"own_data_only": "leave out privacy, and bound updates with max_update_norm"},
         )
 
@@ -279,7 +279,7 @@ def checked_clients(clients: Sequence[int]) -> list[int]:
     """
     numbers = np.asarray(clients)
     if numbers.ndim != 1 or not len(numbers) or numbers.dtype.kind not in "iu" or numbers.min() < 0:
-        raise ValueError(f"clients={clients!r} must be a list of client numbers, for example [0, 1].")
+        raise ValueError(f"clients={clients!r} must be a list of client indices, for example [0, 1].")
     if len(np.unique(numbers)) != len(numbers):
         raise ValueError(f"clients={clients!r} names a client twice.")
     return sorted(numbers.tolist())

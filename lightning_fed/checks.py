@@ -161,7 +161,7 @@ def check_names(**names: Any) -> None:
     """
     for name, text in names.items():
         if not isinstance(text, str) or not text:
-            raise ValueError(f"{name}={text!r} must be a text that is not empty.")
+            raise ValueError(f"{name}={text!r} must be a non-empty string.")
 
 
 def check_paths(**paths: Any) -> None:

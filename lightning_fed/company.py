@@ -12,26 +12,26 @@ from dataclasses import dataclass, field, replace
 from itertools import permutations
 from typing import Any, Protocol, runtime_checkable
 
-# What settings may rely on, as the end of "needs that ...". An algorithm of your own may add to it.
+# What settings may rely on, as the end of "requires ...". An algorithm of your own may add to it.
 PROMISES = {
-    "uniform_weights": "every contributor counts the same",
-    "own_data_only": "a client's data act through its own update alone",
-    "one_update": "a client sends one update a round, and keeps nothing back for later ones",
-    "uniform_cohorts": "cohorts are of one size, and drawn with equal odds",
-    "known_rounds": "the number of rounds does not depend on data",
-    "all_ranks_live": "all ranks live",
-    "full_participation": "all clients take part in every round",
-    "simulated_rounds": "rounds are simulated",
-    "one_step": "a round is one local step and one message",
-    "own_steps": "clients step along their own gradients",
-    "own_row": "whoever combines rows has one of its own",
-    "whole_rows": "clients send each other whole rows",
-    "rows_as_they_are": "rows arrive as they are",
-    "contraction": "compression is a contraction",
-    "proximal_step": "steps end with a proximal operator",
+    "uniform_weights": "uniform client weights",
+    "own_data_only": "updates that depend only on their client's data",
+    "one_update": "one update per client and round with no carried-over state",
+    "uniform_cohorts": "uniformly sampled cohorts of a fixed size",
+    "known_rounds": "a data-independent number of rounds",
+    "all_ranks_live": "all ranks to stay alive",
+    "full_participation": "full participation",
+    "simulated_rounds": "simulated rounds",
+    "one_step": "one local step and one message per round",
+    "own_steps": "local gradient steps",
+    "own_row": "a local model at the aggregator",
+    "whole_rows": "full models as messages",
+    "rows_as_they_are": "lossless messages",
+    "contraction": "a contractive compressor",
+    "proximal_step": "a proximal step",
 }
 # What only one setting may do, as the end of "both ...", and the way out.
-ROLES = {"clip updates": "leave out max_update_norm, for privacy has a `clip` of its own"}
+ROLES = {"clip updates": "remove max_update_norm, because privacy has its own `clip`"}
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class Member:
         unknown = {*self.needs, *self.breaks} - PROMISES.keys() | {self.role} - {"", *ROLES}
         if unknown:
             raise ValueError(
-                f"{self.says} speaks of {sorted(unknown)}, which PROMISES and ROLES do not have: add them."
+                f"{self.says} uses the unknown constraints or roles {sorted(unknown)}. Add them to PROMISES or ROLES."
             )
 
 
@@ -80,8 +80,8 @@ SETTINGS = (
         "on_peer_loss='drop'",
         breaks={"all_ranks_live": "use on_peer_loss='raise'", "simulated_rounds": "leave out {it}"},
     ),
-    Member("server_optimizer", needs={"all_ranks_live": "one that comes back would lack the optimizer's state"}),
-    Member("max_update_norm", needs={"own_steps": "it clips what these have changed"}, role="clip updates"),
+    Member("server_optimizer", needs={"all_ranks_live": "a restarted rank would lack the optimizer's state"}),
+    Member("max_update_norm", needs={"own_steps": "it clips the resulting update"}, role="clip updates"),
 )
 
 
@@ -116,9 +116,7 @@ def check_company(members: Iterable[Member]) -> None:
         for promise, why in one.needs.items():
             if promise in other.breaks:
                 way_out = other.breaks[promise].format(it=one.says.partition("=")[0])
-                raise ValueError(
-                    f"{one.says} needs that {PROMISES[promise]} ({why}), which {other.says} breaks: {way_out}."
-                )
+                raise ValueError(f"{one.says} requires {PROMISES[promise]} ({why}), but got {other.says}: {way_out}.")
         if one.role and one.role == other.role:
             raise ValueError(f"{one.says} and {other.says} both {one.role}: {ROLES[one.role]}.")
 

@@ -32,8 +32,8 @@ class PreAggregation(RobustMix):
         check_kinds((CoordinateRule, DistanceRule), rule=rule)
         if rule.is_centered:
             raise ValueError(
-                f"rule={rule!r} compares rows with one's own, but {type(self).__name__} gives it means of several "
-                "clients' rows: use another rule behind it."
+                f"rule={rule!r} compares models with the client's own, but {type(self).__name__} passes it averages "
+                "of several models. Use another aggregator."
             )
         self.rule = rule
 
@@ -73,8 +73,7 @@ class NearestNeighborMixing(PreAggregation):
         check_counts(byzantine=byzantine)
         if getattr(rule, "byzantine", byzantine) != byzantine:
             raise ValueError(
-                f"byzantine={byzantine}, but rule={rule!r} expects another number: as many of the means as of the rows "
-                "are hostile, so set both alike."
+                f"byzantine={byzantine}, but rule={rule!r} expects another number. Use the same value for both."
             )
         self.byzantine = byzantine
 

@@ -79,12 +79,12 @@ class UserLevelPrivacy:
         return Member(
             f"privacy={self}",
             needs={
-                "uniform_weights": "the noise hides no weights that depend on data",
-                "own_data_only": "else no epsilon can be stated",
-                "one_update": "its clip bounds no other",
-                "uniform_cohorts": "the accountant counts on it",
-                "known_rounds": "epsilon is that of a number of rounds",
-                "all_ranks_live": "they add the same noise to one sum",
+                "uniform_weights": "the noise does not hide data-dependent weights",
+                "own_data_only": "otherwise epsilon is undefined",
+                "one_update": "clipping bounds only that update",
+                "uniform_cohorts": "the privacy accountant assumes it",
+                "known_rounds": "epsilon depends on the number of rounds",
+                "all_ranks_live": "all ranks add the same noise to one sum",
             },
             role="clip updates",
         )
@@ -142,7 +142,7 @@ class SecretSample(UniformSample):
     secret: Secret | None = None
 
     def cohort(self, round: int, num_clients: int, seed: int) -> np.ndarray:
-        assert self.secret is not None, "cohorts of a private federation exist from the set-up of `fit` on"
+        assert self.secret is not None, "with privacy, cohorts are available only after `fit` has been set up"
         draw = self.secret.generator(Stream.COHORT, round)
         return np.sort(draw.choice(num_clients, self.cohort_size(num_clients), replace=False))
 
@@ -157,7 +157,7 @@ def accounting() -> ModuleType:
         import dp_accounting
     except ImportError:
         raise ImportError(
-            "UserLevelPrivacy needs dp-accounting, which states its epsilon: pip install 'lightning_fed[privacy]'."
+            "UserLevelPrivacy needs dp-accounting to compute epsilon: pip install dp-accounting."
         ) from None
     return dp_accounting
 
@@ -190,10 +190,10 @@ def check_buffers(floats: int, integers: int, float_buffers: str, on_nonfinite: 
     """
     if floats and (float_buffers == "mix" or on_nonfinite == "drop"):
         raise ValueError(
-            f"the module has {floats} numbers in float buffers (BatchNorm statistics), which would be averaged without "
-            f"noise (float_buffers={float_buffers!r}, on_nonfinite={on_nonfinite!r}): use a module without them "
-            "(GroupNorm), or, if they never change, float_buffers='local' and on_nonfinite='raise', where the server's "
-            "model keeps those that it began with."
+            f"the module has {floats} elements in float buffers (BatchNorm statistics), which would be averaged "
+            f"without noise (float_buffers={float_buffers!r}, on_nonfinite={on_nonfinite!r}): use a module without "
+            "them (GroupNorm), or, if they never change, float_buffers='local' and on_nonfinite='raise', where the "
+            "global model keeps its initial buffers."
         )
     if integers:
         raise ValueError(
@@ -212,8 +212,8 @@ def check_schedulers(configs: Sequence[LRSchedulerConfig]) -> None:
     watching = [config for config in configs if config.reduce_on_plateau]
     if watching:
         raise ValueError(
-            f"the scheduler {type(watching[0].scheduler).__name__} watches {watching[0].monitor!r}, and what is logged "
-            "has no noise: with privacy use a scheduler that depends on the epoch alone."
+            f"the scheduler {type(watching[0].scheduler).__name__} watches {watching[0].monitor!r}, and logged "
+            "metrics are not private: with privacy use a scheduler that depends on the epoch alone."
         )
 
 
@@ -231,8 +231,8 @@ def announce(privacy: UserLevelPrivacy, rounds: int, cohort_size: int, num_clien
     """
     if privacy.delta >= 1 / num_clients:
         raise ValueError(
-            f"delta={privacy.delta} is not below 1/num_clients={1 / num_clients}: so large a delta would be kept by "
-            "publishing all data of one client; lower it."
+            f"delta={privacy.delta} is not below 1/num_clients={1 / num_clients}: it would permit publishing all data "
+            "of one client. Lower delta."
         )
     epsilon = privacy.epsilon(max(rounds, 1), cohort_size, num_clients)
     if math.isinf(epsilon):
@@ -240,10 +240,13 @@ def announce(privacy: UserLevelPrivacy, rounds: int, cohort_size: int, num_clien
     plan = f"epsilon={epsilon} at delta={privacy.delta} after {rounds} rounds"
     drawn = "" if cohort_size == num_clients else ", drawn without replacement"
     rank_zero_info(
-        f"User-level differential privacy: {plan if rounds > 0 else 'the number of rounds is open, watch fed/epsilon'} "
-        f"({cohort_size} of {num_clients} clients a round{drawn}), for federations that differ in all data of one "
-        "client (replaced by any other). It covers the server's models; not logged training metrics, clients' rows and "
-        "full checkpoints (docs/guides/privacy.md)."
+        "User-level differential privacy: "
+        f"{plan if rounds > 0 else 'the number of rounds is open, watch fed/epsilon'} ({cohort_size} of {num_clients} "
+        f"clients per round{drawn}), for federations that differ in all data of one client (replaced by any other). "
+        "It covers the global models, but not logged training metrics, client models or full checkpoints "
+        "(docs/guides/privacy.md)."
     )
     if privacy.secret_seed is not None:
-        rank_zero_info("The noise is a function of secret_seed: epsilon holds for those who cannot guess it.")
+        rank_zero_info(
+            "The noise is a function of secret_seed: epsilon holds only against an adversary who cannot guess it."
+        )

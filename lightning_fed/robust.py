@@ -88,17 +88,17 @@ class RobustMix(ABC):
         """
         if rows < self.least:
             raise ValueError(
-                f"robust={self!r} needs the rows of at least {self.least} clients, but only {rows} come together: "
+                f"robust={self!r} needs the models of at least {self.least} clients, but only {rows} are aggregated: "
                 f"{way_out}."
             )
 
     def member(self) -> Member:
         """What the rule needs of the other settings, and what it breaks."""
         needs = {
-            "all_ranks_live": "it looks at the rows of all of them",
+            "all_ranks_live": "it reads the models of all ranks",
             "whole_rows": "it compares them",
-            "uniform_cohorts": "how many hostile rows it bears depends on their number",
-            "rows_as_they_are": "it compares them with one's own, which is exact",
+            "uniform_cohorts": "the number of Byzantine clients it tolerates depends on the cohort size",
+            "rows_as_they_are": "it compares them with the client's exact model",
         }
         if self.is_centered:
             needs["own_row"] = "it compares the others with it"

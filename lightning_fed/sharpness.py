@@ -146,7 +146,7 @@ class RhoSteps:
         for milestone in milestones:
             check_counts(milestones=milestone)
         if sorted(set(milestones)) != list(milestones):
-            raise ValueError(f"milestones={milestones} must grow.")
+            raise ValueError(f"milestones={milestones} must be increasing.")
         for value in values:
             check_numbers("[0, inf)", values=value)
         self.values, self.milestones = values, milestones
@@ -165,7 +165,9 @@ def check_ball(rho: float, p: float = 2.0, eta: float = 0.0) -> None:
     if not 0 <= rho < math.inf:
         raise ValueError(f"rho={rho} must not be negative or infinite: it is SAM's radius (the paper's is 0.05).")
     if not p > 1:
-        raise ValueError(f"p={p} must be more than 1, the norm of SAM's ball: 2, or inf for a step along the sign.")
+        raise ValueError(
+            f"p={p} must be more than 1, the norm of SAM's perturbation: 2, or inf for a step along the sign."
+        )
     if not 0 <= eta < math.inf:
         raise ValueError(
             f"eta={eta} must not be negative or infinite: ASAM adds it to the size of a weight (the paper's is 0.01)."

@@ -53,7 +53,7 @@ def test_a_mistake_is_one_line(arguments, expected, fit, capsys):
 
 def test_a_bug_in_user_code_keeps_its_traceback(fit):
     with pytest.raises(ValueError, match=r"^a bug$") as raised:
-        fit("--trainer.strategy=BuggyStrategy")
+        fit(f"--trainer.strategy={__name__}.BuggyStrategy")
     assert raised.traceback[-1].path == Path(__file__)
 
 

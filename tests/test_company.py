@@ -76,7 +76,7 @@ def test_every_pair_that_does_not_go_together_is_refused_by_name_with_the_way_ou
             for promise in needing.needs.keys() & broken.breaks.keys()
         }
         if one.role and one.role == other.role:
-            ways_out.add("leave out max_update_norm")
+            ways_out.add("remove max_update_norm")
         if not ways_out:
             check_company([one, other])
             continue
@@ -114,7 +114,7 @@ def test_an_algorithm_brings_its_own_conditions() -> None:
     settings: dict[str, Any] = {"num_clients": 4, "weighting": "uniform"}
     strategy(**settings)
     message = refusal(lambda: strategy(privacy=UserLevelPrivacy(1.0, 1.0, 1e-5), **settings))
-    assert "privacy=UserLevelPrivacy(" in message and "which VariateStrategy breaks: leave out privacy." in message
+    assert "privacy=UserLevelPrivacy(" in message and "but got VariateStrategy: leave out privacy." in message
 
 
 def test_the_page_shows_who_goes_with_whom() -> None:

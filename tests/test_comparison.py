@@ -97,8 +97,8 @@ def test_the_axis_of_what_some_spend_tenfold_is_logarithmic() -> None:
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"variants": {"A": {"trainer.strategyy": 1}}}, "'A' is no configuration"),
-        ({"variants": {"A": {"trainer.strategy.init_args.muu": 1}}}, "'A' is no configuration.*muu"),
+        ({"variants": {"A": {"trainer.strategyy": 1}}}, "'A' is not a valid config"),
+        ({"variants": {"A": {"trainer.strategy.init_args.muu": 1}}}, "'A' is not a valid config.*muu"),
         ({"variants": {}}, "name something to compare"),
         ({"variants": {"local": {}}}, "names of baselines"),
         ({"variants": {"A": {}}, "baselines": ["pooled"]}, "baselines='pooled' is not one of"),
@@ -118,7 +118,7 @@ def test_two_variants_of_one_name_are_refused(tmp_path: Path, capsys: pytest.Cap
     file.write_text(f"base: {BASE}\nout: {tmp_path / 'out'}\nvariants:\n  A: {{}}\n  B: {{}}\n  A: {{model.lr: 1}}\n")
     with pytest.raises(SystemExit, match="2"):
         command.main(["--config", str(file)])
-    assert f"'A' comes a second time in line 6 of {file}" in capsys.readouterr().err
+    assert f"'A' is repeated in line 6 of {file}" in capsys.readouterr().err
     assert not (tmp_path / "out").exists()
 
 
@@ -132,7 +132,7 @@ def test_what_diverges_in_the_tuning_is_not_chosen(tmp_path: Path) -> None:
             run.folder.joinpath(DONE).touch()
     assert comparison.best_of(runs, "acc", "max") == 3
     assert comparison.best_of(runs, "acc", "min") == 2
-    with pytest.raises(RuntimeError, match="'A' fails or diverges all over the grid"):
+    with pytest.raises(RuntimeError, match="'A' fails or diverges at every grid point"):
         comparison.best_of(runs[:2], "acc", "max")
     with pytest.raises(ValueError, match=r"'loss' was not measured\. There are epoch, acc"):
         comparison.best_of(runs, "loss", "max")
@@ -158,7 +158,7 @@ def test_a_failed_run_tells_its_traceback(tmp_path: Path) -> None:
     for log, told in {
         "Epoch 1\nTraceback (most recent call last):\n  File\nValueError: no\n": "Traceback (most recent call last):",
         "Epoch 1\nerror: no such file\n\n": "error: no such file",
-        "": "it has said nothing",
+        "": "the log is empty",
     }.items():
         tmp_path.joinpath("log.txt").write_text(log)
         assert run.failure().splitlines()[0] == told

@@ -154,7 +154,7 @@ def test_a_module_that_a_judge_cannot_ask_is_refused() -> None:
         Judge(FDistill(teacher), data)
     judge = Judge(DiffusionTraining(unet_config()), data, "val/loss", "min")
     judge.module.automatic_optimization = False
-    with pytest.raises(ValueError, match="optimizes by itself, and its training_step returns no loss: pass loss="):
+    with pytest.raises(ValueError, match="uses manual optimization, and its training_step returns no loss: pass loss="):
         learned_soup([judge.module.state_dict()], judge)
 
 

@@ -167,7 +167,7 @@ def test_survivors_go_on_after_rank_0_was_killed(start: Callable[..., subprocess
     _, log = launcher.communicate(timeout=DEADLINE)
     assert launcher.returncode == 0
     assert done(tmp_path) == {"1": "1 0", "2": "2 0"}
-    assert "rank 0 was ended by SIGKILL" in log and "rank 2 ended well" in log and "2 of 3 ranks ended well" in log
+    assert "rank 0 was ended by SIGKILL" in log and "rank 2 succeeded" in log and "2 of 3 ranks succeeded" in log
     assert not descendants(tmp_path)
 
 

@@ -258,7 +258,7 @@ def test_the_picture_shows_the_mean_and_the_models_at_their_values(place: Path) 
         assert values[-1] == pytest.approx(judge.measure(model), rel=1e-4)
     distances = np.hypot(*plane.lines[0].get_data())
     assert len(distances) == 4 and distances.min() > 0
-    with pytest.raises(ValueError, match="2 models that span no plane"):
+    with pytest.raises(ValueError, match="2 models do not span a plane"):
         draw_models([models[0], models[1]], judge)
 
 
@@ -303,7 +303,7 @@ JUDGED = ["--out", "soup.ckpt", "--config", "config.yaml"]
         (["--checkpoints", "none.ckpt", "--out", "soup.ckpt"], "there is no such checkpoint"),
         (["--checkpoints", "alone.ckpt", "--out", "./alone.ckpt"], "which would be lost"),
         (["--checkpoints", "alone.ckpt", "--out", "folder.ckpt"], "is a folder"),
-        (["--checkpoints", *["alone.ckpt"] * 2, *JUDGED, "--picture", "a.png"], "two span none"),
+        (["--checkpoints", *["alone.ckpt"] * 2, *JUDGED, "--picture", "a.png"], "at least three models"),
         (["--checkpoints", "alone.ckpt", *JUDGED, "--picture", "a.jpg"], "must end in .png"),
     ],
 )
@@ -373,7 +373,7 @@ def test_models_of_two_starts_are_refused() -> None:
     assert abs(similarity(*models)) < 0.1 and similarity(models[0], nearby) > 0.9
     assert uniform_soup([models[0], nearby]) == {0: 0.5, 1: 0.5}
     for method in (uniform_soup, lambda each: diwa(each, lambda model: 0.0)):
-        with pytest.raises(ValueError, match="models 0 and 1 have not been trained from one start"):
+        with pytest.raises(ValueError, match="models 0 and 1 do not share an initialization"):
             method(models)
 
 
@@ -383,7 +383,7 @@ def test_models_of_two_starts_are_refused() -> None:
         ([], None, "there are no models to merge"),
         ([{"a": torch.zeros(2)}, {"a": torch.zeros(3)}], None, r"'a' is of shape \(2,\) in one model and of shape \(3"),
         ([{"a": torch.zeros(2)}, {"b": torch.zeros(2)}], None, "'a' is of shape .* and missing in another"),
-        (points(1.0, 2.0), {0: 0.5, 2: 0.5}, r"weights=.* must be of some of the models \[0, 1\]"),
+        (points(1.0, 2.0), {0: 0.5, 2: 0.5}, r"weights=.* must be keyed by names of the models \[0, 1\]"),
         ([{"lora_A.weight": torch.zeros(2, 2)}], None, "by merge_adapters"),
     ],
 )
@@ -395,7 +395,7 @@ def test_what_cannot_be_averaged_is_named(models: Any, weights: Any, words: str)
 def test_adapters_that_are_no_plain_lora_are_refused() -> None:
     with pytest.raises(ValueError, match="no adapters"):
         merge_adapters(points(1.0, 2.0))
-    with pytest.raises(ValueError, match=r"'x\.lora_magnitude_vector' is no factor of a plain LoRA"):
+    with pytest.raises(ValueError, match=r"'x\.lora_magnitude_vector' is not a plain LoRA factor"):
         merge_adapters([{"x.lora_magnitude_vector": torch.ones(2)}])
 
 

@@ -94,7 +94,7 @@ def test_the_epsilon_that_is_printed_and_logged_is_the_accountants(
     assert statements(caplog.text) == [(repr(expected[-1]), "0.001", "4")]
     assert "function of secret_seed" not in caplog.text
     assert "differ in all data of one client (replaced by any other)" in caplog.text
-    assert f"{cohort_size or N} of {N} clients a round" in caplog.text
+    assert f"{cohort_size or N} of {N} clients per round" in caplog.text
     table = np.genfromtxt(tmp_path / "metrics.csv", delimiter=",", names=True, deletechars="")
     column = table["fed/epsilon"]
     np.testing.assert_array_equal(column[~np.isnan(column)], expected)
@@ -114,7 +114,7 @@ def test_without_privacy_epsilon_is_infinite() -> None:
 
 def test_a_missing_accountant_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "dp_accounting", None)
-    with pytest.raises(ImportError, match=r"pip install 'lightning_fed\[privacy\]'"):
+    with pytest.raises(ImportError, match=r"pip install dp-accounting"):
         UserLevelPrivacy(1.0, 1.0, 1e-5)
 
 
@@ -183,10 +183,10 @@ def test_settings_out_of_range(settings: dict[str, Any], expected: str) -> None:
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ({"weighting": "samples"}, "weighting='samples' .* set weighting='uniform'"),
-        ({"on_peer_loss": "drop"}, "on_peer_loss='drop' .* use on_peer_loss='raise'"),
-        ({"rounds_per_epoch": "pass"}, "rounds_per_epoch='pass' .* set a number of rounds"),
-        ({"max_update_norm": 1.0}, "max_update_norm=1.0 .* leave out max_update_norm"),
+        ({"weighting": "samples"}, "weighting='samples': set weighting='uniform'"),
+        ({"on_peer_loss": "drop"}, "on_peer_loss='drop': use on_peer_loss='raise'"),
+        ({"rounds_per_epoch": "pass"}, "rounds_per_epoch='pass': set a number of rounds"),
+        ({"max_update_norm": 1.0}, "max_update_norm=1.0 .* remove max_update_norm"),
         ({"privacy": 1.0}, "privacy=1.0 must be a UserLevelPrivacy"),
     ],
 )
@@ -227,8 +227,8 @@ def counting() -> pl.LightningModule:
 @pytest.mark.parametrize(
     ("module", "settings", "expected"),
     [
-        (Classifier(norm=True), {}, r"32 numbers in float buffers .* \(GroupNorm\)"),
-        (Buffered(), {}, r"2 numbers in float buffers .* float_buffers='local'"),
+        (Classifier(norm=True), {}, r"32 elements in float buffers .* \(GroupNorm\)"),
+        (Buffered(), {}, r"2 elements in float buffers .* float_buffers='local'"),
         (Buffered(), {"float_buffers": "local", "on_nonfinite": "drop"}, "on_nonfinite='raise'"),
         (counting(), {}, "1 integers in buffers .* those of client 0"),
         (Scheduled(norm=False), {}, "ReduceLROnPlateau watches 'train/loss_epoch'"),

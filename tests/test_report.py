@@ -91,10 +91,10 @@ def titles(folder: Path) -> dict[str, list[str]]:
 def test_a_run_of_gossip_tells_who_holds_what_and_who_talks_to_whom(gossip: Path) -> None:
     shown = titles(gossip)
     assert {"acc over epochs", "acc over bytes sent", "loss over epochs"} <= {*shown["Results"]}
-    assert shown["Who holds what"] == ["Training samples of each client", "Samples of each class"]
-    assert shown["Who talks to whom"] == ["Clients, and who talks to whom"]
-    assert shown["How clients differ"][0].startswith("val/loss of each client")
-    assert "Who trained when" not in shown  # all of them, always
+    assert shown["Data distribution"] == ["Training samples of each client", "Samples of each class"]
+    assert shown["Communication topology"] == ["Communication graph"]
+    assert shown["Client heterogeneity"][0].startswith("val/loss of each client")
+    assert "Client participation" not in shown  # all of them, always
 
 
 def test_the_numbers_behind_the_pictures_are_those_of_the_run(gossip: Path) -> None:
@@ -112,7 +112,7 @@ def test_the_numbers_behind_the_pictures_are_those_of_the_run(gossip: Path) -> N
 
 def test_a_cohort_and_a_server_that_does_not_wait_have_plots_of_their_own(tmp_path: Path) -> None:
     sampled = titles(fit(tmp_path / "sampled", FedAvgStrategy(num_clients=N, cohort_size=2)))
-    assert sampled["Who trained when"] == ["What each client did"]
+    assert sampled["Client participation"] == ["Client activity"]
     clock = VirtualClock(Uniform(0.1, 0.5))
     waiting = titles(fit(tmp_path / "buffer", FedBuffStrategy(buffer_size=2, num_clients=N, clock=clock)))
     assert len(waiting["Staleness"]) == 1 and "acc over virtual seconds" in waiting["Results"]
@@ -163,9 +163,9 @@ def test_a_folder_that_is_no_run_is_refused_by_name(
     gossip: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for folder, words in {
-        tmp_path: "is no run of",
+        tmp_path: "is not a run directory or",
         tmp_path / "absent": "does not exist",
-        gossip.parent: f"name one of them, such as '{gossip}'",
+        gossip.parent: f"found), such as '{gossip}'",
     }.items():
         with pytest.raises(ValueError, match=re.escape(f"folder={str(folder)!r}") + f".*{re.escape(words)}"):
             write_report(folder)

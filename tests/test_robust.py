@@ -257,7 +257,7 @@ def test_rows_of_few_bits_are_combined_in_many(dtype: torch.dtype) -> None:
         (lambda: GeometricMedian(smoothing=0.0), "smoothing=0.0 must be"),
         (lambda: Bucketing(CoordinateMedian(), size=1), "size=1 must be"),
         (lambda: NearestNeighborMixing(TrimmedMean(1), 2), r"byzantine=2, but rule=TrimmedMean\(byzantine=1\) expects"),
-        (lambda: Bucketing(NearestNeighborAverage(1)), "compares rows with one's own, but Bucketing gives it means"),
+        (lambda: Bucketing(NearestNeighborAverage(1)), "with the client's own, but Bucketing passes it averages"),
         (lambda: Bucketing(Bucketing(CoordinateMedian())), r"rule=Bucketing\(.* must be"),
     ],
 )
@@ -282,7 +282,7 @@ def test_a_setting_out_of_range_is_refused(make: Any, message: str) -> None:
     ],
 )
 def test_too_few_rows_are_refused(rule: RobustMix, enough: int) -> None:
-    message = rf"robust={type(rule).__name__}.* at least {enough} clients, but only {enough - 1} come together: "
+    message = rf"robust={type(rule).__name__}.* at least {enough} clients, but only {enough - 1} are aggregated: "
     if not rule.is_centered:
         at_server(rule, points(enough, 3))
         with pytest.raises(ValueError, match=message + "sample more clients per round"):

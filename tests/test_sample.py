@@ -169,7 +169,7 @@ def test_texts_with_a_base(latents: Path, tmp_path: Path, capsys: Any) -> None:
     assert (pixels(tmp_path / "one.png") == pixels(tmp_path / "again.png")).all()
     assert (pixels(tmp_path / "one.png") != pixels(tmp_path / "two.png")).any()
     assert run(*base, "--out", tmp_path / "none.png") == 2
-    assert "the network reads text: say what to draw, --prompts" in capsys.readouterr().err
+    assert "the network is text-conditional. Pass --prompts" in capsys.readouterr().err
     assert run(*base[:4], "--prompts", "a", "--out", tmp_path / "none.png") == 2
     assert "--prompts need a pipeline with text encoders: name it by --base" in capsys.readouterr().err
 
@@ -232,7 +232,7 @@ def of_an_unknown_class(path: Path) -> None:
         (of_a_classifier, "holds no diffusion module: samples are drawn from one of .*DiffusionTraining"),
         (of_an_unknown_class, "holds Mine: samples are drawn from one of"),
         (of_a_network_object, r"of DiffusionTraining cannot be loaded here: network=None: .* takes what is missing"),
-        (lambda path: path.mkdir(), "is no folder of a diffusers pipeline: it has no model_index.json"),
+        (lambda path: path.mkdir(), "is not a diffusers pipeline: it has no model_index.json"),
     ],
 )
 def test_checkpoints_from_which_nothing_is_drawn(write: Any, says: str, tmp_path: Path, capsys: Any) -> None:

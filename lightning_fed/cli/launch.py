@@ -167,7 +167,7 @@ def main(argv: list[str] | None = None) -> int:
     counts = SignedStore(store or connect_store(host, port, timeout=60.0), Signatures(b"", "launch"))
     launcher = Launcher(settings.command, settings.of_this_machine, settings.ranks, settings.store, settings.restarts)
     succeeded = launcher.run()
-    _say(f"{succeeded} of {len(settings.of_this_machine)} ranks ended well")
+    _say(f"{succeeded} of {len(settings.of_this_machine)} ranks succeeded")
     ended = _count_ended(counts, len(settings.of_this_machine))
     if store is not None and ended < settings.ranks and not launcher.interrupted:
         _await_other_machines(counts, settings.ranks)
@@ -176,13 +176,15 @@ def main(argv: list[str] | None = None) -> int:
 
 def parse(argv: list[str]) -> argparse.Namespace:
     """Read the command line; ends the program with a message if it makes no sense."""
-    parser = argparse.ArgumentParser("lightning-fed launch", description="Ranks that outlive each other.")
-    parser.add_argument("--ranks", type=int, required=True, help="on all machines; 0 to host nothing but the store")
-    parser.add_argument("--restarts", type=int, default=0, help="how often a rank is started again after a crash")
-    parser.add_argument("--port", type=int, default=0, help="of the store hosted here; by default any free one")
-    parser.add_argument("--ranks-of-this-machine", metavar="FIRST-LAST", help="by default all")
-    parser.add_argument("--store", type=_address, metavar="HOST:PORT", help="one that is hosted elsewhere")
-    parser.add_argument("command", nargs="*", metavar="-- COMMAND", help="what each rank runs")
+    parser = argparse.ArgumentParser("lightning-fed launch", description="Launch fault-tolerant ranks.")
+    parser.add_argument(
+        "--ranks", type=int, required=True, help="total number of ranks on all machines; 0 hosts only the store"
+    )
+    parser.add_argument("--restarts", type=int, default=0, help="maximum restarts per rank after a crash (default: 0)")
+    parser.add_argument("--port", type=int, default=0, help="port of the store hosted here (default: any free port)")
+    parser.add_argument("--ranks-of-this-machine", metavar="FIRST-LAST", help="ranks to start here (default: all)")
+    parser.add_argument("--store", type=_address, metavar="HOST:PORT", help="address of a store hosted elsewhere")
+    parser.add_argument("command", nargs="*", metavar="-- COMMAND", help="command that each rank runs")
     settings = parser.parse_args(argv)
     if settings.ranks < 0 or settings.restarts < 0:
         parser.error("--ranks and --restarts must not be negative")
@@ -219,7 +221,7 @@ def _count_ended(store: SignedStore, count: int) -> int:
 
 
 def _await_other_machines(store: SignedStore, num_ranks: int) -> None:
-    _say("waits, with the store, for the ranks of other machines")
+    _say("hosting the store until the ranks on other machines finish")
     try:
         while store.add("launch/ended", 0) < num_ranks:
             time.sleep(1)
@@ -236,7 +238,7 @@ def _ending(code: int) -> str:
     """How a process ended, in words."""
     if code < 0:
         return f"was ended by {signal.Signals(-code).name}"
-    return "ended well" if code == 0 else f"failed with exit code {code}"
+    return "succeeded" if code == 0 else f"failed with exit code {code}"
 
 
 def _say(text: str) -> None:

@@ -51,13 +51,26 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="lightning-fed merge", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--checkpoints", nargs="+", required=True, help="one of a federation, or several of any kind")
-    parser.add_argument("--out", required=True, help="the merged checkpoint, a .ckpt; its folder is made")
+    parser.add_argument(
+        "--checkpoints", nargs="+", required=True, help="one federated checkpoint, or several checkpoints of any kind"
+    )
+    parser.add_argument("--out", required=True, help="output checkpoint (.ckpt); its folder is created")
     parser.add_argument("--method", choices=["uniform", *JUDGED], default="uniform", help="(default: uniform)")
-    parser.add_argument("--config", help="of `lightning-fed fit`: its model and data judge; only uniform needs none")
-    parser.add_argument("--metric", default="val/acc", help="that the model logs in validation (default: val/acc)")
-    parser.add_argument("--mode", choices=["max", "min"], default="max", help="of a good metric (default: max)")
-    parser.add_argument("--picture", help="also draw the models and what is between them, a .png; needs --config")
+    parser.add_argument(
+        "--config",
+        help="training config with the model and validation data that score candidates; required unless "
+        "--method is uniform",
+    )
+    parser.add_argument(
+        "--metric", default="val/acc", help="validation metric that scores candidates (default: val/acc)"
+    )
+    parser.add_argument(
+        "--mode",
+        choices=["max", "min"],
+        default="max",
+        help="whether to maximize or minimize the metric (default: max)",
+    )
+    parser.add_argument("--picture", help="also plot the metric between the models to this .png; requires --config")
     return parser
 
 
@@ -86,7 +99,7 @@ def _merge(options: argparse.Namespace) -> None:
         new = judge.module.state_dict()  # BatchNorm's statistics
         state.update({name: new.get(name, value).clone() for name, value in state.items()})
     elif any(name.endswith("running_var") for name in state):
-        print(f"{'BatchNorm:':<13}has means of the models' statistics; with --config they are estimated anew")
+        print(f"{'BatchNorm:':<13}statistics were averaged; pass --config to recompute them")
     for name, weight in weights.items():
         print(f"{weight:<13.4f}{f'client {name}' if len(paths) == 1 else paths[name]}")
     out.parent.mkdir(parents=True, exist_ok=True)
@@ -109,8 +122,10 @@ def _check(options: argparse.Namespace) -> None:
     if out.exists() and any(Path(path).exists() and out.samefile(path) for path in options.checkpoints):
         raise ValueError(f"--out {out} is one of the checkpoints to merge, which would be lost: name another file.")
     if options.config is None and (options.method != "uniform" or options.picture is not None):
-        raise ValueError("only --method uniform without --picture needs no judge: add --config, of lightning-fed fit.")
+        raise ValueError(
+            "--picture and all methods except uniform need validation data: add --config with the training config."
+        )
     if options.picture is not None and Path(options.picture).suffix.lower() != ".png":
         raise ValueError(f"--picture {options.picture}: its name must end in .png.")
     if options.picture is not None and len(options.checkpoints) == 2:
-        raise ValueError("--picture shows a plane between models, and two span none: merge three, or leave it out.")
+        raise ValueError("--picture needs at least three models. Add a model, or remove --picture.")

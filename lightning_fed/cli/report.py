@@ -26,8 +26,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="lightning-fed report", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("folder", help="of a run (the one with config.yaml or metrics.csv), or of a comparison")
-    parser.add_argument("--out", help="the page, an .html (default: report.html in the folder)")
+    parser.add_argument("folder", help="directory of a run (containing config.yaml or metrics.csv) or of a comparison")
+    parser.add_argument("--out", help="output .html file (default: report.html in the folder)")
     options = parser.parse_args(arguments)
     try:
         page = write_report(options.folder, options.out)

@@ -80,15 +80,17 @@ def _parser() -> argparse.ArgumentParser:
         prog="lightning-fed sample", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--checkpoint", required=True, help="a checkpoint (.ckpt), or a folder of a diffusers pipeline")
-    parser.add_argument("--out", required=True, help="the picture, a .png; its folder is made")
+    parser.add_argument("--out", required=True, help="output image (.png); its folder is created")
     parser.add_argument("--num", type=int, default=64, help="images (default: 64)")
-    parser.add_argument("--steps", type=int, help="of the sampler (default: those that the model was made for)")
-    parser.add_argument("--seed", type=int, default=0, help="of the noise (default: 0)")
-    parser.add_argument("--labels", type=int, nargs="+", help="classes, which take turns (default: all)")
-    parser.add_argument("--base", help="for models of latents: a pipeline (folder or hub name) with their autoencoder")
-    parser.add_argument("--prompts", nargs="+", help="texts, which take turns, for models that read them; with --base")
+    parser.add_argument("--steps", type=int, help="number of sampling steps (default: the model's own)")
+    parser.add_argument("--seed", type=int, default=0, help="seed of the noise (default: 0)")
+    parser.add_argument("--labels", type=int, nargs="+", help="class labels to cycle through (default: all)")
+    parser.add_argument("--base", help="pipeline (folder or hub name) that provides the autoencoder of a latent model")
+    parser.add_argument(
+        "--prompts", nargs="+", help="prompts to cycle through, for text-conditional models; requires --base"
+    )
     parser.add_argument("--device", help="cpu, cuda or cuda:1 (default: cuda if there is one)")
-    parser.add_argument("--export", help="also write the folder of a diffusers pipeline here; of a checkpoint only")
+    parser.add_argument("--export", help="also export the checkpoint as a diffusers pipeline to this folder")
     return parser
 
 
@@ -240,7 +242,7 @@ def with_base(
     call = _call(pipeline, calls, steps) | ({} if denoiser.is_flux else {"guidance_scale": 1.0})
     if denoiser.text_shapes:
         if not prompts:
-            raise ValueError("the network reads text: say what to draw, --prompts ...")
+            raise ValueError("the network is text-conditional. Pass --prompts.")
         call["prompt"] = _turns(prompts, num)
     else:
         call["class_labels"] = class_labels or _turns(range(denoiser.num_classes or 1), num)
@@ -260,15 +262,13 @@ def _call(pipeline: Any, calls: PipelineCalls, steps: int) -> dict[str, Any]:
 def _pipeline(folder: str | Path, device: torch.device | str) -> Any:
     """The pipeline of a folder."""
     if not Path(folder, "model_index.json").is_file():
-        raise ValueError(
-            f"checkpoint={str(folder)!r} is no folder of a diffusers pipeline: it has no model_index.json."
-        )
+        raise ValueError(f"checkpoint={str(folder)!r} is not a diffusers pipeline: it has no model_index.json.")
     parts = diffusers.DiffusionPipeline.load_config(str(folder))
     kind, scheduler = parts.get("_class_name"), parts.get("scheduler", ["", ""])[1]
     if kind != "ConsistencyModelPipeline" and not (kind == "DDPMPipeline" and scheduler in FOR_DDPM):
         raise ValueError(
             f"checkpoint={str(folder)!r} is a {kind}: only a ConsistencyModelPipeline, or a DDPMPipeline with a "
-            f"{' or a '.join(FOR_DDPM)}, as this package writes them, is drawn from here. Call others in Python."
+            f"{' or a '.join(FOR_DDPM)}, as exported by this package, is supported. Call other pipelines in Python."
         )
     try:
         pipeline = diffusers.DiffusionPipeline.from_pretrained(str(folder), low_cpu_mem_usage=False)

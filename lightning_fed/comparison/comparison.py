@@ -124,7 +124,7 @@ def best_of(runs: Sequence[Run], metric: str, mode: Literal["max", "min"]) -> in
     known = [number for number, end in enumerate(ends) if not math.isnan(end)]
     if not known:
         log = runs[0].folder / "log.txt"
-        raise RuntimeError(f"{runs[0].variant!r} fails or diverges all over the grid: see {log}, for example.")
+        raise RuntimeError(f"{runs[0].variant!r} fails or diverges at every grid point: see {log}, for example.")
     return (max if mode == "max" else min)(known, key=ends.__getitem__)
 
 

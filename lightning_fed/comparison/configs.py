@@ -63,7 +63,7 @@ def read_config(base: Sequence[str], changes: Mapping[str, Any], name: str) -> C
         cli = ParsingCLI([*base, json.dumps(nested(changes))])
     except ArgumentError as error:
         reason = " ".join(str(error).split())  # which has a line for each type that was tried
-        raise ValueError(f"{name!r} is no configuration of `lightning-fed fit`: {reason}") from error
+        raise ValueError(f"{name!r} is not a valid config for `lightning-fed fit`: {reason}") from error
     return yaml.safe_load(cli._parser("fit").dump(cli.config.fit, skip_none=False))
 
 
@@ -83,7 +83,7 @@ def check_names_differ(file: Path) -> None:
             for number, (name, value) in enumerate(node.value):
                 if name.value in names[:number]:
                     place = f"line {name.start_mark.line + 1} of {file}"
-                    raise ValueError(f"{name.value!r} comes a second time in {place}: choose another name.")
+                    raise ValueError(f"{name.value!r} is repeated in {place}: choose another name.")
                 nodes.append(value)
 
 

@@ -35,7 +35,7 @@ class History:
         """Raises a ValueError if the run has measured nothing."""
         path = run.folder / "history.csv"
         if not path.is_file():
-            raise ValueError(f"{run.name} has measured nothing: a comparison needs a validation set.")
+            raise ValueError(f"{run.name} logged no metrics: a comparison needs a validation set.")
         rows = read_rows(path)
         if not rows or any(None in row or None in row.values() for row in rows):
             raise ValueError(f"{str(path)!r} is damaged: restore it, or delete its folder to repeat the run.")

@@ -91,7 +91,7 @@ class Run:
 
     def failure(self) -> str:
         """What its log ends with: a traceback, or else a line."""
-        log = self.folder.joinpath("log.txt").read_text(errors="replace").strip() or "it has said nothing"
+        log = self.folder.joinpath("log.txt").read_text(errors="replace").strip() or "the log is empty"
         begin = log.rfind("Traceback (most recent call last)")
         return log[begin:] if begin >= 0 else log.splitlines()[-1]
 

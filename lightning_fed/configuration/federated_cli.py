@@ -43,10 +43,10 @@ OWN_SUBCOMMANDS = {
     "compare": ("lightning_fed.cli.compare", "Compare algorithms or settings over several seeds."),
     "configs": ("lightning_fed.cli.configs", "Write the example configurations into ./configs."),
     "doctor": ("lightning_fed.cli.doctor.command", "Check training, resuming and bandwidth on this hardware."),
-    "launch": ("lightning_fed.cli.launch", "Start ranks, of which some may die without the others."),
-    "merge": ("lightning_fed.cli.merge", "Make one model of several."),
-    "report": ("lightning_fed.cli.report", "Make one page of a run or a comparison."),
-    "sample": ("lightning_fed.cli.sample", "Draw images from a trained generator."),
+    "launch": ("lightning_fed.cli.launch", "Launch fault-tolerant ranks."),
+    "merge": ("lightning_fed.cli.merge", "Merge several models into one."),
+    "report": ("lightning_fed.cli.report", "Write an HTML report of a run or a comparison."),
+    "sample": ("lightning_fed.cli.sample", "Generate images with a trained model."),
 }
 
 

@@ -96,7 +96,7 @@ def check_samples(**datasets: Any) -> None:
             parts = ", ".join(map(str, dataset))
             raise ValueError(f"{name} is a {type(dataset).__name__} of several data sets: pass one of {parts}.")
         if isinstance(dataset, str) or not (hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")):
-            raise ValueError(f"{name}={dataset!r} must be a data set that has a length and numbers its samples.")
+            raise ValueError(f"{name}={dataset!r} must be a map-style dataset with __len__ and __getitem__.")
 
 
 def checked_indices(name: str, indices: Sequence[np.ndarray], size: int) -> list[np.ndarray]:
@@ -105,15 +105,15 @@ def checked_indices(name: str, indices: Sequence[np.ndarray], size: int) -> list
     check_kinds((list, tuple, np.ndarray), **{name: indices})
     for client, samples in enumerate(indices):
         if np.ndim(samples) == 0:
-            raise ValueError(f"{name}[{client}]={samples!r} must list sample numbers.")
+            raise ValueError(f"{name}[{client}]={samples!r} must list sample indices.")
         array = np.asarray(samples)
         if array.ndim != 1 or (array.size and array.dtype.kind not in "iu"):
             raise ValueError(
-                f"{name}[{client}] has shape {array.shape} and type {array.dtype}, but must list sample numbers."
+                f"{name}[{client}] has shape {array.shape} and type {array.dtype}, but must list sample indices."
             )
         if array.size and not (array.min() >= 0 and array.max() < size):
             raise ValueError(
-                f"{name}[{client}] holds sample numbers {array.min()} .. {array.max()}, but the data set has {size} "
+                f"{name}[{client}] holds sample indices {array.min()} .. {array.max()}, but the data set has {size} "
                 f"samples (0 .. {size - 1}): partition the labels of this data set."
             )
         checked.append(array.astype(np.int64))

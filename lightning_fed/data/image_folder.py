@@ -33,7 +33,7 @@ def load_image(path: str) -> Image.Image | Tensor:
 def in_colours(image: Image.Image) -> Image.Image | Tensor:
     """The same for an open file. What is transparent shows white, as on paper."""
     if image.mode == "F" or (image.mode == "I" and image.format == "TIFF"):
-        raise ValueError("the range of its numbers is not known; save it with 8 or 16 bits.")
+        raise ValueError("its pixel range is unknown; save it with 8 or 16 bits.")
     ImageOps.exif_transpose(image, in_place=True)
     if image.mode.startswith("I"):  # 16 bits, which PIL would cut off at 255
         return torch.from_numpy(np.asarray(image, dtype=np.float32) / 65535).expand(3, -1, -1)
@@ -113,7 +113,7 @@ class ImageFolderDataModule(ClientDataModule):
             return ImagesWithoutClasses(folder, transform)
         except FileNotFoundError as error:
             raise ValueError(
-                f"root={str(self.root)!r}: {error} The images must lie in {part}/<class>/ under it, or, without "
+                f"root={str(self.root)!r}: {error} The images must be in {part}/<class>/ under it, or, without "
                 "classes, all in one folder."
             ) from error
 

@@ -39,7 +39,7 @@ class LabelFlip(Dataset[Any]):
         indices = getattr(source, "client_indices", None)
         if indices is None:
             raise ValueError(
-                f"source={type(source).__name__} does not know its clients (no client_indices): wrap it in a "
+                f"source={type(source).__name__} is not partitioned (no client_indices): wrap it in a "
                 "FederatedDataset first."
             )
         known = range(len(indices))

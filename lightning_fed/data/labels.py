@@ -57,7 +57,7 @@ def column_of(dataset: Any, column: str) -> np.ndarray:
     is_table = hasattr(dataset, "column_names")
     columns = dataset.column_names if is_table else dataset[0] if isinstance(dataset[0], Mapping) else ()
     if column not in columns:
-        way_out = f"name one of {', '.join(columns)}" if columns else "its samples are no mappings with names"
+        way_out = f"name one of {', '.join(columns)}" if columns else "its samples are not mappings"
         raise ValueError(f"{type(dataset).__name__} has no column {column!r}: {way_out}.")
     if is_table:
         values = dataset.select_columns(column).with_format("numpy")[:][column]
@@ -65,7 +65,7 @@ def column_of(dataset: Any, column: str) -> np.ndarray:
         values = np.asarray([dataset[sample][column] for sample in range(len(dataset))])
     listed = values.tolist()
     if listed and isinstance(listed[0], (list, dict, np.ndarray)):
-        raise ValueError(f"column {column!r} holds a {type(listed[0]).__name__} a sample, not one value.")
+        raise ValueError(f"column {column!r} holds a {type(listed[0]).__name__} per sample, not one value.")
     if missing := sum(value is None or value != value for value in listed):
         raise ValueError(f"column {column!r} has no value in {missing} of {len(values)} samples: leave them out.")
     return values
@@ -98,5 +98,5 @@ def one_for_each(labels: Any, num_samples: int) -> np.ndarray:
     """
     array = as_labels(labels, "labels")
     if len(array) != num_samples:
-        raise ValueError(f"labels are {len(array)}, but there are {num_samples} training samples: give one for each.")
+        raise ValueError(f"got {len(array)} labels for {num_samples} training samples. Pass one label per sample.")
     return array

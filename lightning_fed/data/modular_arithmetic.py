@@ -50,7 +50,7 @@ class ModularArithmeticDataModule(LightningDataModule):
         check_numbers(train_fraction=train_fraction)
         if operation == "divide" and any(p % divisor == 0 for divisor in range(2, int(p**0.5) + 1)):
             raise ValueError(
-                f"p={p} is no prime, so not every number has an inverse: divide modulo a prime such as 97."
+                f"p={p} is not prime, so not every number has an inverse: divide modulo a prime such as 97."
             )
         if not 0 < train_fraction < 1:
             raise ValueError(f"train_fraction={train_fraction} must be in (0, 1): the rest is for validation.")

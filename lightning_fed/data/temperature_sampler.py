@@ -63,7 +63,9 @@ class TemperatureSampler(DistributedSampler[Any]):
             check_kinds((list, tuple, np.ndarray, Tensor), groups=groups)
             values = np.asarray(groups)
         if values.shape != (size := len(dataset),):  # type: ignore[arg-type]
-            raise ValueError(f"groups have shape {list(values.shape)}, but there are {size} samples: give each one.")
+            raise ValueError(
+                f"groups have shape {list(values.shape)}, but there are {size} samples: pass one group per sample."
+            )
         self.groups = torch.from_numpy(np.unique(values, return_inverse=True)[1])
 
     def __repr__(self) -> str:

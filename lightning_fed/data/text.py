@@ -95,7 +95,7 @@ def texts_in(folder: Path) -> list[str]:
     try:
         return [path.read_text(encoding="utf-8") for path in paths]
     except UnicodeDecodeError as error:
-        raise ValueError(f"a file in folder={str(folder)!r} is not in UTF-8 ({error}): save it anew.") from error
+        raise ValueError(f"a file in folder={str(folder)!r} is not in UTF-8 ({error}): convert it to UTF-8.") from error
 
 
 def sequences_of(text: str, length: int) -> Tensor:

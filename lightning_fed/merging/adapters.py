@@ -44,7 +44,7 @@ def merge_adapters(models: Models, weights: Mapping[Any, float] | None = None) -
         raise ValueError("models hold no adapters (no lora_A and lora_B): merge them by average.")
     for key in factors:
         if not FACTOR.search(key) or any(key not in state for state in states.values()):
-            raise ValueError(f"{key!r} is no factor of a plain LoRA that all models have: only those can be summed.")
+            raise ValueError(f"{key!r} is not a plain LoRA factor shared by all models: only those can be summed.")
     rest = {name: {key: value for key, value in state.items() if "lora_" not in key} for name, state in states.items()}
     merged = average(rest, weights)
     check_common_start({name: state for name, state in rest.items() if weights[name]})

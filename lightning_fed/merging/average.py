@@ -46,7 +46,7 @@ def average(models: Models, weights: Mapping[Any, float] | None = None) -> Saved
     models = named(models)
     weights = equal(models) if weights is None else weights
     if not isinstance(weights, Mapping) or not set(weights) <= set(models) or not any(weights.values()):
-        raise ValueError(f"weights={weights} must be of some of the models {list(models)}, by name, and not all 0.")
+        raise ValueError(f"weights={weights} must be keyed by names of the models {list(models)}, and not all 0.")
     first = SavedModel({}, {})
     settings: dict[str, Any] = {}
     total: dict[str, Tensor] = {}
@@ -80,7 +80,7 @@ def named(models: Models) -> Mapping[Any, Model]:
     """
     if not models:
         raise ValueError(
-            "there are no models to merge: a server's algorithm keeps those of idle clients only if evaluate='clients'."
+            "there are no models to merge: server strategies keep idle clients' models only if evaluate='clients'."
         )
     return models if isinstance(models, Mapping) else dict(enumerate(models))
 
@@ -120,8 +120,8 @@ def check_alike(one: State, other: State) -> None:
     """
     if adapter := next((key for key in one if any(factor in key for factor in FACTORS)), None):
         raise ValueError(
-            f"models hold adapters ({adapter!r}), and a mean of factors is no mean of their products: merge them by "
-            "merge_adapters, or put each into its network's weights before."
+            f"models hold adapters ({adapter!r}), and averaging their factors does not average their products: merge "
+            "them by merge_adapters, or put each into its network's weights before."
         )
     # An extra state may be anything.
     shapes = [{key: tuple(getattr(value, "shape", ())) for key, value in model.items()} for model in (one, other)]
@@ -172,7 +172,7 @@ def check_common_start(models: Models) -> None:
         # In this form NaN is refused as well.
         if not (cosine := similarity(start, read(models[name]))) >= LEAST_SIMILARITY:
             raise ValueError(
-                f"models {first!r} and {name!r} have not been trained from one start (cosine of their weights: "
+                f"models {first!r} and {name!r} do not share an initialization (cosine of their weights: "
                 f"{cosine:.3f}), and an average of unrelated models is noise. Train them from one model, or average "
                 "their predictions."
             )

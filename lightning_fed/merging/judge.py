@@ -48,7 +48,7 @@ class Judge:
         check_names(metric=metric)
         check_choice("mode", mode, "max", "min")
         if not is_overridden("validation_step", module):
-            raise ValueError(f"{type(module).__name__} has no validation_step, by which a judge could score models.")
+            raise ValueError(f"{type(module).__name__} has no validation_step. Add one to score the models.")
         self.module, self.data, self.metric, self.mode = module, data, metric, mode
         self._seen = SeenBatches()
         self.trainer = Trainer(
@@ -106,9 +106,9 @@ class Judge:
             self._validate(self.data.train_dataloader)
         except Exception as error:
             raise ValueError(
-                "data: BatchNorm's statistics are estimated anew by validation_step on the training data, and that "
-                f"failed ({type(error).__name__}: {error}). Give the judge a data module whose train_dataloader has "
-                "batches like those of validation."
+                "data: BatchNorm's statistics are recomputed by validation_step on the training data, and that "
+                f"failed ({type(error).__name__}: {error}). Pass a data module whose train_dataloader has batches "
+                "like those of validation."
             ) from error
 
     def _validate(self, loader: Any = None) -> None:

@@ -38,14 +38,14 @@ def draw_models(models: Models, judge: Judge) -> Figure:
     rows = rows.double()
     components, lengths, _ = torch.linalg.svd(rows - rows.mean(dim=0), full_matrices=False)
     if len(states) < 3 or not lengths[1] > 1e-6 * rows.norm():
-        raise ValueError(f"{len(states)} models that span no plane cannot be drawn: it takes three, all different.")
+        raise ValueError(f"the {len(states)} models do not span a plane. Pass at least three different models.")
     figure = new_figure(10, 4)
     paths, plane = figure.subplots(1, 2)
 
     mean = average(states)
     for state in states.values():
         plot_line(paths, *zip(*rewarded_soups(mean, state, judge.measure)), color="C0", alpha=0.5)
-    style(paths, "On the way from the mean to each model", "share of the model")
+    style(paths, "Interpolation from the mean to each model", "interpolation weight")
     paths.set_ylabel(judge.metric)
 
     u, s = components[:, :2], lengths[:2]
@@ -57,7 +57,7 @@ def draw_models(models: Models, judge: Judge) -> Figure:
     figure.colorbar(filled, label=judge.metric).outline.set_visible(False)
     plane.plot(*places.T, "o", color="white", markeredgecolor="black", label="models")
     plane.plot(0, 0, "*", color="white", markeredgecolor="black", markersize=14, label="their mean")
-    style(plane, "In the space of weights", "distance along the first component")
-    plane.set(ylabel="along the second", aspect="equal")
+    style(plane, "Weight space", "first principal component")
+    plane.set(ylabel="second principal component", aspect="equal")
     plane.legend()
     return figure

@@ -95,8 +95,8 @@ def learned_soup(
     """
     if loss is training_loss and not judge.module.automatic_optimization:
         raise ValueError(
-            f"{type(judge.module).__name__} optimizes by itself, and its training_step returns no loss: pass loss=..., "
-            "or take a soup that is judged by a metric."
+            f"{type(judge.module).__name__} uses manual optimization, and its training_step returns no loss: pass "
+            "loss=..., or use a metric-based soup."
         )
     states = {name: read(model) for name, model in named(models).items()}
     batches, module = judge.batches(), judge.module.to(judge.device)
@@ -196,6 +196,6 @@ def least_on_simplex(
         scaled, start, jac=True, method="SLSQP", bounds=[(0, 1)] * size, constraints=sums_to_one, options=options
     )
     if not found.success:
-        warnings.warn(f"the best weights are known roughly: SLSQP ended with {found.message!r}.", stacklevel=3)
+        warnings.warn(f"the best weights are approximate: SLSQP ended with {found.message!r}.", stacklevel=3)
     weights = found.x.clip(0)
     return weights / weights.sum()

@@ -30,12 +30,12 @@ def comparison_page(folder: Path) -> Page:
     federation: list[Section] = []
     for run in every:
         if run.summary is not None and not federation:
-            federation = [Section("One federation of them", str(run.folder)), *federation_sections(run.summary)]
+            federation = [Section("Example run", str(run.folder)), *federation_sections(run.summary)]
     return Page(
         f"{len(found)} variants compared by {results.metric}",
         [
             Section("Results", ran, table=results.table(), plots=plots_of(results)),
-            Section("Settings in which they differ", table=differences(runs)),
+            Section("Settings that differ", table=differences(runs)),
             *federation,
             checkpoints(every),
             *(Section(f"Configuration of {name}", code=run.config) for name, (run, *_) in [*runs.items()][:1]),

@@ -42,8 +42,8 @@ def what_else(folder: Path) -> str:
     if not folder.is_dir():
         return "does not exist."
     if runs := runs_within(folder):
-        return f"is no run, but {len(runs)} lie in it: name one of them, such as {str(runs[-1])!r}."
+        return f"is not a run directory. Use a run inside it ({len(runs)} found), such as {str(runs[-1])!r}."
     return (
-        "is no run of `lightning-fed fit` and no finished `lightning-fed compare`: it has neither metrics.csv nor "
-        f"history.csv nor {NUMBERS}. Lightning's CSVLogger writes the first."
+        f"is not a run directory or a finished comparison: it has no metrics.csv, history.csv or {NUMBERS}. Train "
+        "with a CSVLogger to write metrics.csv."
     )

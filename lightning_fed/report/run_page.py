@@ -32,7 +32,9 @@ def run_page(run: RunFolder) -> Page:
     title = run.summary.title if run.summary is not None else f"Run {run.folder.name}"
     federation = [] if run.summary is None else [*federation_sections(run.summary)]
     if run.summary is None:
-        federation = [Section("Federation", "Nothing is known of it: FederationMonitor was not among the callbacks.")]
+        federation = [
+            Section("Federation", "No federation data was recorded: FederationMonitor was not among the callbacks.")
+        ]
     sections = [what_ran(run), *results(run.history), *federation, checkpoints([run]), *configuration(run.config)]
     return Page(title, sections)
 
@@ -45,7 +47,7 @@ def what_ran(run: RunFolder) -> Section:
     if summary is not None and summary.rounds:
         sent = f"{sum(summary.sent_bytes):,} by clients, {summary.server_bytes:,} by the server"
         rows += [["rounds", str(summary.rounds)], ["time", f"{summary.seconds:,.0f} s"], ["bytes sent", sent]]
-    return Section("What ran", table=[["", "of this run"], *rows])
+    return Section("Run summary", table=[["", "of this run"], *rows])
 
 
 def results(history: History) -> Iterator[Section]:
@@ -96,23 +98,23 @@ def federation_sections(summary: FederationSummary) -> Iterator[Section]:
             metric = name.removesuffix("/clients_mean")
             title = f"{metric} of each client's own model, lowest first"
             plots.append(bars(title, order, [values[client] for client in order], "client", metric))
-        yield Section("How clients differ", "At the last validation.", plots=plots)
+        yield Section("Client heterogeneity", "At the last validation.", plots=plots)
     else:
         how = "With evaluate: both, clients' own models are evaluated too, and shown here."
-        yield Section("How clients differ", how)
+        yield Section("Client heterogeneity", how)
     plots = [bars("Training samples of each client", clients, summary.samples[:SHOWN_CLIENTS], "client", "samples")]
     if summary.label_counts is not None:
         counts = np.array(summary.label_counts[:SHOWN_CLIENTS])
         plots.append(heat_map("Samples of each class", counts, "client", "class"))
-    yield Section("Who holds what", note, plots=plots)
+    yield Section("Data distribution", note, plots=plots)
     yield from who_talks_to_whom(summary)
     if summary.participation:
         seen = np.array([[*map(int, row)] for row in summary.participation], dtype=np.uint8)
         names = [name for _, _, name in DEEDS]
-        shown = raster("What each client did", seen, names, summary.rounds_per_column, "round", "client")
-        yield Section("Who trained when", plots=[shown])
+        shown = raster("Client activity", seen, names, summary.rounds_per_column, "round", "client")
+        yield Section("Client participation", plots=[shown])
     if summary.staleness:
-        title = "Versions that the server has made while a client worked"
+        title = "Server updates during a client's local training"
         shown = bars(title, range(len(summary.staleness)), summary.staleness, "staleness", "arrivals")
         yield Section("Staleness", plots=[shown])
 
@@ -120,13 +122,13 @@ def federation_sections(summary: FederationSummary) -> Iterator[Section]:
 def who_talks_to_whom(summary: FederationSummary) -> Iterator[Section]:
     plots: list[Plot] = []
     if summary.edges:
-        plots.append(network("Clients, and who talks to whom", summary.num_clients, summary.edges))
+        plots.append(network("Communication graph", summary.num_clients, summary.edges))
     if len({*summary.sent_bytes}) > 1:
         sent = summary.sent_bytes[:SHOWN_CLIENTS]
-        plots.append(bars("Bytes that each client has sent", range(len(sent)), sent, "client", "bytes"))
-    server = "Clients talk to a server." if summary.server_bytes else ""
+        plots.append(bars("Bytes sent per client", range(len(sent)), sent, "client", "bytes"))
+    server = "Clients communicate with a server." if summary.server_bytes else ""
     if plots or server:
-        yield Section("Who talks to whom", server, plots=plots)
+        yield Section("Communication topology", server, plots=plots)
 
 
 def checkpoints(runs: Sequence[RunFolder]) -> Section:
@@ -143,4 +145,4 @@ def checkpoints(runs: Sequence[RunFolder]) -> Section:
 
 def configuration(config: str) -> Iterator[Section]:
     if config:
-        yield Section("Configuration", "It repeats the run: lightning-fed fit --config FILE.", code=config)
+        yield Section("Configuration", "To repeat the run: lightning-fed fit --config FILE.", code=config)

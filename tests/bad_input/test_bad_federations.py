@@ -117,7 +117,9 @@ def test_a_sampler_of_the_users() -> None:
 
 def test_two_training_loaders() -> None:
     loader = loaders(clients(4))[0]
-    assert "2 training loaders were given" in refusal(GossipStrategy(num_clients=4), data=([loader, loader],))
+    assert "expected one training DataLoader, got a list of 2. For one dataset per client" in refusal(
+        GossipStrategy(num_clients=4), data=([loader, loader],)
+    )
 
 
 def test_a_module_without_trainable_parameters() -> None:

@@ -362,7 +362,7 @@ def test_settings_out_of_range(settings: dict[str, Any], message: str) -> None:
 def test_schedules_out_of_range() -> None:
     with pytest.raises(ValueError, match="2 values and 2 milestones"):
         RhoSteps([0.1, 0.2], [1, 2])
-    with pytest.raises(ValueError, match=r"milestones=\[3, 2\] must grow"):
+    with pytest.raises(ValueError, match=r"milestones=\[3, 2\] must be increasing"):
         RhoSteps([0.1, 0.2, 0.3], [3, 2])
     with pytest.raises(ValueError, match="rho=-1 must not be negative"):
         fit(Net(), SharpnessAware(rho_schedule=lambda step: -1))

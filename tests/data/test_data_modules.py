@@ -51,8 +51,8 @@ def test_held_out_samples_are_read_without_augmentation():
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (([np.array([0]), np.array([3, 10])],), r"client_indices\[1\] holds sample numbers 3 .. 10, .* has 10 samples"),
-        (([np.array([-1])],), r"client_indices\[0\] holds sample numbers -1"),
+        (([np.array([0]), np.array([3, 10])],), r"client_indices\[1\] holds sample indices 3 .. 10, .* has 10 samples"),
+        (([np.array([-1])],), r"client_indices\[0\] holds sample indices -1"),
         (([np.array([0.5])],), r"client_indices\[0\] has shape \(1,\) and type float64"),
         (([np.array([0])], [np.array([10])]), r"client_eval_indices\[0\]"),
         (([np.array([0])], []), "client_eval_indices are for 0 clients, but client_indices for 1"),
@@ -164,7 +164,7 @@ def test_clients_hold_out_a_share_of_their_own_samples(share):
         (lambda: ClientDataModule(ten_samples(), num_clients=1, client_eval_split=1.0), "client_eval_split=1.0"),
         (lambda: ClientDataModule(num_clients=1).setup("fit"), r"no training data: pass train=\.\.\."),
         (lambda: ClientDataModule(ten_samples(), num_clients=1).test_dataloader(), "has no test data"),
-        (lambda: ClientDataModule(ten_samples(), num_clients=1, labels=[0, 1]).labels, "labels are 2, but"),
+        (lambda: ClientDataModule(ten_samples(), num_clients=1, labels=[0, 1]).labels, "got 2 labels for"),
         (lambda: VisionDataModule("imagenet"), "name='imagenet' .* choose one of cifar10"),
         (lambda: VisionDataModule("mnist", val_fraction=1.0), "val_fraction=1.0"),
     ],

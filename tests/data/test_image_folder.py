@@ -145,7 +145,7 @@ def test_other_files_are_refused_by_name(image: Image.Image, name: str, message:
 def test_bad_folders(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"image_size=0"):
         ImageFolderDataModule(tmp_path, image_size=0)
-    with pytest.raises(ValueError, match=r"must lie in train/<class>/"):
+    with pytest.raises(ValueError, match=r"must be in train/<class>/"):
         _ = ImageFolderDataModule(tmp_path, image_size=8).datasets
     write_images(tmp_path, "train", {"cat": 1})
     write_images(tmp_path, "val", {"dog": 1})

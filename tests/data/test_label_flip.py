@@ -73,7 +73,7 @@ def test_a_federation_trains_on_what_each_client_sees() -> None:
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: LabelFlip(samples(9), [0], 4), "source=TensorDataset does not know its clients"),
+        (lambda: LabelFlip(samples(9), [0], 4), "source=TensorDataset is not partitioned"),
         (
             lambda: LabelFlip(FederatedDataset(samples(30), SHARED), [3], 4),
             r"clients=\[3\] must be some of the 3 clients",

@@ -45,7 +45,7 @@ def test_minibatches_and_the_full_batch() -> None:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"p": 9, "operation": "divide"}, "p=9 is no prime"),
+        ({"p": 9, "operation": "divide"}, "p=9 is not prime"),
         ({"batch_size": 8, "steps_per_epoch": 2}, "only the full batch"),
     ],
 )

@@ -156,4 +156,4 @@ def fit_with_written_weights(hook: str) -> Any:
 def test_modests_nodes_begin_with_written_weights_and_refuse_later_ones() -> None:
     assert on_two_ranks(fit_with_written_weights, "on_fit_start") == {0: [1.0], 1: [1.0]}
     for hook in ("on_train_start", "on_train_epoch_end"):
-        assert "under way with other models" in on_two_ranks(fit_with_written_weights, hook)[0]
+        assert "are training other models" in on_two_ranks(fit_with_written_weights, hook)[0]

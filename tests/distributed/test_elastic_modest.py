@@ -274,11 +274,11 @@ def test_four_of_five_ranks_are_killed(repetition: int) -> None:
         (
             "availability",
             RandomChurn(0.1, 0.1),
-            "availability=RandomChurn needs that rounds are simulated .*leave out availability",
+            "availability=RandomChurn requires simulated rounds .*leave out availability",
         ),
-        ("clock", VirtualClock(), r"clock=VirtualClock\(.*\) needs that rounds are simulated .*leave out clock"),
-        ("rounds_per_epoch", 2, "rounds_per_epoch=2 needs .* on_peer_loss='drop' breaks: leave out rounds_per_epoch"),
-        ("evaluate", "both", "evaluate='both' needs .* on_peer_loss='drop' breaks: leave out evaluate"),
+        ("clock", VirtualClock(), r"clock=VirtualClock\(.*\) requires simulated rounds .*leave out clock"),
+        ("rounds_per_epoch", 2, "rounds_per_epoch=2 requires .* on_peer_loss='drop': leave out rounds_per_epoch"),
+        ("evaluate", "both", "evaluate='both' requires .* on_peer_loss='drop': leave out evaluate"),
     ],
 )
 def test_settings_of_simulations_are_refused(setting: str, value: Any, message: str) -> None:

@@ -18,7 +18,7 @@ from lightning_fed.modules import ImageClassifier
 
 pytestmark = pytest.mark.integration
 
-ray = pytest.importorskip("ray", reason="needs Ray Train: pip install 'lightning_fed[ray]'")
+ray = pytest.importorskip("ray", reason="needs Ray Train: pip install '.[ray]'")
 PAGE = ROOT / "docs/guides/ray.md"
 
 

@@ -136,7 +136,7 @@ def test_phases_without_clients_and_rules_that_count_on_cohorts_are_refused() ->
     strategy = Anchors(num_clients=len(SIZES), cohort_size=1)
     with pytest.raises(ValueError, match=r"Anchors.cohort_of_phase has chosen the cohort \[\] for the phase 'miners'"):
         train(strategy, (0.3, 0.3))
-    with pytest.raises(ValueError, match=r"cohorts are of one size.*Anchors.cohort_of_phase breaks: leave out robust"):
+    with pytest.raises(ValueError, match=r"cohorts of a fixed size.*Anchors.cohort_of_phase: leave out robust"):
         Anchors(num_clients=4, robust=GeometricMedian())
 
 

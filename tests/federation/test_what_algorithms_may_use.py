@@ -381,7 +381,7 @@ def test_a_rule_that_looks_cannot_be_asked_beforehand() -> None:
 
 def test_privacy_and_robust_rules_need_cohorts_that_they_can_count_on() -> None:
     for part in ({"privacy": UserLevelPrivacy(1.0, 1.0, 1e-3), "weighting": "uniform"}, {"robust": GeometricMedian()}):
-        with pytest.raises(ValueError, match=r"cohorts are of one size.*participation=PowerOfChoice breaks"):
+        with pytest.raises(ValueError, match=r"cohorts of a fixed size.*participation=PowerOfChoice:"):
             FedAvgStrategy(num_clients=4, participation=PowerOfChoice(2, candidates=3), **part)
 
 

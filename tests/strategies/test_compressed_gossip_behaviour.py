@@ -282,27 +282,27 @@ def test_rows_of_half_precision_keep_float32_copies(name: str, caplog: pytest.Lo
         ),
         (
             partial(BEERStrategy, proximal=L1Norm(0.1)),
-            r"proximal=L1Norm\(weight=0.1\) needs .* BEERStrategy breaks: use CDProxSGTStrategy",
+            r"proximal=L1Norm\(weight=0.1\) requires .* BEERStrategy: use CDProxSGTStrategy",
         ),
         (
             partial(DSGTStrategy, local_steps=None),
-            "DSGTStrategy needs that a round is one local step .* local_steps=None .*set local_steps=1",
+            "DSGTStrategy requires one local step .* local_steps=None.*set local_steps=1",
         ),
-        (partial(DProxSGTStrategy, local_steps=2), "DProxSGTStrategy needs .* local_steps=2 breaks: set local_steps=1"),
-        (partial(DSGTStrategy, gossip_steps=2), "DSGTStrategy needs .* gossip_steps=2 breaks: set gossip_steps=1"),
+        (partial(DProxSGTStrategy, local_steps=2), "DProxSGTStrategy requires .* local_steps=2: set local_steps=1"),
+        (partial(DSGTStrategy, gossip_steps=2), "DSGTStrategy requires .* gossip_steps=2: set gossip_steps=1"),
         (
             partial(ChocoStrategy, participation=UniformSample(2)),
-            r"ChocoStrategy needs .* participation=UniformSample .*full participation \(participation=None",
+            r"ChocoStrategy requires .* participation=UniformSample: use full participation \(participation=None",
         ),
         (
             partial(DSGTStrategy, participation=UniformSample(2)),
-            "DSGTStrategy needs .* participation=UniformSample breaks",
+            "DSGTStrategy requires .* participation=UniformSample:",
         ),
         (
             partial(ChocoStrategy, on_peer_loss="drop"),
-            "ChocoStrategy needs that all ranks live .*neighbours keep an account.*use on_peer_loss='raise'",
+            "ChocoStrategy requires all ranks to stay alive .*neighbours keep an account.*use on_peer_loss='raise'",
         ),
-        (partial(DSGTStrategy, on_peer_loss="drop"), "DSGTStrategy needs that all ranks live .*use on_peer"),
+        (partial(DSGTStrategy, on_peer_loss="drop"), "DSGTStrategy requires all ranks to stay alive .*use on_peer"),
     ],
 )
 def test_settings_that_are_refused(refused: Callable[[], GossipStrategy], expected: str) -> None:

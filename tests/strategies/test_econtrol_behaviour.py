@@ -338,7 +338,7 @@ def test_full_precision_says_nothing(caplog: pytest.LogCaptureFixture) -> None:
         ({"eta": float("nan")}, "eta=nan must be a finite number"),
         ({"error_feedback": "ef14"}, r"error_feedback='ef14' is not one of \('econtrol', 'ef21', 'ef', 'none'\)"),
         ({"h0": "random"}, r"h0='random' is not one of \('exact', 'zero', 'compressed'\)"),
-        ({"on_peer_loss": "drop"}, "on_peer_loss='drop' breaks: use on_peer_loss='raise'"),
+        ({"on_peer_loss": "drop"}, "on_peer_loss='drop': use on_peer_loss='raise'"),
     ],
 )
 def test_settings_that_are_refused(kind: Any, settings: dict[str, Any], expected: str) -> None:
@@ -354,7 +354,7 @@ def test_settings_that_are_refused(kind: Any, settings: dict[str, Any], expected
         ({"optimizer_state": "reset"}, "optimizer_state='reset' cannot be set .*momentum would be forgotten"),
         (
             {"participation": UniformSample(2)},
-            r"participation=UniformSample breaks: use full participation \(participation=None, no cohort_size\)",
+            r"participation=UniformSample: use full participation \(participation=None, no cohort_size\)",
         ),
     ],
 )
@@ -371,12 +371,12 @@ class OwnWeights(ClientWeights):
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ({"robust": Krum(1)}, "robust=Krum.* needs that clients send each other whole rows"),
-        ({"attack": SignFlip([1])}, "attack=SignFlip.* needs that clients send each other whole rows"),
-        ({"privacy": UserLevelPrivacy(1.0, 1.0, 1e-5)}, "privacy=UserLevelPrivacy.* keeps nothing back"),
-        ({"weighting": "samples"}, "every contributor counts the same .*weighting='samples' breaks"),
-        ({"weighting": OwnWeights()}, r"every contributor counts the same .*weighting=OwnWeights\(\) breaks"),
-        ({"cohort_size": 2}, "all clients take part .*no cohort_size"),
+        ({"robust": Krum(1)}, "robust=Krum.* requires full models as messages"),
+        ({"attack": SignFlip([1])}, "attack=SignFlip.* requires full models as messages"),
+        ({"privacy": UserLevelPrivacy(1.0, 1.0, 1e-5)}, "privacy=UserLevelPrivacy.* no carried-over state"),
+        ({"weighting": "samples"}, "uniform client weights .*weighting='samples':"),
+        ({"weighting": OwnWeights()}, r"uniform client weights .*weighting=OwnWeights\(\):"),
+        ({"cohort_size": 2}, "requires full participation .*no cohort_size"),
         ({"local_steps": 0}, "local_steps=0 must be at least 1"),
     ],
 )

@@ -80,5 +80,5 @@ def test_models_have_the_variance_of_the_posterior(correlation: float) -> None:
 
 
 def test_a_sampled_cohort_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"FALDStrategy needs that all clients take part in every round .*cohort_size"):
+    with pytest.raises(ValueError, match=r"FALDStrategy requires full participation .*cohort_size"):
         FALDStrategy(num_clients=4, cohort_size=2)

@@ -59,8 +59,8 @@ def test_a_round_without_training_conserves_the_mean_up_to_rounding() -> None:
     ("make", "message"),
     [
         (partial(GossipStrategy, message_dtype="fp8"), r"message_dtype='fp8' is not one of \('row', 'bf16'\)"),
-        (partial(ChocoStrategy, message_dtype="bf16"), "message_dtype='bf16'.*ChocoStrategy breaks"),
-        (partial(DSGTStrategy, message_dtype="bf16"), "message_dtype='bf16'.*DSGTStrategy breaks"),
+        (partial(ChocoStrategy, message_dtype="bf16"), "message_dtype='bf16'.*ChocoStrategy:"),
+        (partial(DSGTStrategy, message_dtype="bf16"), "message_dtype='bf16'.*DSGTStrategy:"),
     ],
 )
 def test_what_cannot_be_rounded_is_refused(make: Callable[[], GossipStrategy], message: str) -> None:

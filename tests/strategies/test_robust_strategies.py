@@ -408,7 +408,7 @@ def test_a_server_does_not_combine_dropped_clients() -> None:
     kept = strategy.bank.rows.matrix[[0, 2, 4]].median(dim=0).values
     torch.testing.assert_close(strategy.x, kept, rtol=0, atol=0)
     too_few = FedAvgStrategy(num_clients=5, robust=TrimmedMean(2), attack=NotANumber([1, 3]), **settings)
-    with pytest.raises(ValueError, match="at least 5 clients, but only 3 come together"):
+    with pytest.raises(ValueError, match="at least 5 clients, but only 3 are aggregated"):
         train(too_few, epochs=1)
 
 
@@ -440,35 +440,36 @@ def refusal(make: Callable[[], Any]) -> str:
 REFUSED: dict[str, tuple[Callable[[], Any], str]] = {
     "cohort": (
         lambda: FedAvgStrategy(num_clients=9, cohort_size=4, weighting="uniform", robust=TrimmedMean(2)),
-        "robust=TrimmedMean(byzantine=2) needs the rows of at least 5 clients, but only 4 come together: raise cohort",
+        "robust=TrimmedMean(byzantine=2) needs the models of at least 5 clients, but only 4 are aggregated: "
+        "raise cohort",
     ),
     "samples": (
         lambda: FedAvgStrategy(num_clients=9, robust=Krum(2)),
-        "robust=Krum(byzantine=2, selected=1) needs that every contributor counts the same (it counts every client "
-        "once), which weighting='samples' breaks: set weighting='uniform'.",
+        "robust=Krum(byzantine=2, selected=1) requires uniform client weights (it counts every client "
+        "once), but got weighting='samples': set weighting='uniform'.",
     ),
     "no own row": (
         lambda: FedAvgStrategy(num_clients=9, weighting="uniform", robust=NearestNeighborAverage(2)),
-        "robust=NearestNeighborAverage(byzantine=2) needs that whoever combines rows has one of its own (it compares "
-        "the others with it), which FedAvgStrategy breaks: use it with GossipStrategy, or CoordinateMedian",
+        "robust=NearestNeighborAverage(byzantine=2) requires a local model at the aggregator (it compares "
+        "the others with it), but got FedAvgStrategy: use it with GossipStrategy, or CoordinateMedian",
     ),
     "no own model": (
         lambda: MoDeSTStrategy(5, num_clients=9, robust=NearestNeighborAverage(2)),
-        "robust=NearestNeighborAverage(byzantine=2) needs that whoever combines rows has one of its own (it compares "
-        "the others with it), which MoDeSTStrategy breaks: use it with GossipStrategy, or CoordinateMedian",
+        "robust=NearestNeighborAverage(byzantine=2) requires a local model at the aggregator (it compares "
+        "the others with it), but got MoDeSTStrategy: use it with GossipStrategy, or CoordinateMedian",
     ),
     "sample": (
         lambda: MoDeSTStrategy(6, success_fraction=0.6, num_clients=9, robust=TrimmedMean(2)),
-        "but only 4 come together: that is what an aggregator waits for; raise sample_size or success_fraction, or",
+        "but only 4 are aggregated: that is what an aggregator waits for; raise sample_size or success_fraction, or",
     ),
     "models": (
         lambda: MoDeSTStrategy(6, aggregation_timeout=9, num_clients=9, robust=TrimmedMean(2)),
-        "but only 3 come together: that is what an aggregator waits for; raise min_models, or expect fewer",
+        "but only 3 are aggregated: that is what an aggregator waits for; raise min_models, or expect fewer",
     ),
     "elastic nodes": (
         lambda: MoDeSTStrategy(5, num_clients=9, on_peer_loss="drop", attack=Silent([0])),
-        "attack=Silent(clients=[0]) needs that all ranks live (attackers see the rows of all of them), which "
-        "on_peer_loss='drop' breaks: use on_peer_loss='raise'.",
+        "attack=Silent(clients=[0]) requires all ranks to stay alive (attackers read the models of all ranks), but got "
+        "on_peer_loss='drop': use on_peer_loss='raise'.",
     ),
     "attackers that are no nodes": (
         lambda: MoDeSTStrategy(3, num_clients=4, attack=Silent([1, 4])),
@@ -481,40 +482,40 @@ REFUSED: dict[str, tuple[Callable[[], Any], str]] = {
             robust=CoordinateMedian(),
             privacy=UserLevelPrivacy(clip=1.0, noise_multiplier=1.0, delta=1e-3),
         ),
-        "no epsilon can be stated",
+        "epsilon is undefined",
     ),
     "elastic server": (
         lambda: FedAvgStrategy(num_clients=9, on_peer_loss="drop", robust=GeometricMedian()),
-        "robust=GeometricMedian(iterations=100, smoothing=1e-06) needs that all ranks live (it looks at the rows of "
-        "all of them), which on_peer_loss='drop' breaks: use on_peer_loss='raise'.",
+        "robust=GeometricMedian(iterations=100, smoothing=1e-06) requires all ranks to stay alive (it reads the "
+        "models of all ranks), but got on_peer_loss='drop': use on_peer_loss='raise'.",
     ),
     "elastic gossip": (
         lambda: GossipStrategy(num_clients=9, on_peer_loss="drop", attack=Silent([0])),
-        "attack=Silent(clients=[0]) needs that all ranks live (attackers see the rows of all of them), which "
-        "on_peer_loss='drop' breaks: use on_peer_loss='raise'.",
+        "attack=Silent(clients=[0]) requires all ranks to stay alive (attackers read the models of all ranks), but got "
+        "on_peer_loss='drop': use on_peer_loss='raise'.",
     ),
     "degree": (
         lambda: GossipStrategy("ring", num_clients=9, robust=TrimmedMean(2)),
-        "but only 3 come together: with topology=Ring a client has 2 neighbours",
+        "but only 3 are aggregated: with topology=Ring a client has 2 neighbours",
     ),
     "degree later": (
         lambda: GossipStrategy("one-peer-exponential", num_clients=8, robust=CoordinateMedian()),
-        "but only 2 come together: with topology=OnePeerExponential a client has 1 neighbours",
+        "but only 2 are aggregated: with topology=OnePeerExponential a client has 1 neighbours",
     ),
     "compressed": (
         lambda: ChocoStrategy(num_clients=9, compressor=TopK(0.1), robust=CoordinateMedian()),
-        "robust=CoordinateMedian() needs that clients send each other whole rows (it compares them), which "
-        "ChocoStrategy breaks: use GossipStrategy.",
+        "robust=CoordinateMedian() requires full models as messages (it compares them), but got "
+        "ChocoStrategy: use GossipStrategy.",
     ),
     "tracked": (
         lambda: DSGTStrategy(num_clients=9, local_steps=1, attack=Silent([0])),
-        "attack=Silent(clients=[0]) needs that clients send each other whole rows (it replaces them), which "
-        "DSGTStrategy breaks: use GossipStrategy.",
+        "attack=Silent(clients=[0]) requires full models as messages (it replaces them), but got "
+        "DSGTStrategy: use GossipStrategy.",
     ),
     "rounded": (
         lambda: GossipStrategy("complete", num_clients=9, message_dtype="bf16", robust=CoordinateMedian()),
-        "robust=CoordinateMedian() needs that rows arrive as they are (it compares them with one's own, which is "
-        "exact), which message_dtype='bf16' breaks: use message_dtype='row'.",
+        "robust=CoordinateMedian() requires lossless messages (it compares them with the client's "
+        "exact model), but got message_dtype='bf16': use message_dtype='row'.",
     ),
     "no rule": (lambda: FedAvgStrategy(num_clients=9, robust="median"), "robust='median' must be"),
     "no attack": (lambda: GossipStrategy(num_clients=9, attack="silent"), "attack='silent' must be"),
@@ -526,9 +527,9 @@ REFUSED: dict[str, tuple[Callable[[], Any], str]] = {
         lambda: FedAvgStrategy(num_clients=2, attack=Silent([1, 0])),
         "clients=[0, 1] of Silent are all num_clients=2 clients: leave some of them honest.",
     ),
-    "nobody": (lambda: Silent([]), "clients=[] must be a list of client numbers, for example [0, 1]."),
-    "negative": (lambda: Silent([-1]), "clients=[-1] must be a list of client numbers"),
-    "fraction": (lambda: Silent([0.5]), "clients=[0.5] must be a list of client numbers"),
+    "nobody": (lambda: Silent([]), "clients=[] must be a list of client indices, for example [0, 1]."),
+    "negative": (lambda: Silent([-1]), "clients=[-1] must be a list of client indices"),
+    "fraction": (lambda: Silent([0.5]), "clients=[0.5] must be a list of client indices"),
     "twice": (lambda: Silent([2, 2]), "clients=[2, 2] names a client twice."),
     "scale": (lambda: SignFlip([0], scale=0), "scale=0 must be"),
     "epsilon": (lambda: FallOfEmpires([0], epsilon=-1), "epsilon=-1 must be"),
@@ -545,7 +546,7 @@ def test_what_cannot_work_is_refused_before_the_first_step(name: str) -> None:
 
 def test_a_sampled_neighbourhood_that_is_too_small_is_refused_in_its_round() -> None:
     strategy = GossipStrategy("ring", num_clients=8, participation=UniformSample(size=5), robust=CoordinateMedian())
-    with pytest.raises(ValueError, match="but only 2 come together: use a topology of larger degree"):
+    with pytest.raises(ValueError, match="but only 2 are aggregated: use a topology of larger degree"):
         train(strategy)
 
 

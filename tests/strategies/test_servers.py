@@ -259,7 +259,7 @@ def test_a_dropped_client_leaves_its_share_in_the_mean(make: type[ServerStrategy
 
 @pytest.mark.parametrize("make", [FedExPStrategy, FedLAMAStrategy, FedLDStrategy, FedLExStrategy])
 def test_what_looks_at_single_updates_is_not_private(make: type[ServerStrategy]) -> None:
-    with pytest.raises(ValueError, match=f"privacy=.*{make.__name__} breaks: use FedAvgStrategy"):
+    with pytest.raises(ValueError, match=f"privacy=.*{make.__name__}: use FedAvgStrategy"):
         make(weighting="uniform", privacy=UserLevelPrivacy(clip=1.0, noise_multiplier=1.0, delta=1e-5))
 
 

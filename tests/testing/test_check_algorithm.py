@@ -126,7 +126,8 @@ def test_a_mode_that_an_algorithm_refuses_is_named_and_can_be_left_out() -> None
     make = partial(EControlStrategy, TopK(0.3), eta=0.1)
     equations = partial(econtrol, eta=0.1, ratio=0.3)
     with pytest.raises(
-        AssertionError, match=r'(?s)mode "sampled cohort": .* all clients take part.*leave_out=\["sampled cohort"\]'
+        AssertionError,
+        match=r'(?s)mode "sampled cohort": .* requires full participation.*leave_out=\["sampled cohort"\]',
     ):
         check_algorithm(make, equations)
     assert "sampled cohort" not in check_algorithm(make, equations, leave_out=["sampled cohort"])

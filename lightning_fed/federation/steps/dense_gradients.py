@@ -22,7 +22,7 @@ def make_dense(parameters: Iterable[nn.Parameter], optimizers: Iterable[Optimize
         if parameter.grad is not None and parameter.grad.is_sparse:
             if any(isinstance(optimizer, SparseAdam) for optimizer in optimizers):
                 raise ValueError(
-                    "SparseAdam steps along sparse gradients alone, but the strategy or a callback changes gradients, "
-                    "or averages them, as a whole: use SGD or Adam, or leave that out."
+                    "SparseAdam requires sparse gradients, but the strategy or a callback makes them dense: use SGD "
+                    "or Adam, or remove that option."
                 )
             parameter.grad = parameter.grad.to_dense()

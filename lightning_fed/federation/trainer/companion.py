@@ -157,9 +157,9 @@ class Companion(EngineCallback):
             return
         if federation.ranks.is_elastic or len(federation.algorithm.phases) > 1:
             rank_zero_warn(
-                f"epoch {trainer.current_epoch} ended within round {federation.round} (after "
-                f"{federation.joint_index} joint steps), which goes on in the next epoch: ranks that may die, and "
-                "algorithms whose rounds have several phases, cannot end it early. End fits by max_epochs."
+                f"epoch {trainer.current_epoch} ended within round {federation.round} (after {federation.joint_index} "
+                "Trainer steps), which continues in the next epoch: a round cannot end early with fault tolerance or "
+                "with several phases. End fits by max_epochs."
             )
         else:
             cut_round(federation, is_last=trainer.should_stop or 0 < trainer.max_steps <= trainer.global_step)

@@ -14,9 +14,9 @@ def check_single_loader(trainer: Trainer) -> None:
     loader = trainer.fit_loop._combined_loader
     if loader is not None and not isinstance(loader.iterables, DataLoader):
         raise ValueError(
-            f"{len(loader.flattened)} training loaders were given in a {type(loader.iterables).__name__}, but a "
-            "client draws its minibatches from one that stands alone: combine the data sets, or call one loader "
-            "inside a collate function."
+            f"expected one training DataLoader, got a {type(loader.iterables).__name__} of "
+            f"{len(loader.flattened)}. For one dataset per client, use FederatedDataset(ConcatDataset(datasets), "
+            "client_indices)."
         )
 
 
@@ -30,9 +30,9 @@ def check_unchanged(federation: Federation, trainer: Trainer, pl_module: Lightni
     thawed = [name for name, value in pl_module.named_parameters() if value.requires_grad and id(value) not in in_rows]
     if thawed:
         raise ValueError(
-            f"the parameters {thawed[:5]} became trainable during the fit, but rows hold those that were trainable "
-            "at its start, so clients would share them unknowingly: set requires_grad before the fit, or unfreeze "
-            "them in a callback of the class BaseFinetuning."
+            f"the parameters {thawed[:5]} became trainable during the fit, but clients have separate copies only "
+            "of those that were trainable at its start: set requires_grad before the fit, or unfreeze them in a "
+            "BaseFinetuning callback."
         )
     work = federation.sampler.work
     if trainer.accumulate_grad_batches != work.accumulate:

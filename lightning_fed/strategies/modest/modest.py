@@ -36,8 +36,8 @@ from lightning_fed.strategies.modest.last_checkpoint import last_checkpoint
 from lightning_fed.strategies.modest.models import Models
 
 UNDER_WAY = (
-    "weights were written into the module while the nodes of MoDeSTStrategy(on_peer_loss='drop') are under way with "
-    "other models: write them before the fit, or in training_step or optimizer_step."
+    "weights were written into the module while the nodes of MoDeSTStrategy(on_peer_loss='drop') are training other "
+    "models: write them before the fit, or in training_step or optimizer_step."
 )
 
 
@@ -71,7 +71,7 @@ class MoDeSTStrategy(FederatedStrategy):
             new sample.
         availability: when nodes are there; by default always.
         robust: a rule that takes the place of the aggregators' means, see :mod:`lightning_fed.robust`; by default none.
-        attack: simulated hostile clients, see :mod:`lightning_fed.attacks`; by default none.
+        attack: simulated Byzantine clients, see :mod:`lightning_fed.attacks`; by default none.
         **federation: see :class:`~lightning_fed.federation.strategy.FederatedStrategy`; ``participation`` is decided by
             the protocol.
 
@@ -121,7 +121,7 @@ class MoDeSTStrategy(FederatedStrategy):
         if robust is not None:
             fewest, setting = self.rules.fewest_models()
             robust.check(
-                fewest, f"that is what an aggregator waits for; raise {setting}, or expect fewer hostile clients"
+                fewest, f"that is what an aggregator waits for; raise {setting}, or expect fewer Byzantine clients"
             )
         self._simulation: Simulation | None = None
         self._live: LiveFederation | None = None

@@ -89,15 +89,15 @@ def saved(adapter: Any, seed: int = 0) -> SavedModel:
 
 def test_adapters_that_have_no_sum_are_refused() -> None:
     lora = peft.LoraConfig(target_modules=["conv1"])
-    with pytest.raises(ValueError, match="not been trained from one start"):
+    with pytest.raises(ValueError, match="do not share an initialization"):
         merge_adapters([saved(lora), saved(lora, seed=1)])
     with pytest.raises(ValueError, match="scales of single layers"):
         merge_adapters([saved(lora), saved(peft.LoraConfig(target_modules=["conv1"], alpha_pattern={"conv1": 1}))])
-    with pytest.raises(ValueError, match="a mean of factors is no mean of their products"):
+    with pytest.raises(ValueError, match="averaging their factors does not average their products"):
         average([saved(peft.LoHaConfig(target_modules=["conv1"]))] * 2)
 
 
 @pytest.mark.parametrize("shared", ["denoiser.network.pos_embed.pos_embed", "fake_score.network.weight"])
 def test_what_unrelated_generators_share_is_no_common_start(shared: str) -> None:
-    with pytest.raises(ValueError, match="not been trained from one start"):
+    with pytest.raises(ValueError, match="do not share an initialization"):
         uniform_soup([{shared: torch.ones(9, 9), "denoiser.network.weight": row[None]} for row in torch.eye(2)])
