@@ -29,6 +29,7 @@ from lightning.pytorch.cli import (
     SaveConfigCallback,
 )
 from lightning.pytorch.strategies import StrategyRegistry
+from lightning.pytorch.utilities.exceptions import MisconfigurationException
 
 import lightning_fed
 from lightning_fed import FederatedStrategy
@@ -168,6 +169,16 @@ class FederatedCLI(LightningCLI):
 
     def add_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
         parser.add_argument("--test_after_fit", type=bool, default=False, help="Test the final model after `fit`.")
+
+    def instantiate_trainer(self, **settings: Any) -> Trainer:
+        """Add the remedy to Lightning's error about missing GPUs."""
+        try:
+            return super().instantiate_trainer(**settings)
+        except MisconfigurationException as error:
+            if str(error).startswith("You requested gpu"):
+                remedy = "Lower --trainer.devices: one GPU can host many clients (--trainer.strategy.num_clients)."
+                error.args = (f"{error}\n{remedy}",)
+            raise
 
     def after_fit(self) -> None:
         """Test if asked to, and print where the results are, once for all ranks."""

@@ -6,9 +6,11 @@ from functools import partial
 import pytest
 import torch
 from gpu.training import Net, SaveAfter, assert_same, fit, strategy, validation_loader
+from lightning.pytorch.utilities.exceptions import MisconfigurationException
 from torch import nn
 
 from lightning_fed import FedAvgStrategy, client_models
+from lightning_fed.cli import main
 from lightning_fed.federation.clients.host_memory import host_memory, lock_pages
 from lightning_fed.federation.clients.rows import Rows
 
@@ -116,6 +118,15 @@ def test_failed_page_locking_leaves_no_pending_error():
     matrix = host_memory((4, 4096), torch.float32, page_locked=True)
     lock_pages(matrix)  # fails: the pages are registered already
     assert torch.ones(3, device="cuda").sum() == 3
+
+
+def test_more_devices_than_exist(in_tmp_path):
+    count = torch.cuda.device_count()
+    sizes = rf"(?s)requested gpu: .*{count}\].*only has: .*{count - 1}\]"
+    with pytest.raises(MisconfigurationException, match=sizes):
+        fit(strategy("fedavg"), devices=count + 1)
+    with pytest.raises(MisconfigurationException, match=f"{sizes}.*--trainer.devices.*num_clients"):
+        main(["fit", "--model=ImageClassifier", "--data=DigitsDataModule", f"--trainer.devices={count + 1}"])
 
 
 @pytest.fixture
