@@ -175,7 +175,8 @@ class AsynchronousStrategy(ServerStrategy):
         for moment in self.timeline.moments(self.round):
             self.moment = moment
             if len(self.arrived) and not moment.is_midway:
-                self.server_step(messages)
+                with self._step_check.watch(self.server, self.round):
+                    self.server_step(messages)
             slots = self._slots()
             self.start[slots] = self.go_on(rows[slots]).to(self.start)
 

@@ -33,6 +33,7 @@ class FedASMUStrategy(AsynchronousStrategy):
         **server: see :class:`~lightning_fed.strategies.asynchronous.asynchronous.AsynchronousStrategy`.
     """
 
+    may_skip_updates = True  # models above max_staleness are discarded
     sends = "models"
 
     def __init__(

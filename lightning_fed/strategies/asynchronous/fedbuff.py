@@ -28,6 +28,7 @@ class FedBuffStrategy(AsynchronousStrategy):
     """
 
     shared = ("buffer",)
+    may_skip_updates = True  # until the buffer is full
     buffer: Tensor
 
     def __init__(

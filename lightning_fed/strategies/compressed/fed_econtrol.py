@@ -20,6 +20,7 @@ class FedEControlStrategy(ErrorFeedbackStrategy, ServerStrategy):
             :class:`~lightning_fed.strategies.compressed.error_feedback.ErrorFeedbackStrategy`.
     """
 
+    may_skip_updates = True  # in rounds with a non-finite update
     needs_uniform_weights = True
 
     @property

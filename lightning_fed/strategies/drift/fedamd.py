@@ -31,6 +31,7 @@ class FedAMDStrategy(ServerStrategy):
 
     shared, own, sent_down = ("G",), ("V_i", "v", "last_y"), ("x", "G")
     needs_uniform_weights = needs_plain_steps = True
+    may_skip_updates = True  # in rounds without miners
     G: Tensor
     V_i: Tensor
     v: Tensor

@@ -24,6 +24,7 @@ class FedLExStrategy(ServerStrategy):
 
     shared, sent_down = ("G",), ("x", "G")
     needs_plain_steps = looks_at_updates = True
+    may_skip_updates = True  # in the first round
     G: Tensor
 
     def company(self) -> list[Member]:

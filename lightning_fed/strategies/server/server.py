@@ -47,6 +47,7 @@ from lightning_fed.privacy import (
 from lightning_fed.robust import RobustMix
 from lightning_fed.strategies.server.aggregation import Aggregation, PrivateMean, RobustMean, WeightedMean
 from lightning_fed.strategies.server.server_model import ServerModel, optimizer_settings
+from lightning_fed.strategies.server.step_check import StepCheck
 from lightning_fed.strategies.weights.client_weights import ClientWeights, weights_named
 
 OWN_COHORTS = {"uniform_cohorts": "set cohort_size instead"}
@@ -88,6 +89,7 @@ class ServerStrategy(FederatedStrategy):
     needs_uniform_weights: ClassVar[bool] = False
     needs_plain_steps: ClassVar[bool] = False
     looks_at_updates: ClassVar[bool] = False
+    may_skip_updates: ClassVar[bool] = False
 
     def __init__(
         self,
@@ -332,6 +334,7 @@ class ServerStrategy(FederatedStrategy):
         self.server_buffers = self.bank.consensus[1].to(self.bank.placement.storage, copy=True)
         self.client_weights = deepcopy(weights_named(self.weighting))  # as new: it may remember an earlier fit
         self.aggregation = self._aggregation()
+        self._step_check = StepCheck(type(self).__name__, self.may_skip_updates)
 
     def _aggregation(self) -> Aggregation:
         if self.privacy is not None:
@@ -356,6 +359,11 @@ class ServerStrategy(FederatedStrategy):
             rounds = (trainer.max_epochs or 0) * int(self.rounds_per_epoch)  # -1: nobody knows
             announce(self.privacy, rounds, self.cohort_size, self.num_clients)
 
+    @override
+    def on_train_end(self) -> None:
+        super().on_train_end()
+        self._step_check.check_updated(self.server)
+
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         self.client_weights.begin_round(self.federation)
         beside = [getattr(self, name) for name in self.sent_down if name != "x"]
@@ -371,7 +379,8 @@ class ServerStrategy(FederatedStrategy):
             self.attack.corrupt(rows, self.starts(rows), exchange, self.cohort, (self.seed, self.round))
 
     def mix(self, rows: Tensor, exchange: Exchange) -> None:
-        self.server_step(rows)
+        with self._step_check.watch(self.server, self.round):
+            self.server_step(rows)
         self.client_weights.look_back(self.federation)
 
     def mix_buffers(self, buffers: Tensor, exchange: Exchange) -> None:

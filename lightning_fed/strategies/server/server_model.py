@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lightning_fed.federation.checkpoints.settings import plain
+from lightning_fed.federation.clients.values import mark
 
 
 class ServerModel:
@@ -38,6 +39,8 @@ class ServerModel:
         self._parameter = nn.Parameter(initial_P.clone())
         self._device: torch.device | None = None
         self._copy: Tensor | None = None
+        self._watched: Tensor | None = None
+        self.steps = self.writes = 0  # calls of `step`, and other updates, in this fit
         self._optimizer = optimizer([self._parameter]) if optimizer is not None else None
         self._schedule = scheduler(self._optimizer) if scheduler is not None and self._optimizer is not None else None
         if isinstance(self._schedule, ReduceLROnPlateau):
@@ -50,7 +53,7 @@ class ServerModel:
     def row(self) -> Tensor:
         """x, ``[P]``."""
         if self._device is None:
-            return self._parameter.data
+            return self._parameter.data if self._watched is None else self._watched
         if self._copy is None:
             self._copy = self._parameter.data.to(self._device)
         return self._copy
@@ -64,12 +67,25 @@ class ServerModel:
         finally:
             self._device = self._copy = None
 
+    @contextmanager
+    def counting_in_place_writes(self) -> Iterator[None]:
+        """Count in-place changes of :attr:`row` in ``writes``, up to the first :meth:`step` or :meth:`become`."""
+        watched = self._watched = self._parameter.data  # each `.data` has its own version counter, so hand out one
+        before = mark(watched)
+        try:
+            yield
+        finally:
+            self._watched = None
+        self.writes += mark(watched) != before
+
     @property
     def has_optimizer(self) -> bool:
         return self._optimizer is not None
 
     def step(self, pseudo_gradient_P: Tensor) -> None:
         """Step along d, the pseudo-gradient ``x - (the clients' models)``."""
+        self.steps += 1
+        self._watched = None
         if self._optimizer is None:
             self._parameter.data = (self.row - pseudo_gradient_P).to(self.row.dtype)
             return
@@ -81,6 +97,8 @@ class ServerModel:
 
     def become(self, model_P: Tensor) -> None:
         """Take a model as it is."""
+        self.writes += 1
+        self._watched = None
         self._parameter.data = model_P.to(self.row)
 
     def state(self) -> dict[str, Any]:
