@@ -1,15 +1,14 @@
-"""Hostile and broken clients, simulated: what some clients send instead of what they have trained.
+"""Simulated Byzantine and faulty clients, which send something other than their trained model.
 
-For tests and studies of robust federations. An attack replaces the rows of its clients at the end of their local work,
-before rows are checked and mixed. Only trainable parameters are replaced; float buffers stay as trained. Attackers work
-together and may see all honest rows; what they learn that way costs no bytes. They begin a round with the server's
-model, or in gossip with the mean of the honest clients' mixed rows, so their own state never runs away, and the mean of
-all rows is that of the honest ones.
+An attack replaces its clients' models after local training, before the models are checked and aggregated. Only
+trainable parameters are replaced; float buffers stay as trained. Attackers collude and can read all honest models at no
+communication cost. They start each round from the global model, or in gossip from the mean of the honest clients' mixed
+models, so their own state never diverges and the mean of all models equals the honest mean.
 
-x_i is the row of client i at the end of its local work, x_i^0 at the beginning of the round, and u_i = x_i - x_i^0 its
-update. :class:`~lightning_fed.data.LabelFlip` attacks the data instead.
+x_i is the model of client i at the end of its local work, x_i^0 at the beginning of the round, and u_i = x_i - x_i^0
+its update. :class:`~lightning_fed.data.LabelFlip` attacks the data instead.
 
-Shapes: N = clients, C = clients on this rank, P = numbers in a row.
+Shapes: N = clients, C = clients on this rank, P = parameters per model.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ class Seen:
         rows: x_i of this rank's clients, ``[C, P]``.
         starts: x_i^0, ``[C, P]``.
         exchange: of this rank.
-        attackers: hostile clients of the cohort, sorted.
+        attackers: Byzantine clients of the cohort, sorted.
         honest: its other clients, sorted.
         key: what random numbers may depend on: the federation's seed and the round.
     """
@@ -72,7 +71,7 @@ class Attack(ABC):
         self.clients = checked_clients(clients)
 
     def validate(self, num_clients: int) -> None:
-        """Refuse attackers that are not in the federation, or no client that is honest.
+        """Reject attackers that are not in the federation, or no client that is honest.
 
         Raises:
             ValueError: naming them.
@@ -100,7 +99,7 @@ class Attack(ABC):
     def corrupt(
         self, rows_CP: Tensor, starts_CP: Tensor, exchange: Exchange, cohort: np.ndarray, key: tuple[int, int]
     ) -> None:
-        """Replace the attackers' rows, in place; a collective call.
+        """Replace the attackers' models, in place; a collective call.
 
         In a cohort without an honest client there is nobody to harm, and it does nothing.
 
@@ -143,7 +142,7 @@ class SignFlip(Attack):
 
     Args:
         clients: the attackers.
-        scale: how much larger it is.
+        scale: factor applied to the negated update.
 
     Raises:
         ValueError: if a setting is out of range.
@@ -159,16 +158,16 @@ class SignFlip(Attack):
 
 
 class ALittleIsEnough(Attack):
-    """The mean, off by so little that it does not stand out: ``mean - z std`` (Baruch et al., NeurIPS 2019).
+    """The honest mean with a shift too small to detect: ``mean - z std`` (Baruch et al., NeurIPS 2019).
 
-    Mean and standard deviation (of the population) are those of the honest rows, coordinate by coordinate. The paper's
-    attackers estimate both from what they would have sent themselves; to know them is stronger, and what later work
-    does.
+    Mean and standard deviation (of the population) are those of the honest models, coordinate by coordinate. The
+    paper's attackers estimate both from what they would have sent themselves; to know them is stronger, and what later
+    work does.
 
     Args:
         clients: the attackers.
         z: by default the largest with which the honest clients that are farther from the mean are enough for a majority
-            with the attackers (the paper's z_max): of n clients in a round, f of them hostile,
+            with the attackers (the paper's z_max): of n clients in a round, f of them Byzantine,
             ``s = floor(n / 2 + 1) - f`` and ``Phi(z) = (n - f - s) / (n - f)``.
 
     Raises:
@@ -189,13 +188,13 @@ class ALittleIsEnough(Attack):
 
 
 class FallOfEmpires(Attack):
-    """The mean update, backwards: ``x_i^0 - epsilon mean_j u_j`` over honest j (Xie, Koyejo, Gupta, UAI 2019).
+    """The negated mean update: ``x_i^0 - epsilon mean_j u_j`` over honest j (Xie, Koyejo, Gupta, UAI 2019).
 
-    A small epsilon keeps close to the honest rows, a large one turns the average around.
+    A small epsilon keeps close to the honest models, a large one turns the average around.
 
     Args:
         clients: the attackers.
-        epsilon: above 0.
+        epsilon: scale of the negated mean update; positive.
 
     Raises:
         ValueError: if a setting is out of range.
@@ -216,7 +215,7 @@ class GaussianNoise(Attack):
 
     Args:
         clients: the attackers.
-        std: of each number. Blanchard et al. 2017 use 200.
+        std: standard deviation per parameter. Blanchard et al. 2017 use 200.
 
     Raises:
         ValueError: if a setting is out of range.
@@ -238,10 +237,10 @@ class GaussianNoise(Attack):
 
 
 class Silent(Attack):
-    """No update: the client sends the row with which it began, ``x_i^0``, in gossip and to a server alike.
+    """No update: the client sends the model with which it began, ``x_i^0``, in gossip and to a server alike.
 
-    It stands for a client that has trained nothing, or whose message was lost and is replaced by what the others know
-    of it. Ranks that are really gone are another matter: ``on_peer_loss="drop"``.
+    This simulates a client that did not train, or whose lost message is replaced by its last known model. For real
+    process failures, use ``on_peer_loss="drop"``.
     """
 
     def plan(self, seen: Seen) -> Corrupted:
@@ -249,7 +248,7 @@ class Silent(Attack):
 
 
 class NotANumber(Attack):
-    """Rows of NaN: ``on_nonfinite="raise"`` ends the run and names the clients, ``"drop"`` leaves them out."""
+    """Sends NaN: ``on_nonfinite="raise"`` ends the run and names the clients, ``"drop"`` leaves them out."""
 
     def plan(self, seen: Seen) -> Corrupted:
         return lambda slot: torch.full_like(seen.rows[slot], torch.nan)

@@ -1,7 +1,7 @@
-"""Checks of settings, with messages that name the setting, its value and the way out.
+"""Argument validation, with messages that name the argument, its value and the fix.
 
-Each takes settings by name and raises a ``ValueError`` for the first that is out of range or of another kind.
-``True`` is no number, and ``5.0`` is no whole number: either is a slip more often than it is meant.
+Each check takes keyword arguments and raises ``ValueError`` for the first with a wrong type or value. ``True`` is
+rejected as a number and ``5.0`` as an integer, because both are usually mistakes.
 """
 
 from __future__ import annotations
@@ -62,11 +62,11 @@ def suggestion(name: str, options: Collection[str]) -> str:
 
 
 def check_known(unknown: Mapping[str, Any], known: Iterable[str]) -> None:
-    """Refuse settings that there are not.
+    """Reject unknown arguments.
 
     Args:
         unknown: these settings, by name.
-        known: names of those that there are.
+        known: names of the valid arguments.
 
     Raises:
         TypeError: as Python does, naming the first one and the setting that was meant.
@@ -79,7 +79,7 @@ def check_known(unknown: Mapping[str, Any], known: Iterable[str]) -> None:
 
 
 def check_counts(least: int = 1, /, **counts: Any) -> None:
-    """Refuse what is no whole number, or is below ``least``.
+    """Reject a value that is not a whole number, or is below ``least``.
 
     Raises:
         ValueError: naming the setting and its value.
@@ -92,7 +92,7 @@ def check_counts(least: int = 1, /, **counts: Any) -> None:
 
 
 def check_counts_or(word: str, /, **counts: Any) -> None:
-    """Refuse what is neither a whole number of at least 1 nor the one word that there is.
+    """Reject a value that is neither a whole number of at least 1 nor ``word``.
 
     Raises:
         ValueError: naming the setting, its value and the word.
@@ -105,7 +105,7 @@ def check_counts_or(word: str, /, **counts: Any) -> None:
 
 
 def check_numbers(interval: str = "(-inf, inf)", /, **numbers: Any) -> None:
-    """Refuse what is no number in an interval such as ``"(0, 1]"``; NaN is in none.
+    """Reject a value that is not a number in an interval such as ``"(0, 1]"``; NaN is in none.
 
     Raises:
         ValueError: naming the setting, its value and the interval.
@@ -122,7 +122,7 @@ def check_numbers(interval: str = "(-inf, inf)", /, **numbers: Any) -> None:
 
 
 def check_seconds(**durations: Any) -> None:
-    """Refuse durations that are not positive, or not finite.
+    """Reject durations that are not positive, or not finite.
 
     Raises:
         ValueError: naming the setting and its value.
@@ -133,7 +133,7 @@ def check_seconds(**durations: Any) -> None:
 
 
 def check_choice(name: str, choice: Any, *choices: str) -> None:
-    """Refuse a choice that is none of those that there are.
+    """Reject a value that is not among ``choices``.
 
     Raises:
         ValueError: naming the setting, its value and the choices.
@@ -143,7 +143,7 @@ def check_choice(name: str, choice: Any, *choices: str) -> None:
 
 
 def check_flags(**flags: Any) -> None:
-    """Refuse what is neither True nor False: the word ``"false"`` would count as True.
+    """Reject a value that is neither True nor False: the word ``"false"`` would count as True.
 
     Raises:
         ValueError: naming the setting and its value.
@@ -154,7 +154,7 @@ def check_flags(**flags: Any) -> None:
 
 
 def check_names(**names: Any) -> None:
-    """Refuse names that are no text, or empty.
+    """Reject names that are empty or not strings.
 
     Raises:
         ValueError: naming the setting and its value.
@@ -165,7 +165,7 @@ def check_names(**names: Any) -> None:
 
 
 def check_paths(**paths: Any) -> None:
-    """Refuse what is no path. Whether there is such a file is for the reader to find out.
+    """Reject a value that is not a path. Whether there is such a file is for the reader to find out.
 
     Raises:
         ValueError: naming the setting and its value.
@@ -184,7 +184,7 @@ def content_of(path: str | os.PathLike[str]) -> str:
 
 
 def check_kinds(kind: type | tuple[type, ...], /, **objects: Any) -> None:
-    """Refuse objects of another class.
+    """Reject objects of another class.
 
     Raises:
         ValueError: naming the setting, its value and the class.
@@ -197,7 +197,7 @@ def check_kinds(kind: type | tuple[type, ...], /, **objects: Any) -> None:
 
 
 def check_callables(**functions: Any) -> None:
-    """Refuse what cannot be called.
+    """Reject a value that cannot be called.
 
     Raises:
         ValueError: naming the setting and its value.
@@ -208,7 +208,7 @@ def check_callables(**functions: Any) -> None:
 
 
 def check_pairs(interval: str, /, **pairs: Any) -> None:
-    """Refuse what is not two numbers in an interval.
+    """Reject a value that is not two numbers in an interval.
 
     Raises:
         ValueError: naming the setting, its value and the interval.

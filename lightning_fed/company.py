@@ -1,8 +1,8 @@
-"""Which settings go together: each says what it needs and what it breaks, and one function compares them all.
+"""Option compatibility: each option declares the constraints that it requires and those that it violates.
 
-A setting does not know the others. ``robust=Krum(1)`` needs that every contributor counts the same, and
-``weighting="samples"`` breaks that: so they refuse each other, and so will any new setting that breaks it.
-docs/reference/compatibility.md lists them all.
+Options need no knowledge of each other. ``robust=Krum(1)`` requires uniform client weights, so it conflicts with
+``weighting="samples"`` and with any new option that violates this constraint. docs/reference/compatibility.md lists all
+constraints.
 """
 
 from __future__ import annotations
@@ -36,16 +36,16 @@ ROLES = {"clip updates": "remove max_update_norm, because privacy has its own `c
 
 @dataclass(frozen=True)
 class Member:
-    """A setting among others.
+    """The constraints of one option.
 
     Attributes:
         says: the setting as the user has written it, ``"weighting='samples'"``; an algorithm itself by its name.
-        needs: promises that no other may break, each with the reason.
-        breaks: promises that no other may need, each with the way out; ``{it}`` there is the setting that needs it.
-        role: what only one setting may do.
+        needs: required constraints, each with the reason.
+        breaks: violated constraints, each with the fix, in which ``{it}`` stands for the conflicting option.
+        role: a task that at most one option may perform.
 
     Raises:
-        ValueError: if there is no such promise or role.
+        ValueError: if a constraint or role is unknown.
     """
 
     says: str
@@ -107,10 +107,10 @@ def members_of(table: Iterable[Member] = SETTINGS, /, **settings: Any) -> list[M
 
 
 def check_company(members: Iterable[Member]) -> None:
-    """Refuse settings that do not go together.
+    """Reject settings that do not go together.
 
     Raises:
-        ValueError: naming the first two that do not, and the way out.
+        ValueError: naming the first two that do not, and the fix.
     """
     for one, other in permutations(members, 2):
         for promise, why in one.needs.items():

@@ -3,7 +3,7 @@
 Nothing here forms the Hessian H: it is only multiplied with vectors, by double backward (Pearlmutter 1994). No
 ``.grad`` is touched, and weights are afterwards what they were.
 
-P = numbers in all parameters.
+P = number of parameters.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ Loss = Callable[[], Tensor]
 class Hessian:
     """The Hessian of a mean of losses, as a matrix ``[P, P]`` that can only be multiplied: ``hessian @ vector``.
 
-    Of one loss the graph is kept, which costs memory once and saves a forward and a backward pass in every product. Of
-    several, each product evaluates each anew, so that memory is that of one.
+    With one loss, the graph is retained, which uses memory but saves a forward and a backward pass per product. With
+    several, every product recomputes them in turn, so only one graph is in memory.
 
     Args:
-        losses: each evaluates a scalar at the present weights, the same one every time: whoever has dropout fixes its
-            mask.
+        losses: functions that return a scalar loss at the current weights. They must be deterministic, so fix any
+            dropout masks.
         parameters: those without ``requires_grad`` are left out; those that the losses do not depend on count as zero.
 
     Raises:
@@ -171,7 +171,7 @@ def top_eigenvalue(
         iterations: at most, in each search (PyHessian's default; Yao et al. 2020).
         tolerance: of the stopping rule. With 0.01, eigenvalues of trained networks were too small by 0.01 to 0.7 %.
         which: the largest number, or the largest absolute value.
-        seed: of the start vectors, which are drawn on the CPU: the same on every device.
+        seed: random seed for the start vectors, which are drawn on the CPU: the same on every device.
     """
     generator = torch.Generator().manual_seed(seed)
     found = power_iteration(hessian, 0.0, iterations, tolerance, generator)
@@ -221,7 +221,7 @@ def trace(hessian: Hessian, samples: int = 20, seed: int = 0) -> TraceEstimate:
         hessian: H.
         samples: number of vectors, at least 2; a product each. The standard deviation of one is
             ``sqrt(2 sum_{i != j} H_ij^2)``.
-        seed: of the signs, which are drawn on the CPU.
+        seed: random seed for the signs, which are drawn on the CPU.
     """
     found = torch.stack([(z @ (hessian @ z)).double() for z in random_signs(hessian, samples, seed)])
     return TraceEstimate(float(found.mean()), float(found.std()) / math.sqrt(samples))

@@ -1,10 +1,9 @@
-"""Who holds which samples: partitions of a data set over clients.
+"""Partitioners, which assign the samples of a dataset to clients.
 
 Shapes: S = samples, N = clients, K = classes.
 
-A partitioner is called with the labels and returns one array of sample numbers per client. The arrays are disjoint; a
-partition is a function of the labels, the number of clients and the seed, and of nothing else. A partitioner of your
-own is one method, ``split``.
+A partitioner is called with the labels and returns disjoint arrays of sample indices, one per client. The result
+depends only on the labels, the number of clients and the seed. To write your own, implement ``split``.
 """
 
 from __future__ import annotations
@@ -27,8 +26,8 @@ class Partitioner(ABC):
     """Deals the samples of a data set to clients.
 
     Attributes:
-        needs_labels: whether the labels decide who gets what. If not, data without class labels can be partitioned too,
-            with zeros for labels.
+        needs_labels: whether the labels decide assigns samples to clients. If not, data without class labels can be
+            partitioned too, with zeros for labels.
     """
 
     needs_labels = True
@@ -59,7 +58,7 @@ class Partitioner(ABC):
 
     @abstractmethod
     def split(self, labels: np.ndarray, num_clients: int, draw: np.random.Generator) -> Sequence[np.ndarray]:
-        """The sample numbers of each client, in any order; takes every random number from ``draw``."""
+        """The sample indices of each client, in any order; takes every random number from ``draw``."""
 
 
 class IID(Partitioner):
@@ -84,7 +83,7 @@ class Dirichlet(Partitioner):
     published code refills a used-up class instead, and so repeats some samples and leaves out others.
 
     Args:
-        alpha: concentration, above 0. Small: few classes a client; large: nearly IID.
+        alpha: concentration, above 0. Small: few classes per client; large: nearly IID.
         min_samples: samples that every client must have.
         balanced: equal client sizes; see above.
     """
@@ -140,7 +139,7 @@ class Dirichlet(Partitioner):
 
 
 class Shards(Partitioner):
-    """The pathological split (McMahan et al. 2017): samples sorted by label, cut into equal shards, a few a client.
+    """The pathological split (McMahan et al. 2017): samples sorted by label, cut into equal shards, a few per client.
 
     With 2 shards most clients see 2 classes.
 
@@ -194,8 +193,8 @@ class QuantitySkew(Partitioner):
 class ByAttribute(Partitioner):
     """Natural clients: samples that share an attribute (writer, hospital, device) stay together.
 
-    With as many values as clients each client is one value. With more, whole groups are dealt, the largest first, each
-    to the client that has the fewest samples so far.
+    With as many values as clients each client is one value. With more, whole groups are assigned, the largest first,
+    each to the client that has the fewest samples so far.
 
     Args:
         attribute: the value of each training sample, in the order of the data set, ``[S]``; or a file of them:
@@ -277,7 +276,7 @@ def label_counts(indices: Sequence[np.ndarray], labels: np.ndarray, num_classes:
     """How many samples of each class each client holds.
 
     Args:
-        indices: sample numbers of each of N clients.
+        indices: sample indices of each of N clients.
         labels: integer class of each sample, ``[S]``.
         num_classes: K.
 
@@ -296,7 +295,7 @@ def label_counts(indices: Sequence[np.ndarray], labels: np.ndarray, num_classes:
 
 
 def shuffled_by_label(labels: np.ndarray, draw: np.random.Generator) -> np.ndarray:
-    """All sample numbers ``[S]``, sorted by label and in random order within a label."""
+    """All sample indices ``[S]``, sorted by label and in random order within a label."""
     order = draw.permutation(len(labels))
     return order[np.argsort(labels[order], kind="stable")]
 

@@ -1,10 +1,10 @@
-"""Means of rows that take the rows' place before a robust rule, because they are nearer to each other.
+"""Pre-aggregation: averages groups of client models to reduce their variance before robust aggregation.
 
-Clients with different data send rows that differ, and whoever is different looks hostile: a rule then leaves out honest
-minorities, and little lies hide among the differences. Both parts here average some rows first, in the hope that honest
-means agree better and the rule behind them errs less. Each stands in the place of the rule that it is given.
+With non-IID data, honest models differ, so a robust aggregator may discard honest minorities and miss small attacks.
+Both methods here first average some models, which should bring the honest ones closer together. Each wraps a robust
+aggregator and is passed in its place.
 
-Shapes: K = rows that come together, L = means of them, f = Byzantine clients among the K.
+Shapes: K = aggregated models, L = means of them, f = Byzantine clients among the K.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from lightning_fed.robust import NO_DISTANCES, CoordinateRule, DistanceRule, Kno
 
 
 class PreAggregation(RobustMix):
-    """A rule on means of the rows.
+    """Applies a robust aggregator to averages of the client models.
 
     Args:
-        rule: any that does not ask for an own row.
+        rule: a robust aggregator that does not need a local model.
 
     Raises:
-        ValueError: if it is none, does ask, or is behind such a part already.
+        ValueError: if ``rule`` is not a robust aggregator, needs a local model, or is already wrapped.
     """
 
     def __init__(self, rule: RobustMix) -> None:
@@ -53,14 +53,14 @@ class PreAggregation(RobustMix):
 
 
 class NearestNeighborMixing(PreAggregation):
-    """NNM: before the rule, each row becomes the mean of the K - f rows nearest to it, which is one of them.
+    """NNM: replaces each model with the mean of its K - f nearest models, including itself.
 
-    Allouah, Farhadkhani, Guerraoui, Gupta, Pinot, Stephan, "Fixing by Mixing", AISTATS 2023, Algorithm 2. It bears f of
-    K > 2 f, if the rule does.
+    Allouah, Farhadkhani, Guerraoui, Gupta, Pinot, Stephan, "Fixing by Mixing", AISTATS 2023, Algorithm 2. It tolerates
+    f of K > 2 f, if the rule does.
 
     Args:
-        rule: what combines the K means.
-        byzantine: f; that of the rule, if it has one.
+        rule: robust aggregator for the K means.
+        byzantine: number of Byzantine clients, f; must equal that of ``rule``, if it has one.
 
     Raises:
         ValueError: if f is not at least 1, or not the rule's; as :class:`PreAggregation`.
@@ -87,18 +87,18 @@ class NearestNeighborMixing(PreAggregation):
 
 
 class Bucketing(PreAggregation):
-    """Before the rule, rows are put into buckets at random, anew in every round; each bucket becomes its mean.
+    """Assigns the models to random buckets in every round, and aggregates the bucket means.
 
     Karimireddy, He, Jaggi, "Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing", ICLR 2022, Algorithm 1.
-    The last bucket may hold fewer, and is their mean too, as in the authors' code. One hostile row spoils a bucket, so
-    f of only ``K / size`` means may be hostile. The rule's own ``byzantine`` stays f, and what bore f < K / 2 bears
-    ``f < K / (2 size)``.
+    The last bucket may hold fewer, and is their mean too, as in the authors' code. One Byzantine model spoils a bucket,
+    so f of only ``K / size`` means may be Byzantine. The rule's own ``byzantine`` stays f, and a tolerance of f < K / 2
+    becomes ``f < K / (2 size)``.
 
-    The buckets follow from the federation's seed and the round. Who knows the seed knows them beforehand.
+    The buckets depend on the strategy's seed and the round, so anyone with the seed can predict them.
 
     Args:
-        rule: what combines the ``ceil(K / size)`` means.
-        size: rows in a bucket, the paper's s; 2 in most of its experiments.
+        rule: robust aggregator for the ``ceil(K / size)`` means.
+        size: models in a bucket, the paper's s; 2 in most of its experiments.
 
     Raises:
         ValueError: if the size is below 2; as :class:`PreAggregation`.
@@ -123,7 +123,7 @@ class Bucketing(PreAggregation):
 
 
 def squared_between(mixing_LK: np.ndarray, squared_KK: np.ndarray) -> np.ndarray:
-    """The squared distances ``[L, L]`` between means of rows, from those between the rows.
+    """The squared distances ``[L, L]`` between means of models, from those between the models.
 
     For weights a and b of sum 1 that is ``a D b - (a D a + b D b) / 2``.
     """

@@ -1,8 +1,8 @@
-"""User-level differential privacy: what a server's model may tell of any one client, and how much that is.
+"""User-level differential privacy: bounds what the global model reveals about any one client.
 
 The unit of protection is a client with all its data. docs/guides/privacy.md has the threat model.
 
-Shapes: N = clients, S = clients in a cohort, P = numbers in a row.
+Shapes: N = clients, S = clients in a cohort, P = parameters per model.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ class UserLevelPrivacy:
 
     Both the noise and the cohorts are kept secret: they come from 256 bits of the operating system's entropy, drawn
     when a fit starts, which are neither printed nor a function of the federation's ``seed``. Checkpoints hold them
-    beside the clients' rows, so that a resumed run repeats rounds with the same noise.
+    beside the clients' models, so that a resumed run repeats rounds with the same noise.
 
     Args:
         clip: C, the largest 2-norm of a client's update.
-        noise_multiplier: z, the noise's standard deviation (of each number of the sum) in units of C.
+        noise_multiplier: z, the noise's standard deviation (per element of the sum) in units of C.
         delta: the probability that the bound by epsilon may fail; below 1/N.
         clipping: clip an update as a ``"whole"`` (as in the paper), or set ``"layers"`` to norms ``C / sqrt(L)``, or
             ``"layers_by_size"`` to ``C sqrt(d_l / d)``, of every update that is longer than C (Pelikan et al. 2023).
@@ -163,10 +163,10 @@ def accounting() -> ModuleType:
 
 
 def check_frozen(parameters: Iterable[tuple[str, nn.Parameter]]) -> None:
-    """Refuse frozen parameters in clients' rows, which would get noise in every round.
+    """Reject frozen parameters in clients' models, which would get noise in every round.
 
     Raises:
-        ValueError: naming one of them and the way out.
+        ValueError: naming one of them and the fix.
     """
     frozen = [name for name, parameter in parameters if not parameter.requires_grad]
     if frozen:
@@ -177,7 +177,7 @@ def check_frozen(parameters: Iterable[tuple[str, nn.Parameter]]) -> None:
 
 
 def check_buffers(floats: int, integers: int, float_buffers: str, on_nonfinite: str) -> None:
-    """Refuse buffers that would reach the server's model without noise.
+    """Reject buffers that would reach the server's model without noise.
 
     Args:
         floats: numbers in the module's float buffers.
@@ -186,7 +186,7 @@ def check_buffers(floats: int, integers: int, float_buffers: str, on_nonfinite: 
         on_nonfinite: likewise.
 
     Raises:
-        ValueError: naming them and the way out.
+        ValueError: naming them and the fix.
     """
     if floats and (float_buffers == "mix" or on_nonfinite == "drop"):
         raise ValueError(
@@ -204,7 +204,7 @@ def check_buffers(floats: int, integers: int, float_buffers: str, on_nonfinite: 
 
 
 def check_schedulers(configs: Sequence[LRSchedulerConfig]) -> None:
-    """Refuse learning rates that follow what is logged.
+    """Reject learning rates that follow what is logged.
 
     Raises:
         ValueError: naming the scheduler.

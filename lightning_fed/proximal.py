@@ -1,6 +1,6 @@
-"""Proximal operators of regularizers that have no gradient everywhere.
+"""Proximal operators of non-smooth regularizers.
 
-Shapes: C = clients on this rank, P = numbers in a row.
+Shapes: C = clients on this rank, P = parameters per model.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
-"""Averages that a few hostile or broken clients cannot move far.
+"""Robust aggregators, which limit the influence of Byzantine or faulty clients.
 
-A rule takes the place of the mean: of the rows that a server has got, or of those that a client of a gossip federation
-has (its neighbours' and its own). *Byzantine* clients are those that may send anything; a rule bears a number of them.
+An aggregator replaces the mean of the models that a server receives or, in gossip, of a client's own model and its
+neighbors'. *Byzantine* clients may send anything; each aggregator tolerates a limited number of them.
 
-There are two families, so that no rule needs all rows at once. :class:`CoordinateRule` combines a block of columns at a
-time. :class:`DistanceRule` sees how far the rows are from each other, and says with which weights they are combined.
-Either may get means of rows instead of the rows: see :mod:`lightning_fed.pre_aggregation`.
+There are two families, so that no rule needs all models at once. :class:`CoordinateRule` combines a block of columns at
+a time. :class:`DistanceRule` sees how far the models are from each other, and says with which weights they are
+combined. Either may get means of models instead: see :mod:`lightning_fed.pre_aggregation`.
 
-Shapes: K = rows that come together, L = means of them that are combined, B = columns of a block, f = Byzantine clients
-among the K.
+Shapes: K = aggregated models, L = means of them that are combined, B = columns of a block, f = Byzantine clients among
+the K.
 """
 
 from __future__ import annotations
@@ -31,14 +31,15 @@ NO_DISTANCES = np.empty((0, 0))
 
 @dataclass(frozen=True)
 class Known:
-    """What a rule knows of K rows before it sees their columns.
+    """What a rule knows of K models before it sees their columns.
 
     Attributes:
-        shares: how much each row counts, float64 ``[K]``, positive, of sum 1. Rules without ``uses_weights`` ignore it.
-        order: a random order of the rows, int64 ``[K]``: another one in every round, and the same on every rank.
+        shares: how much each model counts, float64 ``[K]``, positive, of sum 1. Rules without ``uses_weights`` ignore
+            it.
+        order: a random order of the models, int64 ``[K]``: another one in every round, and the same on every rank.
         squared: ``||x_i - x_j||^2``, float64 ``[K, K]``, infinite where float64 cannot hold it; for rules that need no
             distances it is empty.
-        own: which row is that of the client whose result it is. Rules without ``is_centered`` ignore it.
+        own: which model is that of the client whose result it is. Rules without ``is_centered`` ignore it.
     """
 
     shares: np.ndarray
@@ -48,11 +49,11 @@ class Known:
 
 
 class RobustMix(ABC):
-    """A rule that combines K rows, in two steps: weighted means of them, then column by column.
+    """A rule that combines K models, in two steps: weighted means of them, then column by column.
 
     Attributes:
-        is_centered: the result depends on whose it is: the rule needs an own row, which a server has not.
-        uses_weights: rows may count differently (a server's ``weighting="samples"``); if not, each counts once.
+        is_centered: the result depends on whose it is: the rule needs an own model, which a server has not.
+        uses_weights: models may count differently (a server's ``weighting="samples"``); if not, each counts once.
     """
 
     is_centered = False
@@ -60,7 +61,7 @@ class RobustMix(ABC):
 
     @abstractmethod
     def means(self, rows: Known) -> np.ndarray | None:
-        """The first step: the weights of each mean, float64 ``[L, K]``, or None for the rows as they are."""
+        """The first step: the weights of each mean, float64 ``[L, K]``, or None for the models as they are."""
 
     @abstractmethod
     def combine(self, block_LB: Tensor) -> Tensor:
@@ -68,7 +69,7 @@ class RobustMix(ABC):
 
     @property
     def needs_distances(self) -> bool:
-        """Whether the means depend on how far the rows are from each other, which costs a pass over them."""
+        """Whether the means depend on how far the models are from each other, which costs a pass over them."""
         return False
 
     @property
@@ -77,14 +78,14 @@ class RobustMix(ABC):
         """Rows without which the rule does not bear what it should."""
 
     def check(self, rows: int, way_out: str) -> None:
-        """Refuse too few rows.
+        """Reject too few models.
 
         Args:
             rows: K.
             way_out: what the user can do for more of them.
 
         Raises:
-            ValueError: naming the rule, both numbers and the way out.
+            ValueError: naming the rule, both numbers and the fix.
         """
         if rows < self.least:
             raise ValueError(
@@ -113,14 +114,14 @@ class RobustMix(ABC):
 
 
 class CoordinateRule(RobustMix):
-    """A rule that looks at each coordinate by itself: it is ``combine``."""
+    """Base class of coordinate-wise aggregators. Subclasses implement ``combine``."""
 
     def means(self, rows: Known) -> np.ndarray | None:
         return None
 
 
 class DistanceRule(RobustMix):
-    """A rule whose result is one mean of the rows, chosen by their distances: it is ``weights``."""
+    """Base class of aggregators that weight models by their pairwise distances. Subclasses implement ``weights``."""
 
     needs_distances = True
 
@@ -138,7 +139,7 @@ class DistanceRule(RobustMix):
 class CoordinateMedian(CoordinateRule):
     """The median of each coordinate (Yin, Chen, Ramchandran, Bartlett, ICML 2018, Definition 1).
 
-    Of an even number it is the mean of the middle two. It bears f < K / 2. With non-IID data it is biased towards the
+    For even K it is the mean of the middle two. It tolerates f < K / 2. With non-IID data it is biased towards the
     majority even if all clients are honest.
     """
 
@@ -154,10 +155,10 @@ class CoordinateMedian(CoordinateRule):
 class TrimmedMean(CoordinateRule):
     """The mean of each coordinate without its f largest and f smallest values (the same paper, Definition 2).
 
-    It bears f of K > 2 f.
+    It tolerates f of K > 2 f.
 
     Args:
-        byzantine: f, the paper's ``beta K``.
+        byzantine: number of Byzantine clients f, the paper's ``beta K``.
 
     Raises:
         ValueError: if f is not at least 1.
@@ -179,17 +180,17 @@ class TrimmedMean(CoordinateRule):
 class GeometricMedian(DistanceRule):
     """RFA: the point of least ``sum_k a_k ||z - x_k||`` (Pillutla, Kakade, Harchaoui, IEEE TSP 2022, Algorithm 2).
 
-    The smoothed Weiszfeld iteration ``b_k = a_k / max(nu, ||z - x_k||);  z <- sum_k b_k x_k / sum_k b_k``, from the
-    mean ``z = sum_k a_k x_k`` as in the authors' code. z is always a combination of the rows, so the distances between
+    The smoothed Weiszfeld iteration ``b_k = a_k / max(nu, ||z - x_k||); z <- sum_k b_k x_k / sum_k b_k``, from the mean
+    ``z = sum_k a_k x_k`` as in the authors' code. z is always a combination of the models, so the distances between
     them are enough. The authors stop after a few iterations, each of which costs them a communication; here none does.
 
-    It bears any Byzantine clients that hold less than half of the weight ``sum_k a_k``. A server's ``a_k`` are those of
-    the average, so with ``weighting="samples"`` it is less than half of the samples; in gossip they are equal.
-    Rows more than a million times farther away than the nearest half are left out.
+    It tolerates any Byzantine clients that hold less than half of the weight ``sum_k a_k``. A server's ``a_k`` are
+    those of the average, so with ``weighting="samples"`` it is less than half of the samples; in gossip they are equal.
+    Models more than a million times farther away than the nearest half are left out.
 
     Args:
-        iterations: of Weiszfeld. An outlier's influence shrinks by about ``f / (K - f)`` in each.
-        smoothing: nu, the distance below which a row pulls no stronger. The paper's is 1e-6.
+        iterations: number of Weiszfeld iterations. An outlier's influence shrinks by about ``f / (K - f)`` in each.
+        smoothing: nu, the lower bound on distances. The paper's is 1e-6.
 
     Raises:
         ValueError: if a setting is out of range.
@@ -222,15 +223,15 @@ class GeometricMedian(DistanceRule):
 
 
 class Krum(DistanceRule):
-    """The row, or the mean of the m rows, with the closest neighbours (Blanchard et al., NeurIPS 2017, section 4).
+    """The model, or mean of m models, with the closest neighbors (Blanchard et al., NeurIPS 2017, sec. 4).
 
-    A row's score is the sum of its squared distances to the K - f - 2 others that are nearest to it. Krum takes the row
-    of the smallest score; Multi-Krum averages the m rows of the smallest scores. Equal scores: the first. It bears f of
-    ``K >= 2 f + 3`` (the paper's ``2 f + 2 < K``).
+    A model's score is the sum of its squared distances to the K - f - 2 others that are nearest to it. Krum takes the
+    model of the smallest score; Multi-Krum averages the m models of the smallest scores. Equal scores: the first. It
+    tolerates f of ``K >= 2 f + 3`` (the paper's ``2 f + 2 < K``).
 
     Args:
-        byzantine: f.
-        selected: m, at most K - f.
+        byzantine: number of Byzantine clients, f.
+        selected: number of models to average, m; at most K - f.
 
     Raises:
         ValueError: if a setting is not at least 1.
@@ -253,14 +254,14 @@ class Krum(DistanceRule):
 
 
 class NearestNeighborAverage(DistanceRule):
-    """Each client averages the K - f rows nearest to its own, which is one of them (Farhadkhani et al., ICML 2023).
+    """Each client averages the K - f models nearest to its own, itself included (Farhadkhani et al., ICML 2023).
 
     The mix of MoNNA. There a node goes on when n - f of n models have come and averages n - 2 f of them; here all K
-    have come. It bears f of K > 2 f as far as the honest rows are nearer to each other than to the others; how large a
-    fraction the paper's theory allows was not checked. For gossip: a server has no row of its own.
+    have come. It tolerates f of K > 2 f as far as the honest models are nearer to each other than to the others; how
+    large a fraction the paper's theory allows was not checked. For gossip: a server has no model of its own.
 
     Args:
-        byzantine: f.
+        byzantine: number of Byzantine clients, f.
 
     Raises:
         ValueError: if f is not at least 1.
@@ -287,16 +288,16 @@ def by_size(block_LB: Tensor) -> Tensor:
 
 
 def uniform(chosen: np.ndarray, size: int) -> np.ndarray:
-    """Equal weights on some rows, ``[size]``."""
+    """Equal weights on some models, ``[size]``."""
     weights = np.zeros(size)
     weights[chosen] = 1 / len(chosen)
     return weights
 
 
 def within_reach(squared_KK: np.ndarray, shares_K: np.ndarray) -> np.ndarray:
-    """Which rows are not absurdly far from where most are, as numbers in order.
+    """Which models are not absurdly far from where most are, as numbers in order.
 
-    Most are where the smallest ball around a row lies that holds more than half of the shares: near honest rows, if
+    Most are where the smallest ball around a model lies that holds more than half of the shares: near honest models, if
     these hold more than half.
     """
     order = np.argsort(squared_KK, axis=1, kind="stable")
@@ -308,13 +309,13 @@ def within_reach(squared_KK: np.ndarray, shares_K: np.ndarray) -> np.ndarray:
 
 
 def squared_distances(block_KB: Tensor, left: Tensor, right: Tensor) -> Tensor:
-    """``sum_c (x_i[c] - x_j[c])^2`` over the columns of a block, for pairs of rows; float64 ``[pairs]``.
+    """``sum_c (x_i[c] - x_j[c])^2`` over the columns of a block, for pairs of models; float64 ``[pairs]``.
 
     The columns are added up by halves, entry by entry, so that a pair's sum has the same bits whichever others are
     computed with it.
 
     Args:
-        block_KB: rows.
+        block_KB: models.
         left: i of each pair, int64 ``[pairs]``.
         right: j of each pair.
     """

@@ -1,4 +1,4 @@
-"""Evaluating a minibatch a second time without a trace: what SAM's pass at the perturbed point needs in Lightning."""
+"""Evaluates a minibatch again without side effects, as SAM's second pass requires."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from torchmetrics import Metric
 
 @contextmanager
 def untraced(module: LightningModule) -> Iterator[None]:
-    """Neither ``self.log``, nor metrics, nor buffers, nor random generators notice what runs inside.
+    """Run a block without affecting ``self.log``, metrics, buffers or random generators.
 
-    Buffers are put back as they were, BatchNorm's statistics and counters among them, also those that the module has
-    replaced by new tensors. Metrics that are no submodules, and loggers that the module calls itself, are not seen.
+    Buffers are restored, including BatchNorm statistics and buffers that the module replaces. Metrics that are not
+    submodules and direct calls to loggers are not covered.
     """
     with ExitStack() as stack:
         stack.enter_context(isolate_rng(include_cuda=on_gpu(module)))

@@ -1,9 +1,9 @@
-"""The equations of sharpness-aware minimization: where to look for the worst point around a model.
+"""The perturbation of sharpness-aware minimization (SAM).
 
 The one place of these equations: the callback :class:`~lightning_fed.callbacks.SharpnessAware`, the local rule of
 federated strategies, and a ``training_step`` with manual optimization use them.
 
-w weights, g gradient, T what a weight is measured by, e the step to the worst point, q the dual exponent of p.
+Notation: w weights, g gradient, T per-weight scale, e perturbation, q dual exponent of p.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ def ascent(
     Args:
         weights: w, a list of tensors.
         gradients: g, a tensor for each of w.
-        rho: radius of the ball.
-        p: the ball's norm, in (1, inf].
+        rho: radius of the perturbation.
+        p: norm of the perturbation, in (1, inf].
         adaptive: which tensors are measured by their size; None is none of them, which is SAM.
-        eta: of ASAM.
+        eta: constant that ASAM adds to each weight's magnitude.
         apart: the first dimension of each tensor numbers models, each of which takes a step of its own.
     """
     q = 1.0 if p == float("inf") else p / (p - 1)
@@ -83,7 +83,7 @@ def perturbed(
     adaptive: bool = False,
     eta: float = 0.01,
 ) -> Iterator[None]:
-    """Inside, the parameters are at the worst point that their ``.grad`` shows; afterwards they are back, to the bit.
+    """Apply the SAM perturbation given by ``.grad``, and restore the parameters exactly on exit.
 
     This is SAM for a module with manual optimization::
 
@@ -97,11 +97,11 @@ def perturbed(
     pass. Gradients must not be scaled for fp16; parameters without a gradient stay.
 
     Args:
-        named_parameters: those that may move, with their names.
-        rho: radius of the ball.
-        p: the ball's norm, in (1, inf].
-        adaptive: ASAM.
-        eta: of ASAM.
+        named_parameters: the parameters to perturb, with their names.
+        rho: radius of the perturbation.
+        p: norm of the perturbation, in (1, inf].
+        adaptive: whether to use ASAM.
+        eta: constant that ASAM adds to each weight's magnitude.
 
     Raises:
         ValueError: if a setting is out of range.
@@ -156,7 +156,7 @@ class RhoSteps:
 
 
 def check_ball(rho: float, p: float = 2.0, eta: float = 0.0) -> None:
-    """Refuse what is no ball.
+    """Reject a value that is not a ball.
 
     Raises:
         ValueError: naming the setting.

@@ -19,7 +19,7 @@ def main(args: ArgsType = None) -> None:
     """Run ``lightning-fed``.
 
     Args:
-        args: what follows the program's name; by default that of this process.
+        args: command-line arguments; by default ``sys.argv[1:]``.
     """
     if "" not in sys.path:
         sys.path.insert(0, "")  # as `python -m` does: a config names classes of files that lie here

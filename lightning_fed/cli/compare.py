@@ -1,11 +1,11 @@
-"""``lightning-fed compare``: algorithms or settings side by side, with error bars, at an equal budget.
+"""``lightning-fed compare``: compare algorithms or settings at an equal budget, with error bars.
 
 ::
 
     lightning-fed compare --config configs/comparison.yaml --jobs 2
 
-Each run is an ordinary ``lightning-fed fit`` in a process and a folder of its own. What is done is not run again: after
-an interrupt, or with more variants or seeds, the same command goes on.
+Each run is a ``lightning-fed fit`` in its own process and folder. Finished runs are skipped, so the same command
+continues after an interruption or with more variants or seeds.
 """
 
 from __future__ import annotations

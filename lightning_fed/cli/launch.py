@@ -1,7 +1,7 @@
-"""``lightning-fed launch``: start the ranks of an elastic federation, whose survivors go on when others die.
+"""``lightning-fed launch``: start fault-tolerant ranks, which continue when others fail.
 
-It differs from torchrun in that a rank's death is reported and nothing more, and from Lightning's own launcher in
-that rank 0 may die too. The store in which ranks find each other lives in the launcher.
+Unlike torchrun, it does not stop the other ranks when one fails. Unlike Lightning's launcher, it also tolerates a
+failure of rank 0. The launcher hosts the rendezvous store.
 
 One machine::
 
@@ -150,7 +150,7 @@ def main(argv: list[str] | None = None) -> int:
         argv: what follows the program's name; by default that of this process.
 
     Returns:
-        the exit code: 0 if at least one rank of this machine ended well.
+        the exit code: 0 if at least one rank of this machine succeeded.
     """
     settings = parse(sys.argv[1:] if argv is None else argv)
     store = None

@@ -1,11 +1,11 @@
-"""``lightning-fed merge``: one model of several that were trained from one start.
+"""``lightning-fed merge``: merge models that share an initialization.
 
-Of the clients of a federation, or of several checkpoints, all alike::
+Average the clients of a federated checkpoint, or several checkpoints, uniformly::
 
     lightning-fed merge --checkpoints last.ckpt --out soup.ckpt
     lightning-fed merge --checkpoints a.ckpt b.ckpt c.ckpt --out soup.ckpt
 
-Only what helps, judged by the module and the validation data of a configuration of ``lightning-fed fit``::
+Keep only the models that improve the validation metric, using the module and data of a training config::
 
     lightning-fed merge --checkpoints last.ckpt --method greedy --config config.yaml --out soup.ckpt
 """

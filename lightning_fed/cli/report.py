@@ -5,8 +5,8 @@
     lightning-fed report runs/quickstart/version_0
     lightning-fed report runs/comparison --out comparison.html
 
-The page needs no network and no other file. It is drawn from what ``lightning-fed fit`` and ``lightning-fed compare``
-have written: a run tells most with a CSVLogger and a FederationMonitor.
+The report is self-contained and works offline. It uses the output of ``lightning-fed fit`` or
+``lightning-fed compare``, and is most complete for runs with a CSVLogger and a FederationMonitor.
 """
 
 from __future__ import annotations

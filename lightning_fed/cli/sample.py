@@ -1,16 +1,16 @@
-"""``lightning-fed sample``: a picture of what a trained generator draws.
+"""``lightning-fed sample``: save a grid of images from a trained generator.
 
-From a checkpoint, and as a folder for diffusers::
+Sample from a checkpoint, and export it as a diffusers pipeline::
 
     lightning-fed sample --checkpoint run.ckpt --num 64 --out grid.png --export generator
 
-From that folder, or another one of such a pipeline::
+Sample from an exported pipeline::
 
     lightning-fed sample --checkpoint generator --num 10 --labels 0 1 2 --out grid.png
 
-The same seed gives the same images of both, where the module samples by a method that diffusers has.
+Both give the same images for the same seed, if diffusers implements the module's sampler.
 
-A model of latents is drawn from with the autoencoder and text encoders of another pipeline, its base::
+A latent model uses the autoencoder and text encoders of a base pipeline::
 
     lightning-fed sample --checkpoint run.ckpt --base stable-diffusion-v1-5/stable-diffusion-v1-5 \\
         --prompts "a fox in the snow" --num 4 --out grid.png --export generator
@@ -174,13 +174,13 @@ def from_folder(
     """Draw with the pipeline of a folder, as plain diffusers does.
 
     Args:
-        folder: of a pipeline that draws images without a text.
+        folder: folder of a pipeline that draws images without a text.
         num: images, B.
         class_labels: ``[B]`` for a network that knows classes; by default they take turns.
         steps: of its scheduler; None for what its model card says (see
             :meth:`~lightning_fed.modules.diffusion.DiffusionModule.pipeline_calls`), or else one step of a consistency
             model and 18 of another one.
-        seed: of the noise, which is drawn on the CPU.
+        seed: random seed for the noise, which is drawn on the CPU.
         device: to draw on.
 
     Returns:
@@ -226,7 +226,7 @@ def with_base(
         num: images, B.
         class_labels: ``[B]`` for a network that knows classes; by default they take turns.
         steps: of its scheduler; None for those that the module was made for.
-        seed: of the noise, which is drawn on the CPU.
+        seed: random seed for the noise, which is drawn on the CPU.
 
     Returns:
         ``[B, C, H, W]`` in [-1, 1], on the CPU.

@@ -36,25 +36,26 @@ def compare(
     overwrite: bool = False,
     jobs: int = 1,
 ) -> Results:
-    """Train each variant with each seed, and write a table, a picture and all numbers.
+    """Train each variant with each seed, and write a table, a plot and the raw results.
 
     Args:
         base: configuration of ``lightning-fed fit``, or several, of which later ones win.
-        variants: what each changes in it, nested or with dots: ``{"FedProx": {"trainer.strategy.init_args.mu": 0.1}}``.
+        variants: overrides per variant, with nested or dotted keys:
+            ``{"FedProx": {"trainer.strategy.init_args.mu": 0.1}}``.
         baselines: ``"centralized"``, the same module on all data at once, and ``"local"``, clients that never
             communicate.
-        seeds: runs of each variant; a seed decides the weights, the order of the data and who holds which.
+        seeds: number of runs per variant; the seed sets the initial weights, data order and partition.
         grid: settings that are tuned for each variant, ``{"model.init_args.lr": [0.05, 0.1, 0.2]}``: by the metric at
             the end of one run each, whose seed is not used again. A variant may have a ``grid`` of its own besides.
-        budget: what each run may spend: ``rounds`` (epochs of a baseline), ``local_steps`` of a client, ``bytes`` or
+        budget: limits per run: ``rounds`` (epochs of a baseline), ``local_steps`` of a client, ``bytes`` or
             ``virtual_seconds``. By default what the configuration says.
-        metric: that decides, at the end of a run.
-        mode: whether a large or a small one is good.
-        target: a value of it, to tell how many rounds and bytes it takes.
+        metric: the metric whose final value ranks the variants.
+        mode: whether to maximize or minimize the metric.
+        target: report the rounds and bytes needed to reach this value of the metric.
         out: folder of the results: ``table.md``, ``table.tex``, ``curves.png``, ``results.csv``, a folder a run, and
             ``sweep.yaml``, with which agents of Weights & Biases share the runs.
-        overwrite: run again what has results of other settings in ``out``, instead of refusing it.
-        jobs: runs at a time.
+        overwrite: repeat runs whose results in ``out`` have other settings, instead of raising an error.
+        jobs: number of parallel runs.
 
     Raises:
         ValueError: before anything runs, if a setting is wrong or ``out`` has results of other settings.

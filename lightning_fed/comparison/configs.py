@@ -68,7 +68,7 @@ def read_config(base: Sequence[str], changes: Mapping[str, Any], name: str) -> C
 
 
 def check_names_differ(file: Path) -> None:
-    """Refuse a file in YAML where a name comes twice side by side: the last would silently replace the others.
+    """Reject a file in YAML where a name comes twice side by side: the last would silently replace the others.
 
     Raises:
         ValueError: naming it and its line.

@@ -23,7 +23,7 @@ class Record(Callback):
     ``virtual_seconds``, if there is a clock; ``seconds``; and all metrics that the module logs.
 
     Args:
-        folder: of both files.
+        folder: folder of both files.
         max_bytes: end with the epoch in which so many were sent.
         max_virtual_seconds: end with the epoch in which so much time had passed by the strategy's clock.
 

@@ -30,7 +30,7 @@ class Run:
 
     Attributes:
         variant: what is compared.
-        seed: of everything.
+        seed: random seed for everything.
         folder: where it writes: ``config.yaml``, ``log.txt``, ``history.csv``, and a file ``done`` at the end.
         config: of ``lightning-fed fit``.
     """

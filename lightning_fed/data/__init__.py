@@ -1,4 +1,4 @@
-"""Data that knows its clients."""
+"""Datasets and data modules partitioned across clients."""
 
 from lightning_fed.data.client_data_module import ClientDataModule, Splits
 from lightning_fed.data.digits import DigitsDataModule

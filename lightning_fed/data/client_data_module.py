@@ -29,7 +29,7 @@ class Splits(NamedTuple):
     """The map-style data sets of an experiment.
 
     Attributes:
-        train: what the clients share out among themselves.
+        train: the training set, which is partitioned across clients.
         val: the common validation set; None for no validation.
         test: the common test set; None for none.
         train_for_evaluation: ``train`` without random augmentation, the same samples in the same order, for the parts
@@ -43,7 +43,7 @@ class Splits(NamedTuple):
 
 
 class ClientDataModule(LightningDataModule):
-    """Federates any map-style data set: a partitioner decides which client trains on which samples.
+    """Partitions a map-style dataset across clients.
 
     Validation and test sets are common to all clients. For data that are downloaded or built, override
     :meth:`splits` (and ``prepare_data``) instead of passing data sets. Those of HuggingFace are taken too:
@@ -53,17 +53,17 @@ class ClientDataModule(LightningDataModule):
         train: the training set.
         val: the validation set, if any.
         test: the test set, if any.
-        num_clients: N; must equal the strategy's.
-        partitioner: who gets what; None means IID.
+        num_clients: number of clients; must equal the strategy's.
+        partitioner: assigns samples to clients; None means IID.
         labels: the integer class of each training sample, ``[S]``, or the column of the data that holds it. None: found
             by :func:`labels_of`, if the partitioner needs them.
         batch_size: samples in a client's minibatch.
         eval_batch_size: samples in a minibatch of validation, test and prediction.
         num_workers: worker processes of each loader.
-        client_eval_split: share of each client's samples, in [0, 1), held out to evaluate its own model on; at least
+        client_eval_split: fraction of each client's samples, in [0, 1), held out to evaluate its own model on; at least
             one sample stays for training.
-        drop_last: leave out the last, smaller minibatch of a client's pass.
-        seed: of the partition and of the held-out samples.
+        drop_last: drop each client's last minibatch if it is incomplete.
+        seed: random seed for the partition and of the held-out samples.
         collate_fn: makes a minibatch of a list of samples, in all loaders; None is torch's ``default_collate``.
 
     Raises:

@@ -23,14 +23,14 @@ class DigitsDataModule(ClientDataModule):
     fixed; ``seed`` only decides which client gets which training samples. Needs scikit-learn.
 
     Args:
-        num_clients: N; must equal the strategy's.
-        partitioner: who gets what; None means ``Dirichlet(alpha=0.3)``.
+        num_clients: number of clients; must equal the strategy's.
+        partitioner: assigns samples to clients; None means ``Dirichlet(alpha=0.3)``.
         batch_size: samples in a client's minibatch.
         eval_batch_size: samples in a minibatch of validation, test and prediction.
         num_workers: worker processes of each loader.
-        client_eval_split: share of each client's samples held out to evaluate its own model on.
-        drop_last: leave out the last, smaller minibatch of a client's pass.
-        seed: of the partition.
+        client_eval_split: fraction of each client's samples held out to evaluate its own model on.
+        drop_last: drop each client's last minibatch if it is incomplete.
+        seed: random seed for the partition.
         pixels: ``"unit"``: in [0, 1]; ``"symmetric"``: in [-1, 1], as diffusion models expect.
 
     Raises:

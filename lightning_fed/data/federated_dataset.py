@@ -1,4 +1,4 @@
-"""A data set that knows which of its samples belong to which client."""
+"""A dataset with an assignment of samples to clients."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from lightning_fed.data.labels import labels_of, one_for_each
 
 
 class FederatedDataset(Dataset[Any]):
-    """A map-style data set and the sample numbers of each client; samples pass through unchanged.
+    """A map-style data set and the sample indices of each client; samples pass through unchanged.
 
     A strategy trains client i on ``client_indices[i]``. Clients may share samples, and some may belong to nobody.
 
     Args:
         dataset: any map-style data set, of S samples.
-        client_indices: for each of N clients, the numbers of its training samples, in ``0 .. S-1``.
+        client_indices: for each of N clients, the indices of its training samples, in ``0 .. S-1``.
         client_eval_indices: for each client, samples of the same data set on which its own model is evaluated; None if
             clients hold out nothing.
         eval_dataset: the same samples in the same order without random augmentation; held-out samples are read from it.
             None: from ``dataset``.
-        labels: the integer class of each sample, ``[S]``. None: found by :func:`labels_of`, if somebody asks.
+        labels: the integer class of each sample, ``[S]``. None: found by :func:`labels_of`, when needed.
 
     Attributes:
         client_indices: list of N int64 arrays.
@@ -86,7 +86,7 @@ class FederatedDataset(Dataset[Any]):
 
 
 def check_samples(**datasets: Any) -> None:
-    """Refuse what is no data set whose samples have numbers.
+    """Reject a value that is not a data set whose samples have numbers.
 
     Raises:
         ValueError: naming the setting and its value.
@@ -100,7 +100,7 @@ def check_samples(**datasets: Any) -> None:
 
 
 def checked_indices(name: str, indices: Sequence[np.ndarray], size: int) -> list[np.ndarray]:
-    """Copies of each client's sample numbers as int64 arrays; refuses numbers outside ``0 .. size-1``."""
+    """Copies of each client's sample indices as int64 arrays; refuses numbers outside ``0 .. size-1``."""
     checked = []
     check_kinds((list, tuple, np.ndarray), **{name: indices})
     for client, samples in enumerate(indices):

@@ -33,17 +33,18 @@ class GaussianMixtureDataModule(ClientDataModule):
         extent: radius of the ring, or half the side of the grid.
         train_samples: points to train on.
         eval_samples: points for validation, and as many again for test.
-        num_clients: N; must equal the strategy's.
-        partitioner: who gets what; None means ``Shards(1)``: one mode a client, if there are as many clients as modes.
+        num_clients: number of clients; must equal the strategy's.
+        partitioner: assigns samples to clients; None means ``Shards(1)``: one mode a client, if there are as many
+            clients as modes.
         batch_size: samples in a client's minibatch.
         eval_batch_size: samples in a minibatch of validation, test and prediction.
         num_workers: worker processes of each loader.
-        client_eval_split: share of each client's samples held out to evaluate its own model on.
-        drop_last: leave out the last, smaller minibatch of a client's pass.
-        seed: of the points and of the partition.
+        client_eval_split: fraction of each client's samples held out to evaluate its own model on.
+        drop_last: drop each client's last minibatch if it is incomplete.
+        seed: random seed for the points and of the partition.
 
     Attributes:
-        means: of the Gaussians, float32 ``[M, 2]``.
+        means: means of the Gaussians, float32 ``[M, 2]``.
         std: see above; :class:`~lightning_fed.metrics.ModeCoverage` takes both.
 
     Raises:

@@ -55,15 +55,15 @@ class ImageFolderDataModule(ClientDataModule):
     Args:
         root: the folder.
         image_size: side of the square images in pixels.
-        num_clients: N; must equal the strategy's.
-        partitioner: who gets what; None means IID.
+        num_clients: number of clients; must equal the strategy's.
+        partitioner: assigns samples to clients; None means IID.
         mirror: mirror training images at random.
         batch_size: samples in a client's minibatch.
         eval_batch_size: samples in a minibatch of validation and prediction.
         num_workers: worker processes of each loader.
-        client_eval_split: share of each client's samples held out to evaluate its own model on, not mirrored.
-        drop_last: leave out the last, smaller minibatch of a client's pass.
-        seed: of the partition.
+        client_eval_split: fraction of each client's samples held out to evaluate its own model on, not mirrored.
+        drop_last: drop each client's last minibatch if it is incomplete.
+        seed: random seed for the partition.
 
     Raises:
         ValueError: as :class:`ClientDataModule`; when the data are first used, if there is no such folder of images, or

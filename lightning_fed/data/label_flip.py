@@ -1,4 +1,4 @@
-"""Clients that train on wrong labels: an attack on the data, or a broken annotation."""
+"""Label flipping, as a data poisoning attack or as label noise."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ class LabelFlip(Dataset[Any]):
     """A data set in which some clients see the label ``num_classes - 1 - y`` where others see y.
 
     These clients train and mix like all others. Samples that they share with honest clients are flipped for them alone:
-    sample numbers from S on are their flipped copies, made when they are read.
+    sample indices from S on are their flipped copies, made when they are read.
 
     Args:
-        source: a data set of S samples that knows its clients, for example ``DigitsDataModule().train_dataset``. A
+        source: a data set of S samples with ``client_indices``, for example ``DigitsDataModule().train_dataset``. A
             sample is a tuple or list whose last element is the label, or a mapping with a ``"label"`` or ``"labels"``.
-        clients: whose labels are flipped.
+        clients: the clients whose labels are flipped.
         num_classes: K; labels are 0 .. K - 1.
 
     Attributes:
@@ -29,7 +29,7 @@ class LabelFlip(Dataset[Any]):
         client_eval_indices: those of ``source``, whose labels stay as they are; None if clients hold out nothing.
 
     Raises:
-        ValueError: if ``source`` knows no clients, or has not those that are named.
+        ValueError: if ``source`` is not partitioned, or a client index is out of range.
     """
 
     def __init__(self, source: Dataset[Any], clients: Sequence[int], num_classes: int) -> None:

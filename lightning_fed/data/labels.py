@@ -1,4 +1,4 @@
-"""What each sample of a data set says about itself: its class, or its value in a column. S = samples."""
+"""Reads the label, or a column's value, of every sample in a dataset. S = samples."""
 
 from __future__ import annotations
 

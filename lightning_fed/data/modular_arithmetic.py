@@ -23,11 +23,11 @@ class ModularArithmeticDataModule(LightningDataModule):
     Args:
         p: the modulus; a prime for ``"divide"``.
         operation: ``"add"``, ``"subtract"``, ``"multiply"`` or ``"divide"``.
-        train_fraction: share of the pairs to train on.
+        train_fraction: fraction of the pairs to train on.
         batch_size: pairs in a minibatch, drawn anew each epoch; None for the full batch.
         steps_per_epoch: how often an epoch repeats the full batch, so that Lightning's work at the end of an epoch does
             not outweigh the steps. Only without ``batch_size``.
-        seed: of the split.
+        seed: random seed for the split.
 
     Raises:
         ValueError: if a setting is out of range.

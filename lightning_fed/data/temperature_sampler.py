@@ -1,4 +1,4 @@
-"""Small groups more often than they come: temperature sampling, which may cool down during training."""
+"""Temperature sampling, which oversamples small groups, with an optional cooldown."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ class TemperatureSampler(DistributedSampler[Any]):
 
     T = 1 leaves the data as they are, an infinite T makes all groups equally frequent. Cooldown (Li et al., NAACL 2025)
     begins with a large T, so that small groups are learned early, and goes on with a smaller one before they are
-    learned by heart.
+    memorized.
 
     An epoch is as long as the data. A sample of group k comes ``S p_k / n_k`` times in it, rounded up or down at
     random, so that at T = 1 each comes once. Ranks of a distributed run share one draw. In a federation each client
     draws from its own samples, by the sizes that the groups have there, and an epoch is its own pass over them.
 
     Args:
-        dataset: of the loader, of S samples.
+        dataset: the loader's dataset, with S samples.
         temperature: T, or T by the epoch from which it holds, as in ``{0: 5.0, 10: 1.0}``.
-        groups: what each sample belongs to, ``[S]``, or the column of the data that says so. None: its class, as found
-            by :func:`labels_of`.
-        seed: of the draws.
+        groups: the group of each sample, ``[S]``, or the column that holds it. By default the labels found by
+            :func:`labels_of`.
+        seed: random seed for the draws.
 
     Raises:
         ValueError: if a temperature is not positive, there is none for epoch 0, or groups do not fit the data.
@@ -81,7 +81,7 @@ class TemperatureSampler(DistributedSampler[Any]):
         Args:
             samples: their numbers, int64 ``[n]``.
             epoch: from 0.
-            seed: of this draw.
+            seed: random seed for this draw.
 
         Returns:
             int64 ``[n]``.

@@ -16,14 +16,14 @@ from lightning_fed.partition import Partitioner
 
 
 class TensorSamples(Dataset[Any]):
-    """Inputs as one tensor, and what is known of each.
+    """A tensor of inputs with optional labels or conditioning.
 
     Args:
         inputs: ``[S, ...]``, such as latent images.
         known: class labels ``[S]``, embeddings ``[S, ...]``, or a mapping of such tensors; None for inputs alone.
 
     Raises:
-        ValueError: if they are no tensors, or not one for each input.
+        ValueError: if the values are not tensors with one entry per input.
     """
 
     def __init__(self, inputs: Tensor, known: Tensor | Mapping[str, Tensor] | None = None) -> None:
@@ -71,14 +71,14 @@ class TensorFileDataModule(ClientDataModule):
     Args:
         train: the file of the training samples.
         val: that of the validation samples, if any.
-        num_clients: N; must equal the strategy's.
-        partitioner: who gets what; None means IID.
+        num_clients: number of clients; must equal the strategy's.
+        partitioner: assigns samples to clients; None means IID.
         batch_size: samples in a client's minibatch.
         eval_batch_size: samples in a minibatch of validation and prediction.
         num_workers: worker processes of each loader.
-        client_eval_split: share of each client's samples held out to evaluate its own model on.
-        drop_last: leave out the last, smaller minibatch of a client's pass.
-        seed: of the partition.
+        client_eval_split: fraction of each client's samples held out to evaluate its own model on.
+        drop_last: drop each client's last minibatch if it is incomplete.
+        seed: random seed for the partition.
 
     Raises:
         ValueError: as :class:`ClientDataModule`; when the data are first used, if a file cannot be read.

@@ -1,4 +1,4 @@
-"""Text for the prediction of the next character, a document or speaker a client."""
+"""Text for next-character prediction, partitioned by document or speaker."""
 
 from __future__ import annotations
 
@@ -25,17 +25,18 @@ class TextDataModule(ClientDataModule):
     names, are the samples' ``labels``, so a ``Dirichlet`` partitioner mixes them.
 
     Args:
-        folder: of ``.txt`` files in UTF-8, each a document, or all that one speaker says. None: the topics of Python's
-            language reference, which ``help()`` shows (79 with 465,000 characters in Python 3.11): no download.
+        folder: folder of ``.txt`` files in UTF-8, each a document, or all that one speaker says. None: the topics of
+            Python's language reference, which ``help()`` shows (79 with 465,000 characters in Python 3.11): no
+            download.
         length: characters of a sequence. 80 as in LEAF (Caldas et al. 2018, arXiv 1812.01097).
-        num_clients: N; must equal the strategy's.
-        partitioner: who gets what; None: documents stay together.
+        num_clients: number of clients; must equal the strategy's.
+        partitioner: assigns samples to clients; None: documents stay together.
         batch_size: sequences in a client's minibatch.
         eval_batch_size: sequences in a minibatch of validation, test and prediction.
         num_workers: worker processes of each loader.
-        client_eval_split: share of each client's sequences held out to evaluate its own model on.
-        drop_last: leave out the last, smaller minibatch of a client's pass.
-        seed: of the partition.
+        client_eval_split: fraction of each client's sequences held out to evaluate its own model on.
+        drop_last: drop each client's last minibatch if it is incomplete.
+        seed: random seed for the partition.
 
     Raises:
         ValueError: as :class:`ClientDataModule`; if the folder has no text that is long enough.

@@ -54,26 +54,28 @@ SOURCES: dict[str, VisionSource] = {
 class VisionDataModule(ClientDataModule):
     """CIFAR-10/100, EMNIST (its "balanced" split, 47 classes), SVHN, MNIST or Fashion-MNIST.
 
-    Images are float32 ``[channels, height, width]``, normalised by the training set's mean and deviation. In training
-    CIFAR images are padded by 4, cropped at random and mirrored; SVHN images are only cropped; the others are left as
-    they are. With ``pixels="symmetric"``, for generators, no image is cropped, for they would learn the black borders.
-    The test set is the published one. Needs torchvision.
+    Images are float32 ``[channels, height, width]``, normalised by the training set's mean and standard deviation. In
+    training CIFAR images are padded by 4, cropped at random and mirrored; SVHN images are only cropped; the others are
+    left as they are. With ``pixels="symmetric"``, for generators, no image is cropped, for they would learn the black
+    borders. The test set is the published one. Needs torchvision.
 
     Args:
         name: the data set.
         root: folder of the files, in torchvision's layout.
-        num_clients: N; must equal the strategy's.
-        partitioner: who gets what; None means IID.
+        num_clients: number of clients; must equal the strategy's.
+        partitioner: assigns samples to clients; None means IID.
         download: fetch absent files into ``root``, once a node, before training.
         augment: crop and mirror training images, where that is usual (see above).
-        val_fraction: share of the published training set, in [0, 1), drawn with ``seed`` and kept from all clients for
+        val_fraction: fraction of the published training set, in [0, 1), drawn with ``seed`` and kept from all clients
+            for
             validation: 5,000 images of CIFAR by default. 0 trains on everything, as most papers do, without validation.
         batch_size: samples in a client's minibatch.
         eval_batch_size: samples in a minibatch of validation, test and prediction.
         num_workers: worker processes of each loader.
-        client_eval_split: share of each client's samples held out to evaluate its own model on, without augmentation.
-        drop_last: leave out the last, smaller minibatch of a client's pass.
-        seed: of the validation set and of the partition.
+        client_eval_split: fraction of each client's samples held out to evaluate its own model on, without
+            augmentation.
+        drop_last: drop each client's last minibatch if it is incomplete.
+        seed: random seed for the validation set and of the partition.
         pixels: ``"standard"``: normalised; ``"symmetric"``: in [-1, 1], and no crops.
 
     Raises:

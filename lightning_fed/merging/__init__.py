@@ -1,4 +1,4 @@
-"""One model of several: soups of clients' models and of checkpoints, judged by their own validation.
+"""Model merging: soups of client models or checkpoints, selected by validation.
 
 ``average`` makes the model, and each method of ``soups.py`` the weights for it. ``likeness.py`` compares what models
 compute.

@@ -25,9 +25,9 @@ def merge_adapters(models: Models, weights: Mapping[Any, float] | None = None) -
     scale is ``lora_alpha / sqrt(r)``, it is ``sqrt(10)`` times.
 
     Args:
-        models: with peft's names, whole or of the adapter alone; ranks may differ, scales (``lora_alpha / r``) not;
-            checkpoints of this package's diffusion modules tell them. Adapters of experts (of a parameter with three
-            dimensions) only in whole models, for without the parameter nothing tells how many there are.
+        models: state dicts with peft's names, of whole models or only their adapters. Ranks may differ, but scales
+            (``lora_alpha / r``) must match; checkpoints of this package's diffusion modules record them. Adapters of
+            experts (three-dimensional parameters) require whole models, which give the number of experts.
         weights: None for equal ones.
 
     Raises:

@@ -31,12 +31,12 @@ FACTORS = ("lora_", "hada_w", "lokr_w")  # in the names of peft's adapters that 
 def average(models: Models, weights: Mapping[Any, float] | None = None) -> SavedModel:
     """The model ``sum_i w_i theta_i``, added up in float64; one model is in memory at a time, if they are in files.
 
-    What is no real number is the first model's: integers (``num_batches_tracked``), extra states, and the infinities of
-    attention masks. BatchNorm's statistics are those of no data: ``torch.optim.swa_utils.update_bn`` estimates them
-    anew, and so does :class:`Judge`.
+    Integers (``num_batches_tracked``), extra states and the infinities of attention masks are copied from the first
+    model. Averaged BatchNorm statistics match no data; recompute them with ``torch.optim.swa_utils.update_bn`` or
+    :class:`Judge`.
 
     Args:
-        models: of one architecture.
+        models: models of one architecture.
         weights: by name; None for equal ones. Models without one, or with 0, take no part. Their sum need not be 1.
 
     Raises:
@@ -94,7 +94,7 @@ def read(model: Model) -> SavedModel:
 
 
 def check_settings(one: Mapping[str, Any], other: Mapping[str, Any]) -> None:
-    """Refuse models whose weights mean different things.
+    """Reject models whose weights mean different things.
 
     Raises:
         ValueError: naming a setting.
@@ -113,7 +113,7 @@ def equal(names: Mapping[Any, Any] | Sequence[Any]) -> Weights:
 
 
 def check_alike(one: State, other: State) -> None:
-    """Refuse models that have no average.
+    """Reject models that have no average.
 
     Raises:
         ValueError: naming a tensor that only one of them has in this shape, or that is an adapter's.
@@ -160,7 +160,7 @@ def is_constant(name: str, one: Tensor, other: Tensor) -> bool:
 
 
 def check_common_start(models: Models) -> None:
-    """Refuse models that have not been trained from the same weights: an average of unrelated models is noise.
+    """Reject models that have not been trained from the same weights: an average of unrelated models is noise.
 
     Raises:
         ValueError: naming two of them.

@@ -1,4 +1,4 @@
-"""How good a model is, by its own validation."""
+"""Scores models by a validation metric."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from lightning_fed.merging.average import State
 
 
 class Judge:
-    """The score of a state dictionary, larger for better ones: a metric of the module's validation.
+    """Scores a state dict by one of the module's validation metrics; higher is better.
 
-    BatchNorm's statistics are estimated anew, in a validation on the training data for each model that is judged: their
-    batches must be such as ``validation_step`` takes. The module is left with the last one.
+    For each model, BatchNorm statistics are recomputed by validating on the training data, so ``validation_step`` must
+    accept training batches. The module keeps the last model's weights.
 
     Args:
-        module: of the models' architecture; any LightningModule that is validated.
+        module: a LightningModule with the models' architecture and a ``validation_step``.
         data: its training and validation data.
-        metric: that the module logs in validation.
-        mode: whether a large or a small one is good.
+        metric: name of a metric logged in validation.
+        mode: whether to maximize or minimize the metric.
 
     Raises:
         ValueError: if a setting is of another kind, or the module has no ``validation_step``.

@@ -1,4 +1,4 @@
-"""How alike networks are in what they compute, whatever their weights and architectures.
+"""Functional similarity of networks, independent of their weights and architectures.
 
 Shapes: N = networks, B = samples, S = steps on the way to a sample, d = numbers of a sample.
 """
@@ -75,12 +75,12 @@ class Matching(NamedTuple):
 def match_units(one: Tensor, other: Tensor) -> Matching:
     """Pair the units of two layers one to one, so that the sum of their correlations is largest (Li et al. 2016).
 
-    Two networks from one start keep their units in place, and can be averaged; from two starts the same features are
-    elsewhere, or missing. Chance correlates, too: compare with units of an untrained network.
+    Networks with a shared initialization keep their units aligned and can be averaged; otherwise features are permuted
+    or missing. Use an untrained network as the baseline for chance correlation.
 
     Args:
-        one: what the units of one layer give for some samples, ``[B, units]``; of feature maps, the mean over places.
-        other: of the other layer, for the same samples, ``[B, units]``.
+        one: activations of one layer, ``[B, units]``; for feature maps, the spatial mean.
+        other: activations of the other layer on the same samples, ``[B, units]``.
     """
     correlation = (standardized(one).T @ standardized(other)).cpu()
     rows, columns = map(torch.from_numpy, linear_sum_assignment(correlation.numpy(), maximize=True))

@@ -1,4 +1,4 @@
-"""Where models lie in the space of weights, and what the metric is between them."""
+"""Plots models in weight space and the metric between them."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ SIDE, REACH = 13, 1.3
 
 
 def draw_models(models: Models, judge: Judge) -> Figure:
-    """Two panels: the metric on the way from the models' mean to each, and on the plane that shows most of them.
+    """Plot the metric along the lines from the mean to each model, and on the models' principal plane.
 
     The plane is that of the first two principal components, each point of which is a weighted average of the models. It
     takes 169 validations, and 11 for each model; all models are in memory.
 
     Args:
         models: at least three.
-        judge: which measures.
+        judge: the evaluator that computes the metric.
 
     Raises:
         ValueError: if models span no plane.

@@ -1,4 +1,4 @@
-"""Which weights models get in their average. Each method returns them by the names of the models.
+"""Model soups. Each method returns averaging weights, keyed by model name.
 
 A score says how good a model is, from its state dictionary: :class:`~lightning_fed.merging.Judge`, or any function. Its
 data must not be those of the test.
@@ -39,27 +39,28 @@ Found = TypeVar("Found")
 
 
 def uniform_soup(models: Models) -> Weights:
-    """All models alike (Wortsman et al. 2022).
+    """Equal weights for all models (Wortsman et al. 2022).
 
     Raises:
-        ValueError: if they do not come from one start, which no score would notice here.
+        ValueError: if they do not share an initialization, which no score would notice here.
     """
     check_common_start(models)
     return equal(named(models))
 
 
 def greedy_soup(models: Models, score: Score) -> Weights:
-    """From the best model on, each next one that makes the average better (Wortsman et al. 2022, Recipe 1)."""
+    """Add models from best to worst, keeping those that improve the average (Wortsman et al. 2022, Recipe 1)."""
     return _greedy(models, score, operator.gt)
 
 
 def diwa(models: Models, score: Score) -> Weights:
     """DiWA, "restricted": the greedy soup that also takes what makes the average no worse (Rame et al. 2022).
 
-    Its authors average independent runs from one start, with mildly different learning rates and weight decays.
+    Its authors average independent runs from a shared initialization, with mildly different learning rates and weight
+    decays.
 
     Raises:
-        ValueError: if models do not come from one start.
+        ValueError: if models do not share an initialization.
     """
     check_common_start(models)
     return _greedy(models, score, operator.ge)
@@ -80,14 +81,14 @@ def _greedy(models: Models, score: Score, accepts: Callable[[float, float], bool
 def learned_soup(
     models: Models, judge: Judge, loss: Callable[[LightningModule, Any], Tensor | None] = training_loss
 ) -> Weights:
-    """The average of least loss on the judge's validation data, among all with weights of at least 0 and of sum 1.
+    """The convex combination of the models that minimizes the validation loss.
 
     It is what FW-Merging looks for (Chen et al. 2025), found directly: the slope in ``w_i`` is the product of the
     loss's gradient with model i. All models are in memory. BatchNorm has the averaged statistics meanwhile.
 
     Args:
-        models: of one architecture.
-        judge: whose module and validation batches are used.
+        models: models of one architecture.
+        judge: the evaluator whose module and validation batches are used.
         loss: from the module and a batch to a mean; by default what ``training_step`` returns, in evaluation mode.
 
     Raises:
@@ -125,16 +126,16 @@ def learned_soup(
 def rewarded_soups(
     one: Model, other: Model, rewards: Callable[[State], Found], num: int = 11
 ) -> list[tuple[float, Found]]:
-    """What models on the line between two are worth: ``(1 - lambda) one + lambda other`` (Rame et al. 2023).
+    """Evaluate interpolations of two models: ``(1 - lambda) one + lambda other`` (Rame et al. 2023).
 
-    The two are trained from one start for different rewards, and lambda is chosen afterwards. If a reward in between is
-    below the straight line between its ends, there is a barrier, and the two should not be averaged.
+    The two are trained from a shared initialization for different rewards, and lambda is chosen afterwards. If a reward
+    in between is below the straight line between its ends, there is a barrier, and the two should not be averaged.
 
     Args:
-        one: the first.
-        other: the last, of the same architecture.
-        rewards: of a model, one or many.
-        num: models, from ``one`` to ``other``, at equal distances.
+        one: the first model.
+        other: the second model, with the same architecture.
+        rewards: a function that returns one or more rewards for a model.
+        num: number of evenly spaced models from ``one`` to ``other``.
 
     Returns:
         lambda and rewards of each.
@@ -148,7 +149,7 @@ def ensemble_weights(predictions: Mapping[Any, ArrayLike] | Sequence[ArrayLike],
     """Weights of an ensemble: ``min_w ||sum_i w_i p_i - y||^2`` with ``w >= 0``, ``sum w = 1``, a convex problem.
 
     Args:
-        predictions: of each model, numbers or probabilities in any shape, on data that none was trained on.
+        predictions: predictions of each model, numbers or probabilities in any shape, on data that none was trained on.
         targets: y, in the same shape; of classes, one-hot.
 
     Raises:

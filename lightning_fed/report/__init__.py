@@ -1,4 +1,4 @@
-"""One page about a run or a comparison, that a browser opens from disk: ``lightning-fed report``."""
+"""Self-contained HTML reports of runs and comparisons: ``lightning-fed report``."""
 
 from lightning_fed.report.report import write_report
 

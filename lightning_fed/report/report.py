@@ -15,7 +15,7 @@ def write_report(folder: str | Path, out: str | Path | None = None) -> Path:
     """Write one self-contained HTML page, of about 5 MB.
 
     Args:
-        folder: of a run of ``lightning-fed fit``, or the ``out`` of ``lightning-fed compare``.
+        folder: folder of a run of ``lightning-fed fit``, or the ``out`` of ``lightning-fed compare``.
         out: the page; by default ``report.html`` in the folder.
 
     Returns:

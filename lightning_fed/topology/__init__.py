@@ -1,4 +1,4 @@
-"""Who talks to whom, and with which weights: graphs of clients and their mixing matrices.
+"""Communication topologies: graphs of clients and their mixing matrices.
 
 Shapes: N = clients.
 
@@ -6,7 +6,7 @@ A mixing matrix W is float64 ``[N, N]``, non-negative and doubly stochastic: ``w
 to the row it receives from client *j*, and a gossip step is ``X <- W X``. How fast gossip forgets disagreement is its
 spectral gap, ``1 - ||W - 11^T/N||_2``: 1 averages everything in one step, 0 never agrees.
 
-A topology of your own is one method, ``graph``; see :class:`Ring`.
+To write your own topology, implement ``graph``; see :class:`Ring`.
 """
 
 from __future__ import annotations
@@ -255,7 +255,7 @@ class RandomRegular(Topology):
 
     Args:
         degree: neighbours of each client; smaller than N, and ``degree * N`` must be even.
-        seed: of the draw.
+        seed: seed of the random graph.
         mixing: see :class:`Topology`; both give the same weights here.
     """
 
@@ -293,11 +293,12 @@ class RandomRegular(Topology):
 class ErdosRenyi(Topology):
     """A random graph in which each pair of clients is joined independently (Gilbert 1959), drawn once.
 
-    It is connected with high probability if ``probability`` is well above ``ln(N) / N``; a draw that is not is refused.
+    It is connected with high probability if ``probability`` is well above ``ln(N) / N``; a disconnected graph raises
+    ``ValueError``.
 
     Args:
-        probability: of each edge, in (0, 1].
-        seed: of the draw.
+        probability: probability of each edge, in (0, 1].
+        seed: seed of the random graph.
         mixing: see :class:`Topology`.
     """
 

@@ -43,7 +43,7 @@ def check_unchanged(federation: Federation, trainer: Trainer, pl_module: Lightni
 
 
 def check_monitors(federation: Federation, trainer: Trainer) -> None:
-    """Refuse a monitored metric that ranks disagree on: they would save and stop at different times.
+    """Reject a monitored metric that ranks disagree on: they would save and stop at different times.
 
     Runs after each validation, that of the sanity check included, which comes before the first training step
     (unless ``num_sanity_val_steps=0``).

@@ -42,16 +42,16 @@ UNDER_WAY = (
 
 
 class MoDeSTStrategy(FederatedStrategy):
-    """No server, no graph: a hash-chosen sample trains in each round, and hash-chosen nodes average its models.
+    """Decentralized training in which a hash selects each round's participants and aggregators.
 
     Every node computes from its own view who is asked for round k: the nodes in the order of ``md5("<node>-<k>")``.
     The first ``sample_size`` that answer a ping are the sample, the first ``num_aggregators`` the aggregators. A
     participant sends its model to the aggregators of round k + 1. An aggregator that has enough of them sends their
-    uniform mean to the sample of round k + 1. Views (who is a member, and when last active) ride on every model.
+    uniform mean to the sample of round k + 1. Views (who is a member, and when last active) accompany every model.
 
     Three variants have been published. The defaults, and several aggregators, are those of the MoDeST code of 2023 (de
     Vos et al., arXiv 2302.13837v1). ``success_rounding="down"``, ``aggregation_timeout=300`` and ``min_models=3`` are
-    what the Plexus code of 2025 adds. Restarts are ours: without them, a round whose aggregators all die would never
+    what the Plexus code of 2025 adds. Restarts are ours: without them, a round whose aggregators all fail would never
     end, whatever the variant; they change nothing while nobody fails.
 
     Args:
@@ -63,14 +63,14 @@ class MoDeSTStrategy(FederatedStrategy):
         success_rounding: whether that share is rounded ``"up"`` or ``"down"`` to a number of models.
         aggregation_timeout: seconds after its first model at which an aggregator goes on with ``min_models`` or more,
             or drops what it has; by default it waits.
-        min_models: see there.
+        min_models: minimum number of models to aggregate after ``aggregation_timeout``.
         ping_timeout: seconds in which a node answers a ping, or is replaced by the next in hash order.
-        activity_window: rounds without a sign of life after which a node is no longer asked; by default 50, or
+        activity_window: rounds without activity after which a node is no longer asked; by default 50, or
             ``N / s (ln N + 5)`` if that is more, so that nodes are not forgotten while they wait for their turn.
         restart_timeout: seconds without any progress after which the newest model that a live node has is sent to a
             new sample.
-        availability: when nodes are there; by default always.
-        robust: a rule that takes the place of the aggregators' means, see :mod:`lightning_fed.robust`; by default none.
+        availability: when nodes are online; by default always.
+        robust: a robust aggregator that replaces the mean, see :mod:`lightning_fed.robust`; by default none.
         attack: simulated Byzantine clients, see :mod:`lightning_fed.attacks`; by default none.
         **federation: see :class:`~lightning_fed.federation.strategy.FederatedStrategy`; ``participation`` is decided by
             the protocol.
