@@ -142,7 +142,7 @@ def test_an_exception_between_steps_saves_the_federation(tmp_path: Path) -> None
 def test_an_exception_within_a_joint_step_saves_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     whole = fit(tmp_path / "whole")
     assert outcome_of(tmp_path, module=Failing)[0] == "RuntimeError"
-    assert "RuntimeError in the middle of round 1, joint step 0" in capsys.readouterr().out
+    assert "RuntimeError in the middle of round 1, Trainer step 0" in capsys.readouterr().out
     checkpoint = newest_complete_checkpoint(tmp_path)
     assert checkpoint is not None  # that of the first epoch
     np.testing.assert_array_equal(fit(tmp_path / "resumed", resume=checkpoint), whole)

@@ -226,7 +226,7 @@ def test_all_clients_leave_out_a_step_with_a_gradient_that_is_not_finite(name: s
     """As if the step had not been: the others are the same steps, one later."""
     strategy = make(name, num_clients=8, rounds_per_epoch=21)
     trainer = quiet_trainer(1, strategy=strategy, callbacks=[FederationMonitor(plots=False)])
-    with pytest.warns(UserWarning, match=f"round {round}: a gradient is not finite, so all clients leave this step"):
+    with pytest.warns(UserWarning, match=f"round {round}: a gradient is not finite, so all clients skip this step"):
         trainer.fit(BadQuadratic(round), ring_loader())
     expected = descend(on_the_ring(name, 0.5), 0.02, 20)
     torch.testing.assert_close(strategy.bank.rows.matrix, expected, rtol=0, atol=1e-13)
@@ -300,7 +300,7 @@ def test_rows_of_half_precision_keep_float32_copies(name: str, caplog: pytest.Lo
         ),
         (
             partial(ChocoStrategy, on_peer_loss="drop"),
-            "ChocoStrategy requires all ranks to stay alive .*neighbours keep an account.*use on_peer_loss='raise'",
+            "ChocoStrategy requires all ranks to stay alive .*neighbors keep copies.*use on_peer_loss='raise'",
         ),
         (partial(DSGTStrategy, on_peer_loss="drop"), "DSGTStrategy requires all ranks to stay alive .*use on_peer"),
     ],
@@ -334,7 +334,7 @@ def refusal(strategy: GossipStrategy, module: Any = None, **fit: Any) -> str:
 def test_compression_on_a_topology_that_changes() -> None:
     message = refusal(ChocoStrategy("one-peer-exponential", num_clients=4))
     assert "topology=OnePeerExponential changes from round to round" in message
-    assert "use a topology that stays" in message
+    assert "Use a static topology" in message
 
 
 def test_manual_optimization() -> None:

@@ -279,7 +279,7 @@ def test_all_clients_leave_out_a_step_with_a_gradient_that_is_not_finite(
     strategy = make(compressor, num_clients=4, float_buffers=float_buffers, rounds_per_epoch=9)
     snapshots = Snapshots()
     trainer = silent_trainer(strategy, max_epochs=1, callbacks=[FederationMonitor(plots=False), snapshots])
-    with pytest.warns(UserWarning, match="round 5: a gradient is not finite, so all clients leave this step out"):
+    with pytest.warns(UserWarning, match="round 5: a gradient is not finite, so all clients skip this step"):
         trainer.fit(BadBatch(index=local_steps - 1, momentum=0.9), *loaders(clients(4)))
     assert snapshots.skipped == [0] * 5 + [1] * 4
     before, after = snapshots.taken[4], snapshots.taken[5]
@@ -350,7 +350,7 @@ def test_settings_that_are_refused(kind: Any, settings: dict[str, Any], expected
     ("settings", "expected"),
     [
         ({"server_optimizer": torch.optim.SGD}, "server_optimizer needs .*FedEControlStrategy"),
-        ({"local_epochs": 2}, "local_epochs=2 cannot be set .*FedEControlStrategy is for several"),
+        ({"local_epochs": 2}, "local_epochs=2 cannot be set .*FedEControlStrategy for several"),
         ({"optimizer_state": "reset"}, "optimizer_state='reset' cannot be set .*momentum would be forgotten"),
         (
             {"participation": UniformSample(2)},

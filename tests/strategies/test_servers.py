@@ -306,5 +306,5 @@ def test_a_schedule_that_a_server_cannot_follow_is_refused() -> None:
     with pytest.raises(ValueError, match=r"server_scheduler=ReduceLROnPlateau .* server_optimizer"):
         FedAvgStrategy(server_scheduler=ReduceLROnPlateau)
     strategy = FedAvgStrategy(num_clients=2, server_optimizer=SGD, server_scheduler=ReduceLROnPlateau)
-    with pytest.raises(ValueError, match="ReduceLROnPlateau looks at a metric"):
+    with pytest.raises(ValueError, match="ReduceLROnPlateau monitors a metric"):
         silent_trainer(strategy, max_epochs=1).fit(Classifier(), *loaders(clients(2)))

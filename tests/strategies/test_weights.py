@@ -149,7 +149,7 @@ def test_labels_are_asked_for_before_the_first_step() -> None:
 
     data = DataLoader(TensorDataset(torch.randn(8, 64), torch.randn(8)), batch_size=2)
     trainer = silent_trainer(FedAvgStrategy(weighting=FedDisco(), num_clients=2), max_epochs=1)
-    with pytest.raises(ValueError, match=r"weighting=FedDisco\(a=0.5.* looks at the labels .* use weighting='samples'"):
+    with pytest.raises(ValueError, match=r"weighting=FedDisco\(a=0.5.* needs labels, .* Use weighting='samples'"):
         trainer.fit(Untouched(), data)
 
 

@@ -143,7 +143,7 @@ def test_beside_a_gpu_all_trainings_are_forks_and_an_old_one_is_explained(monkey
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
     assert len(check_algorithm(FedAvgStrategy, server, leave_out=set(ALL_BUT_RANKS) - {"resumed"})) == 3
     monkeypatch.setattr(ServerMomentum, "mix", fails_as_torch_does)
-    with pytest.raises(AssertionError, match="set CUDA_VISIBLE_DEVICES=''"):
+    with pytest.raises(AssertionError, match="Set CUDA_VISIBLE_DEVICES=''"):
         check_algorithm(ServerMomentum, server)
 
 
@@ -309,7 +309,7 @@ WRONG: dict[str, tuple[str, Callable[..., FederatedStrategy], Callable[[Problem]
         "one by one",
         ServerMomentum,
         partial(server, by_samples=False),
-        "round 1 .* kept from round to round",
+        "round 1 .* kept between rounds",
     ),
     "client": ("one by one", GossipStrategy, partial(gossip, rho=0.1), r"round 0 .* client \d: by .* in \w+\.\w+\[\d"),
     "cohort": ("sampled cohort", WeighsByAll, of_momentum, "round 0 .* weights must be those of the cohort"),
@@ -317,25 +317,25 @@ WRONG: dict[str, tuple[str, Callable[..., FederatedStrategy], Callable[[Problem]
     "forgets": ("resumed", Forgets, of_momentum, "interrupted after round 1 .* round 2 .* Declare it in `shared`"),
     "ranks": ("two ranks", MeanOfOwnRows, of_momentum, "round 0 .* rows of its own clients only"),
     "fails": ("two ranks", FailsOnARank, of_momentum, "on rank 1:.* in mix.*ArithmeticError: only here"),
-    "no mix_buffers": ("BatchNorm", MixesBuffersLikeRows, of_momentum, "raises RuntimeError: .* write it if mix"),
-    "buffers": ("BatchNorm", MomentumOnBuffers, of_momentum, r"round 0 .* running_mean\[\d\] .* write it if mix"),
+    "no mix_buffers": ("BatchNorm", MixesBuffersLikeRows, of_momentum, "raises RuntimeError: .* override it if mix"),
+    "buffers": ("BatchNorm", MomentumOnBuffers, of_momentum, r"round 0 .* running_mean\[\d\] .* override it if mix"),
     "shrunk buffers": (
         "BatchNorm",
         partial(Relaxed, 0.99, 0.0),
         partial(relaxed, factor=0.99, beyond=0.0),
-        "round 0 .* write it if mix does more",
+        "round 0 .* override it if mix does more",
     ),
     "buffers beyond the mean": (
         "BatchNorm",
         partial(Relaxed, 1.0, 2.0),
         partial(relaxed, factor=1.0, beyond=2.0),
-        r"round 0 .* client \d: .* write it if mix does more",
+        r"round 0 .* client \d: .* override it if mix does more",
     ),
     "waves": (
         "waves",
         partial(ServerMomentum, local_rule=Normalize()),
         partial(of_momentum, scale=normalized),
-        "round 0 .* Norms, means and anchors are each client's own",
+        "round 0 .* Compute norms, means and anchors per client",
     ),
 }
 

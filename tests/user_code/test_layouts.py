@@ -120,7 +120,7 @@ def test_sparse_gradients_are_as_good_as_others_or_refused(name: str) -> None:
     sparse, dense = trained(Texts, **settings()), trained(lambda: Texts(sparse=False), **settings())
     torch.testing.assert_close(sparse, dense, rtol=0, atol=1e-6)
     assert not torch.equal(sparse, trained(Texts))
-    with pytest.raises(ValueError, match=r"SparseAdam (requires sparse gradients|does not take|makes wrong)"):
+    with pytest.raises(ValueError, match=r"SparseAdam (requires sparse gradients|makes wrong)|diverge with SparseAdam"):
         trained(lambda: Texts(optimizer=torch.optim.SparseAdam), **settings())
 
 

@@ -72,7 +72,7 @@ class Preemption:
             self._requeue(signal.SIGUSR1, None)
         if self._ends and not self._signals.received_sigterm:
             rank_zero_info(
-                f"SIGTERM: the fit ends in round {self.federation.round}, before its joint step "
+                f"SIGTERM: the fit ends in round {self.federation.round}, before Trainer step "
                 f"{self.federation.joint_index}."
             )
             self._signals.received_sigterm = True  # Lightning raises at the end of the batch
@@ -94,7 +94,7 @@ class Preemption:
             is_within_joint_step: some clients may have made a step that others have not.
         """
         federation, ranks = self.federation, self.federation.ranks
-        place = f"round {federation.round}, joint step {federation.joint_index}"
+        place = f"round {federation.round}, Trainer step {federation.joint_index}"
         if not federation.shards:  # nor is there anything that a run could go on from
             self._save_nothing()
             return
@@ -103,11 +103,11 @@ class Preemption:
         elif ranks.world_size == 1 or ranks.is_elastic or all_are_at(place, self.fit):
             return
         else:
-            reason = f"at {place}, where the other ranks are not"
+            reason = f"at {place}, out of step with the other ranks"
         # Not only on rank zero, which may live.
         print(
-            f"rank {ranks.global_rank}: {type(exception).__name__} {reason}, so the federation is not saved as it "
-            "is now: resume from the last checkpoint.",
+            f"rank {ranks.global_rank}: {type(exception).__name__} {reason}, so the current state is not saved. "
+            "Resume from the last checkpoint.",
             flush=True,
         )
         self._save_nothing()

@@ -78,8 +78,8 @@ class FederationProcesses(DDPStrategy):
         check_backend(process_group_backend)
         if on_peer_loss == "drop" and ranks_per_client > 1:
             raise ValueError(
-                f"ranks_per_client={ranks_per_client} makes ranks average gradients at every step, where all must "
-                "live, but on_peer_loss='drop' lets them die: use ranks_per_client=1, or on_peer_loss='raise'."
+                f"ranks_per_client={ranks_per_client} averages gradients across ranks at every step, which is not "
+                "supported with on_peer_loss='drop'. Use ranks_per_client=1, or on_peer_loss='raise'."
             )
         self.federation = federation  # first: Lightning's constructor reads properties
         super().__init__(
@@ -106,8 +106,8 @@ class FederationProcesses(DDPStrategy):
     def checkpoint_io(self, io: CheckpointIO | None) -> None:
         if type(io) is AsyncCheckpointIO:  # a class derived from it has methods of its own
             rank_zero_warn(
-                "AsyncCheckpointIO does not write in the background here: the files of a federation's checkpoint come "
-                "from all ranks and appear in an order, so training waits until they are there."
+                "AsyncCheckpointIO does not write in the background with a federated strategy. The files of all ranks "
+                "must be written in order, so training waits for them."
             )
             io = io.checkpoint_io
         self._checkpoint_io = io
