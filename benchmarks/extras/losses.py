@@ -196,9 +196,9 @@ def one_rare_class(read: Data, seeds: int, epochs: int) -> None:
         "cross-entropy": cross_entropy,
         "cross-entropy, weighted by 1 / size": lambda net: nn.CrossEntropyLoss(ratio),
         "`FBetaLoss()`": lambda net: FBetaLoss(),
-        "`FBetaLoss(amplification=4)`": lambda net: FBetaLoss(amplification=4.0),
+        "`FBetaLoss(exact_gradient=True)`": lambda net: FBetaLoss(exact_gradient=True),
         "`BalancedAccuracyLoss()`": lambda net: BalancedAccuracyLoss(),
-        "`BalancedAccuracyLoss(10)`": lambda net: BalancedAccuracyLoss(10.0),
+        "`BalancedAccuracyLoss(exact_gradient=True)`": lambda net: BalancedAccuracyLoss(exact_gradient=True),
     }
     print(f"\n| {RARE_SAMPLES} samples against {OTHER_SAMPLES} | F1 | balanced accuracy |")
     print("|---|---|---|")

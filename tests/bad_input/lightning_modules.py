@@ -231,8 +231,8 @@ CATALOGUE: Catalogue = {
         valid=lambda: {"network": nn.Linear(2, 2)},
     ),
     BalancedSoftmax: Case({"num_classes": COUNT_FROM_TWO}, valid=lambda: {"num_classes": 3}),
-    FBetaLoss: Case({"beta": POSITIVE, "amplification": POSITIVE}),
-    BalancedAccuracyLoss: Case({"amplification": POSITIVE}),
+    FBetaLoss: Case({"beta": POSITIVE, "amplification": POSITIVE, "exact_gradient": FLAG}),
+    BalancedAccuracyLoss: Case({"amplification": POSITIVE, "exact_gradient": FLAG}),
     DomainAlignment: Case({"num_domains": COUNT_FROM_TWO, "kind": CHOICE}, valid=lambda: {"num_domains": 2}),
     DiffusionModule: Case({"denoiser": PART, "ema_decay": EMA}, valid=lambda: {"denoiser": TEACHER, "ema_decay": None}),
     EDMDenoiser: Case(

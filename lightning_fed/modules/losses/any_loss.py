@@ -11,48 +11,68 @@ from __future__ import annotations
 
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import binary_cross_entropy_with_logits
 
-from lightning_fed.checks import check_numbers
+from lightning_fed.checks import check_flags, check_numbers
 from lightning_fed.modules.losses.logits import precise
 
 
 class FBetaLoss(nn.Module):
     """``1 - F_beta`` of the positive class in a batch: ``F = (1 + beta^2) TP / (beta^2 positives + predicted)``.
 
-    A batch without positives has loss 1 and no gradient: make batches large enough that this is rare, or start from a
-    balanced sampler. The mean over batches is not the metric of all samples, so accumulated batches, and ranks, count
-    each for itself.
+    The value is that of AnyLoss (Han et al. 2024). By default the backward pass uses a surrogate gradient: that of
+    cross-entropy, with each sample weighted by its effect on the metric.
+
+    A batch without positives has loss 1 and no gradient, so use large batches or a balanced sampler. The metric is
+    computed separately for each batch and rank, also with gradient accumulation.
 
     Args:
-        beta: weight of recall against precision; 1 is F1.
-        amplification: L. 73, as in the authors' code. Samples whose probability is further than about ``10 / L`` from
-            1/2 have no gradient left, be they right or wrong; smaller values reach further, and are less exact.
+        beta: weight of recall relative to precision; 1 is F1.
+        amplification: steepness L of the soft threshold. The authors' code uses 73.
+        exact_gradient: whether to differentiate the soft threshold, as the paper does. This gradient vanishes for
+            probabilities further than about ``10 / L`` from 1/2, even for misclassified samples, so it needs a small
+            learning rate or a small L.
 
     Shapes:
         logits ``[B]`` or ``[B, 1]`` of the positive class, or ``[B, 2]`` of both; target ``[B]`` of 0 and 1; loss: a
         scalar.
 
     Raises:
-        ValueError: if a setting is out of range, or there are more than two classes.
+        ValueError: if an argument is out of range, or there are more than two classes.
     """
 
-    def __init__(self, beta: float = 1.0, amplification: float = 73.0) -> None:
+    exact_gradient = False  # for instances pickled without this attribute
+
+    def __init__(self, beta: float = 1.0, amplification: float = 73.0, *, exact_gradient: bool = False) -> None:
         super().__init__()
         check_numbers("(0, inf)", beta=beta, amplification=amplification)
+        check_flags(exact_gradient=exact_gradient)
+        self.exact_gradient = exact_gradient
         self.beta, self.amplification = beta, amplification
 
     def forward(self, logits: Tensor, target: Tensor) -> Tensor:
-        predicted, target = soft_decisions(logits, target, self.amplification)
-        true_positives = (predicted * target).sum()
+        logits, target = binary_inputs(logits, target)
+        loss = 1 - self._score(soft_decisions(logits, self.amplification), target)
+        if self.exact_gradient:
+            return loss
+        # |dF / dp| up to a common factor. Thresholded decisions would give negatives no weight whenever TP is 0.
+        score = self._score(logits.detach().sigmoid(), target)
+        weights = target * (1 + self.beta**2 - score) + (1 - target) * score
+        return with_surrogate_gradient(loss, logits, target, weights)
+
+    def _score(self, predicted: Tensor, target: Tensor) -> Tensor:
         weight = self.beta**2
-        return 1 - (1 + weight) * true_positives / at_least_some(weight * target.sum() + predicted.sum())
+        return (1 + weight) * (predicted * target).sum() / at_least_some(weight * target.sum() + predicted.sum())
 
 
 class BalancedAccuracyLoss(nn.Module):
-    """``1 - (TP / positives + TN / negatives) / 2`` of a batch; of one class alone if the other has no sample there.
+    """``1 - (TP / positives + TN / negatives) / 2`` of a batch. An absent class is left out of the mean.
+
+    The default surrogate gradient is that of cross-entropy with equal total weight for both classes of the batch.
 
     Args:
-        amplification: see :class:`FBetaLoss`.
+        amplification: steepness of the soft threshold.
+        exact_gradient: whether to differentiate the soft threshold; see :class:`FBetaLoss`.
 
     Shapes:
         As :class:`FBetaLoss`.
@@ -61,20 +81,29 @@ class BalancedAccuracyLoss(nn.Module):
         ValueError: as :class:`FBetaLoss`.
     """
 
-    def __init__(self, amplification: float = 73.0) -> None:
+    exact_gradient = False  # for instances pickled without this attribute
+
+    def __init__(self, amplification: float = 73.0, *, exact_gradient: bool = False) -> None:
         super().__init__()
         check_numbers("(0, inf)", amplification=amplification)
+        check_flags(exact_gradient=exact_gradient)
+        self.exact_gradient = exact_gradient
         self.amplification = amplification
 
     def forward(self, logits: Tensor, target: Tensor) -> Tensor:
-        predicted, target = soft_decisions(logits, target, self.amplification)
+        logits, target = binary_inputs(logits, target)
+        predicted = soft_decisions(logits, self.amplification)
         right = torch.stack([(predicted * target).sum(), ((1 - predicted) * (1 - target)).sum()])
         samples = torch.stack([target.sum(), (1 - target).sum()])
-        return 1 - (right / samples.clamp(min=1)).sum() / (samples > 0).sum()
+        divisors = samples.clamp(min=1)
+        loss = 1 - (right / divisors).sum() / (samples > 0).sum()
+        if self.exact_gradient:
+            return loss
+        return with_surrogate_gradient(loss, logits, target, target / divisors[0] + (1 - target) / divisors[1])
 
 
-def soft_decisions(logits: Tensor, target: Tensor, amplification: float) -> tuple[Tensor, Tensor]:
-    """Decisions in (0, 1) and targets, both ``[B]`` in float32 at least."""
+def binary_inputs(logits: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
+    """Logits of the positive class and targets, both ``[B]`` in float32 at least."""
     if logits.ndim == 2 and logits.shape[1] == 2:
         logits = logits[:, 1] - logits[:, 0]
     elif logits.ndim == 2 and logits.shape[1] == 1:
@@ -82,10 +111,26 @@ def soft_decisions(logits: Tensor, target: Tensor, amplification: float) -> tupl
     if logits.ndim != 1 or target.shape != logits.shape:
         raise ValueError(
             f"logits {list(logits.shape)} and labels {list(target.shape)} must be [B], [B, 1] or [B, 2], and [B]: "
-            "these losses know two classes. For more there is BalancedSoftmax."
+            "these losses support two classes. For more classes, use BalancedSoftmax."
         )
     logits = precise(logits)
-    return (amplification * (logits.sigmoid() - 0.5)).sigmoid(), target.to(logits.dtype)
+    return logits, target.to(logits.dtype)
+
+
+def soft_decisions(logits: Tensor, amplification: float) -> Tensor:
+    """The soft threshold of each probability, in (0, 1)."""
+    return (amplification * (logits.sigmoid() - 0.5)).sigmoid()
+
+
+def with_surrogate_gradient(loss: Tensor, logits: Tensor, target: Tensor, weights: Tensor) -> Tensor:
+    """The value of ``loss`` with the gradient of a weighted mean of cross-entropies.
+
+    The soft threshold is steep at 0 and flat elsewhere, so a few steps can push all logits to one side permanently.
+    The gradient of cross-entropy is bounded, and vanishes only for correctly classified samples.
+    """
+    errors = binary_cross_entropy_with_logits(logits, target, reduction="none")
+    surrogate = (weights / at_least_some(weights.sum()) * errors).sum()
+    return loss.detach() + (surrogate - surrogate.detach())
 
 
 def at_least_some(count: Tensor) -> Tensor:

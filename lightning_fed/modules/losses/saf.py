@@ -13,28 +13,29 @@ from lightning_fed.modules.losses.logits import checked_logits, softened_diverge
 class SAF(nn.Module):
     """``loss + lamb T^2 KL(softmax(past / T) || softmax(logits / T))``, past: the sample's logits some epochs ago.
 
-    :class:`MESA` without a second forward pass; instead it needs to know which sample is which, and a memory of
-    ``num_samples * epochs_back * num_classes`` numbers. Let the data tell the numbers:
-    ``StackDataset(data, range(len(data)))`` of torch gives batches ``((inputs, labels), numbers)``.
+    :class:`MESA` without a second forward pass; instead it needs each sample's dataset index, and stores
+    ``num_samples * epochs_back * num_classes`` values. To supply the indices, ``StackDataset(data, range(len(data)))``
+    of torch gives batches ``((inputs, labels), numbers)``.
 
-    An epoch is a turn of a sample: it is counted when the sample is trained on. Under DDP a rank remembers what it has
-    seen itself, so with W ranks the past is W times as long ago. The memory belongs to checkpoints; in a federation it
-    is each client's own, and never sent.
+    Epochs are counted per sample, each time it is trained on. Under DDP each rank stores only the samples it has seen,
+    so with W ranks the stored logits are W times as old. They are saved in checkpoints. In federated training each
+    client keeps its own and never sends them.
 
     Args:
-        num_samples: of the training set; numbers are below it.
-        num_classes: C.
-        lamb: of the penalty. 0.3, as the authors advise.
-        temperature: T. 5, as in the authors' code.
-        epochs_back: how long ago the past is. 3, as there.
-        start_epoch: turns of a sample before its penalty begins, at least ``epochs_back``. 5, as there.
-        loss: called with logits and target; None: cross-entropy.
+        num_samples: size of the training set. All indices must be below it.
+        num_classes: number of classes C.
+        lamb: weight of the penalty. The authors recommend 0.3.
+        temperature: softmax temperature T. The authors' code uses 5.
+        epochs_back: age of the past logits in epochs. The authors' code uses 3.
+        start_epoch: number of times a sample is seen before its penalty applies, at least ``epochs_back``. The authors'
+            code uses 5.
+        loss: base loss, called with logits and target. None uses cross-entropy.
 
     Shapes:
         logits ``[B, C]`` float, target and numbers ``[B]`` integer; loss: a scalar.
 
     Raises:
-        ValueError: if a setting is out of range, or logits, target and numbers do not fit each other.
+        ValueError: if an argument is out of range, or logits, target and numbers are incompatible.
     """
 
     past: Tensor
@@ -70,8 +71,8 @@ class SAF(nn.Module):
         logits = checked_logits(logits, target)
         if numbers.shape != target.shape or numbers.is_floating_point():
             raise ValueError(
-                f"numbers {list(numbers.shape)} of {numbers.dtype} must say which sample of the training set each of "
-                f"the {len(target)} is: StackDataset(data, range(len(data))) gives them."
+                f"numbers {list(numbers.shape)} of {numbers.dtype} must hold the dataset index of each of the "
+                f"{len(target)} samples. Use StackDataset(data, range(len(data))) to add the indices."
             )
         turns = self.turns[numbers]
         oldest = turns % self.epochs_back

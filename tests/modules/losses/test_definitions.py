@@ -91,9 +91,13 @@ CASES: dict[str, tuple[Callable[[Tensor, Tensor], Tensor], Definition, int]] = {
     "LDR-KL of raw logits": (LDRKL(0.5, 1.0, normalize=False), lambda z, y: ldr_kl(z, y, 0.5, 1.0, False), 4),
     "spectral decoupling": (SpectralDecoupling(0.3), lambda z, y: cross_entropy(z, y) + 0.3 * float((z**2).mean()), 4),
     "balanced softmax": (lambda z, y: balanced_softmax(z, y, torch.from_numpy(COUNTS)), balanced, 4),
-    "F1": (FBetaLoss(), lambda z, y: f_beta(z, y, 1.0, 73.0), 2),
-    "F2, softer": (FBetaLoss(2.0, 5.0), lambda z, y: f_beta(z, y, 2.0, 5.0), 2),
-    "balanced accuracy": (BalancedAccuracyLoss(10.0), lambda z, y: balanced_accuracy(z, y, 10.0), 2),
+    "F1": (FBetaLoss(exact_gradient=True), lambda z, y: f_beta(z, y, 1.0, 73.0), 2),
+    "F2, softer": (FBetaLoss(2.0, 5.0, exact_gradient=True), lambda z, y: f_beta(z, y, 2.0, 5.0), 2),
+    "balanced accuracy": (
+        BalancedAccuracyLoss(10.0, exact_gradient=True),
+        lambda z, y: balanced_accuracy(z, y, 10.0),
+        2,
+    ),
 }
 
 
@@ -315,9 +319,9 @@ def test_shapes_that_do_not_fit_are_refused() -> None:
     for loss in (LDRKL(), ALDRKL(), BalancedSoftmax(3)):
         with pytest.raises(ValueError, match=r"logits \[2, 3, 3\] and labels \[2, 3\] .* flatten tokens"):
             loss(z.reshape(2, 3, 3), y.reshape(2, 3))
-    with pytest.raises(ValueError, match=r"logits \[6, 3\] .* know two classes"):
+    with pytest.raises(ValueError, match=r"logits \[6, 3\] .* support two classes"):
         FBetaLoss()(z, y)
-    with pytest.raises(ValueError, match=r"numbers \[5\] .* which sample .* each of the 6 is: StackDataset"):
+    with pytest.raises(ValueError, match=r"numbers \[5\] .* dataset index of each of the 6 samples\. Use StackDataset"):
         SAF(9, 3)(z, y, y[1:])
     with pytest.raises(ValueError, match=r"features \[5, 2\] .* B = 6: a vector and a domain for each sample"):
         DomainAlignment(2)(z, y, torch.zeros(5, 2), y)
