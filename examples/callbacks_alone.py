@@ -1,4 +1,4 @@
-"""Plain Lightning without a federation, with SAM and a look at how sharp the minimum is.
+"""Plain Lightning without a federation, with SAM and a sharpness monitor.
 
 python examples/callbacks_alone.py
 """

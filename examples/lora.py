@@ -1,4 +1,4 @@
-"""LoRA adapters on a vision transformer: five clients train and send the adapters alone.
+"""LoRA adapters on a vision transformer: five clients train and send only the adapters.
 
 python examples/lora.py
 """
@@ -12,7 +12,7 @@ from lightning_fed.data import DigitsDataModule
 from lightning_fed.modules import ImageClassifier
 
 if __name__ == "__main__":
-    # Random weights, so that nothing is downloaded; adapters are worth it with pretrained=True.
+    # Random weights, so that nothing is downloaded; use pretrained=True for real fine-tuning.
     network = timm.create_model("vit_tiny_patch16_224", img_size=8, patch_size=2, in_chans=1, num_classes=10)
     adapted = get_peft_model(network, LoraConfig(r=4, target_modules=["qkv"], modules_to_save=["head"]))
     strategy = FedAvgStrategy(num_clients=5)

@@ -1,6 +1,6 @@
-"""A folder of your images, a generator that needs one step, and plain diffusers to draw with it.
+"""Train a one-step generator on a folder of images and sample from it with diffusers.
 
-python examples/own_images.py FOLDER    # the images lie in FOLDER/train/<class>/
+python examples/own_images.py FOLDER    # the images are in FOLDER/train/<class>/
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""A network of timm, trained by five clients with SCAFFOLD; each has its own few kinds of digits.
+"""A timm model, trained with SCAFFOLD by five clients with label skew.
 
 python examples/timm_network.py
 """
@@ -16,7 +16,7 @@ if __name__ == "__main__":
         accelerator="cpu",
         devices=1,
     )
-    # BatchNorm needs more than one sample: leave out what remains of a client's pass.
+    # BatchNorm needs more than one sample, so drop each client's last incomplete batch.
     data = DigitsDataModule(num_clients=5, batch_size=16, drop_last=True)
     module = ImageClassifier("resnet10t", lr=0.05)
     trainer.fit(module, data)

@@ -189,5 +189,5 @@ def test_weights_of_different_meaning_are_not_merged(tmp_path: Any) -> None:
     with pytest.raises(ValueError, match="parametrisation='edm' and with 'flow'"):
         average([tmp_path / "edm.ckpt", tmp_path / "flow.ckpt"])
     judge = Judge(module, DigitsDataModule(1, pixels="symmetric"), "val/loss", "min")
-    with pytest.raises(ValueError, match="network has parametrisation='edm', the one here 'flow'"):
+    with pytest.raises(ValueError, match="network has parametrisation='edm', but this network has 'flow'"):
         greedy_soup([tmp_path / "edm.ckpt"] * 2, judge)

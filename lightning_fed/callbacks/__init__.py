@@ -1,4 +1,4 @@
-"""What to watch while a model trains, and what may be done to gradients before they are stepped along."""
+"""Callbacks that monitor training or modify gradients before the optimizer step."""
 
 from lightning_fed.callbacks.adaptive_batch_size import AdaptiveBatchSize
 from lightning_fed.callbacks.federation.federation_monitor import FederationMonitor

@@ -22,29 +22,29 @@ if TYPE_CHECKING:
 
 
 class AdaptiveBatchSize(GradientCoherence):
-    """Lets batches grow, between epochs, to ``b = tr(S) / (eta^2 ||g||^2)`` samples, and never shrink.
+    """Increases the batch size between epochs to ``b = tr(S) / (eta^2 ||g||^2)`` samples. It never decreases.
 
-    g is the mean of the gradients of m fixed samples, one by one, and S their covariance: the mean of b gradients then
-    errs by a share eta of its length. The authors test at every step, on its own batch. If gradients are noise alone,
-    b is about ``m / eta^2``, so take as many samples as that asks for.
+    g is the mean and S the covariance of the gradients of m fixed samples, so the mean of b gradients has relative
+    error eta. The authors instead test the current batch at every step. For pure noise b is about ``m / eta^2``, so
+    choose m large enough for the batch size you want to reach.
 
-    Batches grow by accumulation (``trainer.accumulate_grad_batches``): the loader, and so the memory, stays as it is.
-    The learning rate stays, too, and schedules should count epochs, not steps. Logged are ``batch_size/wanted`` (b) and
-    what :class:`~lightning_fed.callbacks.GradientCoherence` logs, under this prefix.
+    Batches grow by accumulation (``trainer.accumulate_grad_batches``), so the loader and memory use are unchanged. The
+    learning rate is not adjusted, and schedules should count epochs, not steps. The callback logs ``batch_size/wanted``
+    (b) and the metrics that :class:`~lightning_fed.callbacks.GradientCoherence` logs, under this prefix.
 
     Args:
-        max_batch_size: samples of an optimizer step, over all ranks, that are never exceeded.
-        eta: 0.5 is the authors' for CIFAR-10, 0.1 for MNIST.
-        num_samples: m; a forward and a backward pass each.
-        every_n_epochs: test after every so many epochs, and before the first one.
-        data: ``"train"``, or the (first) ``"val"`` loader's data set.
-        loss: from the module and a batch (on its device) to a scalar; None: what ``training_step`` returns.
-        prefix: of the logged names.
+        max_batch_size: maximum number of samples per optimizer step, over all ranks.
+        eta: tolerated relative error of the gradient. The authors use 0.5 for CIFAR-10 and 0.1 for MNIST.
+        num_samples: number of samples m. Each costs a forward and a backward pass.
+        every_n_epochs: number of epochs between measurements. The first one precedes training.
+        data: ``"train"`` for the training dataset, or ``"val"`` for that of the first validation loader.
+        loss: function that maps the module and a batch (on its device) to a scalar loss. None uses ``training_step``.
+        prefix: prefix of the logged metric names.
 
     Raises:
-        ValueError: if a setting is out of range; at the start of the fit, in a federation, with manual optimization,
-            beside a ``GradientAccumulationScheduler``, or if the training loader has no batch size or a larger one than
-            ``max_batch_size``.
+        ValueError: if an argument is out of range; at the start of the fit, in federated training, with manual
+            optimization, beside a ``GradientAccumulationScheduler``, or if the training loader has no batch size or a
+            larger one than ``max_batch_size``.
     """
 
     def __init__(
@@ -67,18 +67,21 @@ class AdaptiveBatchSize(GradientCoherence):
         super().on_fit_start(trainer, pl_module)
         if (strategy := federation_in(trainer)) is not None:
             raise ValueError(
-                f"AdaptiveBatchSize changes the batch size between epochs, but the rounds of {type(strategy).__name__} "
-                "are planned with one for all clients: leave it out, set the loader's batch_size, and let "
-                "GradientCoherence tell which one the noise asks for."
+                f"AdaptiveBatchSize changes the batch size between epochs, but {type(strategy).__name__} requires a "
+                "fixed batch size. Remove the callback and set the loader's batch_size; GradientCoherence can "
+                "estimate a suitable value."
             )
         if not pl_module.automatic_optimization:
             raise ValueError(
-                f"AdaptiveBatchSize accumulates gradients, but {type(pl_module).__name__} has manual optimization and "
-                "steps by itself: use automatic optimization."
+                f"AdaptiveBatchSize accumulates gradients, but {type(pl_module).__name__} has manual optimization: "
+                "use automatic optimization."
             )
         others: list[Any] = trainer.callbacks  # type: ignore[attr-defined]
         if any(isinstance(callback, GradientAccumulationScheduler) for callback in others):
-            raise ValueError("AdaptiveBatchSize and GradientAccumulationScheduler both accumulate: leave one out.")
+            raise ValueError(
+                "AdaptiveBatchSize and GradientAccumulationScheduler both control gradient accumulation. Remove one "
+                "of them."
+            )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         size = training_loader(trainer).batch_size

@@ -47,7 +47,9 @@ def figure_directory(trainer: Trainer, name: str, directory: str | None = None) 
     """
     place = str(trainer.log_dir or trainer.default_root_dir)
     if directory is None and "://" in place:
-        rank_zero_warn(f"{place} is no local folder, so pictures are written to ./{name}: pass directory=...")
+        rank_zero_warn(
+            f"{place} is not a local folder, so plots are written to ./{name}. To choose a folder, pass directory=..."
+        )
         return Path(name)
     return Path(place) / name if directory is None else Path(directory)
 

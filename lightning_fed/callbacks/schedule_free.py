@@ -20,16 +20,16 @@ from lightning_fed.federation.clients.optimizer_state import has_evaluation_poin
 class ScheduleFree(Callback):
     """Calls ``train()`` and ``eval()`` of optimizers that train at one point and are evaluated at another.
 
-    The module holds x during validation, after the fit, and in the ``state_dict`` of checkpoints; y is kept beside, and
-    put back to the bit. So neither validating nor saving changes the training, and a resumed fit goes on exactly. A
-    checkpoint is larger by one copy of the parameters.
+    The module holds the averaged weights x during validation, after the fit, and in the ``state_dict`` of checkpoints.
+    The training weights y are stored separately and restored exactly, so neither validating nor saving changes the
+    training, and a resumed fit continues exactly. A checkpoint is larger by one copy of the parameters.
 
-    It works with the classes of ``schedulefree``, and with those of ``pytorch_optimizer`` that have both methods. What
-    other callbacks see between batches is y; running statistics of BatchNorm are those of y, too.
+    It works with the classes of ``schedulefree``, and with those of ``pytorch_optimizer`` that have both methods.
+    Between batches other callbacks see y, and BatchNorm's running statistics also belong to y.
 
     Raises:
-        ValueError: at set-up, for strategies that do not keep whole weights on each rank, and for checkpoints of
-            weights alone; before the first step, if no optimizer has the two methods.
+        ValueError: at setup, for strategies that do not keep whole weights on each rank, and for checkpoints of weights
+            alone; before the first step, if no optimizer has the two methods.
     """
 
     def __init__(self) -> None:
@@ -47,8 +47,9 @@ class ScheduleFree(Callback):
         for callback in trainer.checkpoint_callbacks:
             if isinstance(callback, ModelCheckpoint) and callback.save_weights_only:
                 raise ValueError(
-                    "ModelCheckpoint(save_weights_only=True) with ScheduleFree: Lightning asks no callback then, and "
-                    "would save the weights that are trained at, not their average. Set save_weights_only=False."
+                    "ModelCheckpoint(save_weights_only=True) with ScheduleFree would save the training weights "
+                    "instead of their average, because Lightning skips the callbacks' checkpoint hooks. Set "
+                    "save_weights_only=False."
                 )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -1,4 +1,4 @@
-"""torchmetrics Metrics that know nothing of federation."""
+"""Metrics built on torchmetrics, for use with any strategy."""
 
 from lightning_fed.metrics.class_moments import ClassMoments, Moments
 from lightning_fed.metrics.fairness import FairnessDecomposition

@@ -19,12 +19,12 @@ BLOCK = 256
 
 
 class Moments(NamedTuple):
-    """What the classes that have samples look like.
+    """Feature statistics of the classes that have samples.
 
     Attributes:
-        classes: their numbers, ascending, int64 ``[K]``.
-        counts: their samples, float64 ``[K]``.
-        means: of their features, float64 ``[K, d]``.
+        classes: class indices, ascending, int64 ``[K]``.
+        counts: number of samples per class, float64 ``[K]``.
+        means: mean feature of each class, float64 ``[K, d]``.
         scatter: ``sum (h - mean_y)(h - mean_y)^T`` over all samples, float64 ``[d, d]``.
         class_scatter: ``sum ||h - mean_c||^2`` over each class, float64 ``[K]``.
     """
@@ -37,23 +37,23 @@ class Moments(NamedTuple):
 
     @property
     def centred(self) -> Tensor:
-        """Class means minus their unweighted mean, ``[K, d]``: weights would bend an ETF under imbalance."""
+        """Class means minus their unweighted mean, ``[K, d]``: weighting would distort an ETF under imbalance."""
         return self.means - self.means.mean(dim=0)
 
 
 class ClassMoments(Float64Sums):
-    """Counts, means and scatters of features by class. No feature is stored: ``8 (C (d + 2) + d^2)`` bytes are.
+    """Per-class counts, means and scatters of features, in ``8 (C (d + 2) + d^2)`` bytes of state.
 
     The states add up over batches, ranks and :meth:`merge_state`: ``n_c``, ``s_c = sum h``, ``Q = sum h h^T`` (of which
-    only the upper triangle is kept up) and ``q_c = sum ||h||^2``. Then ``mean_c = s_c / n_c``, the within-class scatter
+    only the upper triangle is updated) and ``q_c = sum ||h||^2``. Then ``mean_c = s_c / n_c``, the within-class scatter
     is ``Q - sum_c s_c mean_c^T``, and that of one class ``q_c - s_c . mean_c``. The differences cancel, which costs
     float64 some 9 of its 16 digits when classes are a thousand times narrower than their distance from the origin, and
-    float32 all it has: features are converted before they are summed.
+    float32 all of its digits, so features are converted before they are summed.
 
     Args:
-        num_classes: C.
-        num_features: d.
-        **settings: of :class:`torchmetrics.Metric`.
+        num_classes: number of classes C.
+        num_features: feature dimension d.
+        **settings: keyword arguments for :class:`torchmetrics.Metric`.
 
     Raises:
         ValueError: if a size is not positive.
@@ -86,7 +86,7 @@ class ClassMoments(Float64Sums):
             labels: their classes, integer ``[B]`` in ``0 .. C-1``.
 
         Raises:
-            ValueError: if a shape, a type or a label is another one.
+            ValueError: if a shape, a type or a label is invalid.
         """
         check_features(features, self.num_features)
         check_labels(labels, len(features), self.num_classes)
@@ -104,7 +104,7 @@ class ClassMoments(Float64Sums):
         return self.moments()
 
     def moments(self) -> Moments:
-        """What has been seen by this rank (inside ``compute``: by all ranks).
+        """The moments of the samples seen by this rank (inside ``compute``: by all ranks).
 
         Raises:
             ValueError: if fewer than two classes have samples.
@@ -112,8 +112,8 @@ class ClassMoments(Float64Sums):
         classes = self.counts.nonzero()[:, 0]
         if len(classes) < 2:
             raise ValueError(
-                f"{int(self.counts.sum())} samples of {len(classes)} of {self.num_classes} classes have been seen, but "
-                "how classes lie to each other takes two: update with samples of more classes."
+                f"{int(self.counts.sum())} samples of {len(classes)} of {self.num_classes} classes have been seen, "
+                "but at least two classes are required: update with samples of more classes."
             )
         counts, sums = self.counts[classes], self.sums[classes]
         means = sums / counts[:, None]
@@ -150,7 +150,7 @@ def check_labels(labels: Tensor, num_samples: int, num_classes: int) -> None:
             "(take the argmax of one-hot labels; leave mixed ones out)."
         )
     if labels.is_floating_point() or labels.is_complex() or labels.dtype == torch.bool:
-        raise ValueError(f"labels are {labels.dtype}, but must be integers, the numbers of the classes.")
+        raise ValueError(f"labels are {labels.dtype}, but must be integers (class indices).")
     if num_samples and not (int(labels.min()) >= 0 and int(labels.max()) < num_classes):
         raise ValueError(
             f"labels lie in {int(labels.min())} .. {int(labels.max())}, but num_classes={num_classes} allows "

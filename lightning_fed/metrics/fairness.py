@@ -16,15 +16,15 @@ from lightning_fed.metrics.exact_metric import Float64Sums
 
 
 class FairnessDecomposition(Float64Sums):
-    """Global and local disparity, and what they consist of, in bits; 0 is fair.
+    """Global and local disparity and their components, in bits; 0 is fair.
 
-    A client sends its ``Z x Y`` counts, no sample.
+    A client sends only its ``Z x Y`` counts, not its samples.
 
     Args:
-        num_groups: Z, values of the sensitive attribute.
-        num_predictions: Y, classes that the model may predict.
-        num_clients: S.
-        **settings: of :class:`torchmetrics.Metric`.
+        num_groups: number of values Z of the sensitive attribute.
+        num_predictions: number of classes Y that the model may predict.
+        num_clients: number of clients S.
+        **settings: keyword arguments for :class:`torchmetrics.Metric`.
 
     Raises:
         ValueError: if a number is too small; in ``update``, if a value is out of range.
@@ -45,9 +45,9 @@ class FairnessDecomposition(Float64Sums):
         """Add a batch.
 
         Args:
-            groups: of the samples, int64 ``[B]``.
+            groups: group of each sample, int64 ``[B]``.
             predictions: classes, int64 ``[B]``.
-            clients: whose samples they are, int64 ``[B]``.
+            clients: client of each sample, int64 ``[B]``.
         """
         cells = torch.zeros_like(groups)
         for name, values, count in zip(
@@ -61,11 +61,11 @@ class FairnessDecomposition(Float64Sums):
     def compute(self) -> dict[str, Tensor]:
         """Float64 scalars:
 
-        * ``global``, ``I(Z; Y)``: what a prediction tells of the group;
-        * ``local``, ``I(Z; Y | S)``: the same for who knows the client;
+        * ``global``, ``I(Z; Y)``: mutual information between group and prediction;
+        * ``local``, ``I(Z; Y | S)``: the same, conditioned on the client;
         * ``unique``: disparity that is both global and local;
-        * ``redundant = global - unique``: there only because groups are unequally spread over clients;
-        * ``masked = local - unique``: there within clients, and cancelled in the whole.
+        * ``redundant = global - unique``: disparity that arises because groups are unequally spread over clients;
+        * ``masked = local - unique``: disparity within clients that cancels globally.
         """
         P = self.counts.cpu().numpy() / max(int(self.counts.sum()), 1)
         everywhere, within, unique = information(P.sum(axis=2, keepdims=True)), information(P), unique_information(P)

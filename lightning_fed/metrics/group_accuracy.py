@@ -15,13 +15,13 @@ from lightning_fed.metrics.exact_metric import Float64Sums
 
 
 class GroupAccuracy(Float64Sums):
-    """The share of right predictions in each group; ``compute().nanmin()`` is that of the worst one.
+    """Accuracy per group. The minimum over the groups that have samples is the worst-group accuracy.
 
     Groups may be domains, sources, or classes crossed with an attribute, as in ``2 * labels + attribute``.
 
     Args:
-        num_groups: Z.
-        **settings: of :class:`torchmetrics.Metric`.
+        num_groups: number of groups Z.
+        **settings: keyword arguments for :class:`torchmetrics.Metric`.
 
     Raises:
         ValueError: if ``num_groups`` is below 2; in ``update``, if a group is out of range.
@@ -45,7 +45,7 @@ class GroupAccuracy(Float64Sums):
         Args:
             predictions: classes, int64 ``[B]``.
             labels: int64 ``[B]``.
-            groups: of the samples, int64 ``[B]``.
+            groups: group of each sample, int64 ``[B]``.
         """
         size = len(self.samples)
         if groups.is_floating_point() or ((groups < 0) | (groups >= size)).any():

@@ -28,7 +28,7 @@ class PixelFeatures(nn.Module):
     """Images as vectors, ``[B, ...]`` to ``[B, d]``.
 
     Args:
-        num_features: d, the numbers of an image.
+        num_features: number of elements d per image.
     """
 
     def __init__(self, num_features: int) -> None:
@@ -41,18 +41,18 @@ class PixelFeatures(nn.Module):
 
 
 class TimmFeatures(nn.Module):
-    """What a network of timm sees in photographs before its last layer, with published weights, downloaded once.
+    """Penultimate-layer features of a timm model. Pretrained weights are downloaded once.
 
-    Each extractor has distances of its own: compare those of one. ``"vit_large_patch14_dinov2.lvd142m"`` agrees best
-    with what people see (Stein et al. 2023, arXiv 2306.04675). FID as papers print it has the weights of
-    torch-fidelity's Inception-v3: ``FrechetInceptionDistance(feature=2048)`` of torchmetrics.
+    Distances are comparable only for the same extractor. ``"vit_large_patch14_dinov2.lvd142m"`` agrees best with human
+    judgement (Stein et al. 2023, arXiv 2306.04675). Published FID values use the weights of torch-fidelity's
+    Inception-v3: ``FrechetInceptionDistance(feature=2048)`` of torchmetrics.
 
     Args:
-        name: of the network, one of ``timm.list_models(pretrained=True)``.
-        pretrained: with its published weights, or random ones.
+        name: model name, one of ``timm.list_models(pretrained=True)``.
+        pretrained: whether to load pretrained weights instead of random ones.
 
     Attributes:
-        num_features: d.
+        num_features: feature dimension d.
 
     Shapes:
         images float ``[B, C, H, W]`` in [0, 1], of one channel or three, which are scaled to the size that the network
@@ -70,7 +70,7 @@ class TimmFeatures(nn.Module):
         check_names(name=name)
         check_flags(pretrained=pretrained)
         if not timm.is_model(name):
-            raise ValueError(f"name={name!r} is no network of timm: use a name from timm.list_models().")
+            raise ValueError(f"name={name!r} is not a timm model: use a name from timm.list_models().")
         self.network = timm.create_model(name, pretrained, num_classes=0).requires_grad_(False).eval()
         known = timm.data.resolve_model_data_config(self.network)
         self.num_features, self.size = int(self.network.num_features), known["input_size"][1:]
@@ -84,10 +84,10 @@ class TimmFeatures(nn.Module):
 
 
 class DigitsFeatures(nn.Module):
-    """The 128 features before the last layer of a small convolutional network that knows scikit-learn's digits.
+    """The 128 penultimate-layer features of a small convolutional network trained on scikit-learn's digits.
 
-    The first one in a process trains for a few seconds on the 1,197 training images of
-    :class:`~lightning_fed.data.DigitsDataModule`, from a fixed seed; it is then right for 99 % of the other 600 images.
+    The first instance in a process trains for a few seconds on the 1,197 training images of
+    :class:`~lightning_fed.data.DigitsDataModule`, from a fixed seed; it reaches 99 % accuracy on the other 600 images.
     Nothing is downloaded.
 
     Attributes:
@@ -106,7 +106,9 @@ class DigitsFeatures(nn.Module):
 
     def forward(self, images: Tensor) -> Tensor:
         if images.shape[1:] != (1, 8, 8):
-            raise ValueError(f"images are {list(images.shape)}, but this network knows digits only, [batch, 1, 8, 8].")
+            raise ValueError(
+                f"images are {list(images.shape)}, but this network accepts only digits of shape [batch, 1, 8, 8]."
+            )
         features: Tensor = self.classifier.layers[:-1](images.float())
         return features
 

@@ -14,18 +14,19 @@ from lightning_fed.metrics.two_samples import BLOCK_NUMBERS, TwoSamples
 class KernelDistance(TwoSamples):
     """The unbiased estimate of MMD^2 with ``k(x, y) = (x y / d + 1)^3`` (Binkowski et al. 2018, arXiv 1801.01401).
 
-    Of features of Inception-v3 it is KID. Its expected value does not depend on N and M, unlike that of the Frechet
-    distance: so it is the better one of the two for few samples. torchmetrics' ``KernelInceptionDistance`` is a mean
+    With Inception-v3 features this is KID. Its expected value does not depend on the sample sizes N and M, unlike that
+    of the Frechet distance, so it is preferable for few samples. torchmetrics' ``KernelInceptionDistance`` is a mean
     over random subsets; this one is over all samples, and varies less.
 
-    ``4 d`` bytes a sample are kept; time ``(N + M)^2 d``, and memory for a block of at most 2^24 products.
+    The metric stores ``4 d`` bytes per sample. Computing it takes time ``(N + M)^2 d``, and memory for a block of at
+    most 2^24 products.
 
     Args:
-        reset_real: whether ``reset`` forgets the real samples too.
-        **settings: of :class:`torchmetrics.Metric`.
+        reset_real: whether ``reset`` also clears the real samples.
+        **settings: keyword arguments for :class:`torchmetrics.Metric`.
 
     Raises:
-        ValueError: in ``compute``, if a side has fewer than two samples.
+        ValueError: in ``compute``, if the real or the generated set has fewer than two samples.
     """
 
     higher_is_better = False

@@ -27,17 +27,19 @@ class MaximumMeanDiscrepancy(TwoSamples):
     ``k(x, y) = mean_b exp(-||x - y||^2 / (2 b^2))``. Its expected value is 0 for two sets of the same distribution,
     whatever their sizes, so it is negative about as often as positive there.
 
-    ``4 d`` bytes a sample are kept; time ``(N + M)^2 d``, and memory for a block of at most 2^24 distances.
+    The metric stores ``4 d`` bytes per sample. Computing it takes time ``(N + M)^2 d``, and memory for a block of at
+    most 2^24 distances.
 
     Args:
-        bandwidths: the b; None: 1/2, 1 and 2 times the median distance between real samples (over at most 1,000 of
-            them). It does not depend on the generated samples, so that values of several epochs can be compared.
-        reset_real: whether ``reset`` forgets the real samples too.
-        **settings: of :class:`torchmetrics.Metric`.
+        bandwidths: kernel bandwidths b. None uses 1/2, 1 and 2 times the median distance between real samples (over at
+            most 1,000 of them). It does not depend on the generated samples, so that values of several epochs can be
+            compared.
+        reset_real: whether ``reset`` also clears the real samples.
+        **settings: keyword arguments for :class:`torchmetrics.Metric`.
 
     Raises:
-        ValueError: if a bandwidth is not positive; in ``compute``, if a side has fewer than two samples, or the median
-            distance is 0.
+        ValueError: if a bandwidth is not positive; in ``compute``, if the real or the generated set has fewer than two
+            samples, or the median distance is 0.
     """
 
     higher_is_better = False

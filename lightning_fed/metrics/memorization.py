@@ -14,27 +14,28 @@ NEAR = 1 / 3
 
 
 class Memorization(TwoSamples):
-    """The share of generated samples that are much nearer to one training sample than to any other.
+    """The fraction of generated samples that are much nearer to one training sample than to any other.
 
-    Much nearer is a third of the distance to the second nearest or less (Yoon et al. 2023, "Diffusion Probabilistic
-    Models Generalize when They Fail to Memorize"). Real samples must be those of the training. Copies of one that is
-    among them twice are not found.
+    A sample counts if its nearest distance is at most a third of its second nearest (Yoon et al. 2023, "Diffusion
+    Probabilistic Models Generalize when They Fail to Memorize"). Pass the training set as the real samples. Copies of
+    duplicated training samples are not detected.
 
-    ``4 d`` bytes a sample are kept; time ``N M d``, and memory for a block of at most 2^24 distances.
+    The metric stores ``4 d`` bytes per sample. Computing it takes time ``N M d``, and memory for a block of at most
+    2^24 distances.
 
     Args:
-        reset_real: whether ``reset`` forgets the real samples too.
-        **settings: of :class:`torchmetrics.Metric`.
+        reset_real: whether ``reset`` also clears the real samples.
+        **settings: keyword arguments for :class:`torchmetrics.Metric`.
 
     Raises:
-        ValueError: in ``compute``, if there are fewer than two samples on a side.
+        ValueError: in ``compute``, if there are fewer than two samples in the real or the generated set.
     """
 
     higher_is_better = False
     plot_lower_bound, plot_upper_bound = 0.0, 1.0
 
     def compute(self) -> Tensor:
-        """The share, a float64 scalar."""
+        """The fraction of memorized samples, a float64 scalar."""
         real, fake = self.both(least=2)
         nearest = [squares.topk(2, largest=False).values for _, squares in squared_distances(fake, real)]
         first, second = torch.cat(nearest).T

@@ -16,16 +16,16 @@ from lightning_fed.metrics.two_samples import GeneratorMetric, TooFewSamplesErro
 
 
 class NearestMode(nn.Module):
-    """From points to the nearest mode of a mixture, or to none.
+    """Assigns each point to the nearest mode of a mixture, or to none if all are too far away.
 
     Args:
-        means: of the modes, ``[M, d]``.
-        std: of each mode, in all directions.
-        within: points farther than so many standard deviations from all means are in no mode. 3 is usual; in the plane
-            1.1 % of a Gaussian lies outside.
+        means: centres of the modes, ``[M, d]``.
+        std: standard deviation of each mode, equal in all directions.
+        within: points farther than this many standard deviations from all means are in no mode. 3 is usual; in the
+            plane 1.1 % of a Gaussian lies outside.
 
     Shapes:
-        points ``[B, ...]`` of d numbers each; int64 ``[B]``, -1 for none.
+        points ``[B, ...]`` of d elements each; int64 ``[B]``, -1 for none.
 
     Raises:
         ValueError: if a shape or a setting is out of range.
@@ -37,47 +37,49 @@ class NearestMode(nn.Module):
         super().__init__()
         check_kinds(Tensor, means=means)
         if means.ndim != 2:
-            raise ValueError(f"means have shape {list(means.shape)}, but must be [modes, numbers of a point].")
+            raise ValueError(f"means have shape {list(means.shape)}, but must be [modes, dimensions].")
         check_numbers("(0, inf)", std=std, within=within)
         self.register_buffer("means", means.float(), persistent=False)
         self.std, self.within = std, within
 
     @property
     def num_modes(self) -> int:
-        """M."""
+        """The number of modes."""
         return len(self.means)
 
     def forward(self, points: Tensor) -> Tensor:
         rows = points.flatten(1).to(self.means.dtype)
         if rows.shape[1] != self.means.shape[1]:
-            raise ValueError(f"points have {rows.shape[1]} numbers, but the means have {self.means.shape[1]}.")
+            raise ValueError(
+                f"points have {rows.shape[1]} dimensions, but the means have {self.means.shape[1]}. They must match."
+            )
         distances, nearest = torch.cdist(rows, self.means).min(dim=1)
         return torch.where(distances <= self.within * self.std, nearest, -1)
 
 
 class ModeCoverage(GeneratorMetric, Float64Sums):
-    """The share of modes, or classes, that get at least a given share of the samples that they are due.
+    """The fraction of modes, or classes, that receive at least a given fraction of their expected samples.
 
-    A mode is due its share of the real samples; before there are real samples, all modes are due the same. Modes that
-    are due nothing are left out. Returned are
+    A mode's expected share is its share of the real samples, or uniform if there are none. Modes with an expected share
+    of zero are ignored. The result contains:
 
-    * ``coverage``: the share of modes that are kept;
-    * ``total_variation``: ``sum_m |share of generated samples - due share| / 2`` over the modes, where samples in no
-      mode count as generated: 0 if every mode has its due;
-    * ``inside``: share of generated samples that are in a mode; always 1 with a classifier.
+    * ``coverage``: the fraction of modes that are covered;
+    * ``total_variation``: ``sum_m |share of generated samples - expected share| / 2`` over the modes, where samples in
+      no mode count as generated: 0 if every mode has its expected share;
+    * ``inside``: fraction of generated samples that are in a mode; always 1 with a classifier.
 
-    ``16 M`` bytes are kept, no sample.
+    The state takes ``16 M`` bytes; samples are not stored.
 
     Args:
-        assign: :class:`NearestMode`, or a classifier: a module from samples to logits ``[B, M]``, or to the numbers of
+        assign: :class:`NearestMode`, or a classifier: a module from samples to logits ``[B, M]``, or to the indices of
             the modes, int64 ``[B]``, with -1 for none. It is put into evaluation mode.
-        num_modes: M.
-        least: share of its due, in (0, 1], that a mode must get.
-        reset_real: whether ``reset`` forgets the real samples too.
-        **settings: of :class:`torchmetrics.Metric`.
+        num_modes: number of modes M.
+        least: fraction of its expected samples, in (0, 1], that a mode needs to count as covered.
+        reset_real: whether ``reset`` also clears the real samples.
+        **settings: keyword arguments for :class:`torchmetrics.Metric`.
 
     Raises:
-        ValueError: if a setting is out of range, or ``assign`` gives something else; in ``compute``, if there is no
+        ValueError: if an argument is out of range, or ``assign`` gives something else; in ``compute``, if there is no
             generated sample.
     """
 
@@ -94,7 +96,7 @@ class ModeCoverage(GeneratorMetric, Float64Sums):
         check_counts(num_modes=num_modes)
         check_numbers(least=least)
         if not 0 < least <= 1:
-            raise ValueError(f"least={least} must be in (0, 1]: a share of the samples that a mode is due.")
+            raise ValueError(f"least={least} must be in (0, 1]: it is a fraction of a mode's expected samples.")
         self.assign, self.num_modes, self.least = assign, num_modes, least
         for name in ("real_counts", "fake_counts"):
             # The last one counts samples in no mode.
@@ -105,7 +107,7 @@ class ModeCoverage(GeneratorMetric, Float64Sums):
         """Add a batch.
 
         Args:
-            samples: ``[B, ...]``, what ``assign`` takes.
+            samples: ``[B, ...]``, the input of ``assign``.
             real: whether they are real, or generated.
         """
         found = self.assign.eval()(samples)

@@ -28,15 +28,15 @@ from lightning_fed.metrics.exact_metric import Float64Sums
 class NeuralCollapse(ClassMoments):
     """NC1, NC2 and NC3 from a stream of features, without storing them.
 
-    Classes that have had no sample are left out, of the classifier too; :attr:`missing` names them.
+    Classes without samples are ignored, also in the classifier; :attr:`missing` lists them.
 
     Args:
-        num_classes: C.
-        num_features: d.
+        num_classes: number of classes C.
+        num_features: feature dimension d.
         decays: the weight decays ``(lambda_W, lambda_H)`` of classifier and features in the unconstrained features
             model with mean squared error, ``|W H - Y|^2 / 2N + lambda_W |W|^2 / 2 + lambda_H |H|^2 / 2``, for
             ``nc2_gof``; None to leave that out.
-        **settings: of :class:`torchmetrics.Metric`.
+        **settings: keyword arguments for :class:`torchmetrics.Metric`.
 
     Raises:
         ValueError: if a size or a decay is not positive.
@@ -59,16 +59,16 @@ class NeuralCollapse(ClassMoments):
         return missing
 
     def compute(self, weight: Tensor | None = None, bias: Tensor | None = None) -> dict[str, Tensor]:
-        """Measure what has been seen; a collective call if ``torch.distributed`` is initialized.
+        """Compute the metrics; a collective call if ``torch.distributed`` is initialized.
 
         Args:
-            weight: of the classifier, ``[C, d]``; without it what needs it is left out.
-            bias: of the classifier, ``[C]``.
+            weight: classifier weight, ``[C, d]``. If None, the metrics that need it are omitted.
+            bias: classifier bias, ``[C]``.
 
         Returns:
             float64 scalars:
 
-            * ``nc1``; ``nc1_trace``, ``tr Sigma_W / tr Sigma_B`` (Tirer et al. 2023), which keeps calm when means lose
+            * ``nc1``; ``nc1_trace``, ``tr Sigma_W / tr Sigma_B`` (Tirer et al. 2023), which is stable when means lose
               rank; ``cdnv``, the mean over pairs of ``(v_i / n_i + v_j / n_j) / (2 ||mu_i - mu_j||^2)`` (Galanti et
               al. 2022), v_c the scatter of a class;
             * ``nc2_etf``, ``||M M^T / ||.||_F - (I - 11^T / K) / sqrt(K - 1)||_F``; ``nc2_equinorm``, standard
@@ -96,19 +96,21 @@ class NeuralCollapse(ClassMoments):
                 "classes by features: pass the classifier that reads these features."
             )
         if bias is not None and bias.shape != (self.num_classes,):
-            raise ValueError(f"bias has shape {list(bias.shape)}, but must be [{self.num_classes}], one a class.")
+            raise ValueError(
+                f"bias has shape {list(bias.shape)}, but must be [{self.num_classes}], one value per class."
+            )
         return weight, bias
 
 
 class NearestCentreAgreement(Float64Sums):
-    """NC4: the share of samples for which the classifier does not choose the class with the nearest mean.
+    """NC4: the fraction of samples for which the classifier does not choose the class with the nearest mean.
 
     Needs the class means, so features are seen a second time (or the means of an earlier pass are taken).
 
     Args:
-        means: of the classes, ``[K, d]``.
-        classes: the numbers of these classes, integer ``[K]``; by default ``0 .. K-1``. Others are never chosen.
-        **settings: of :class:`torchmetrics.Metric`.
+        means: class means, ``[K, d]``.
+        classes: the indices of these classes, integer ``[K]``; by default ``0 .. K-1``. Others are never chosen.
+        **settings: keyword arguments for :class:`torchmetrics.Metric`.
 
     Raises:
         ValueError: if the shapes do not match.
@@ -141,10 +143,10 @@ class NearestCentreAgreement(Float64Sums):
 
         Args:
             features: ``[B, d]``.
-            logits: of the classifier, or any scores of the classes, ``[B, C]``.
+            logits: classifier logits, or any scores of the classes, ``[B, C]``.
 
         Raises:
-            ValueError: if a shape is another one.
+            ValueError: if a shape is invalid.
         """
         check_features(features, self.means.shape[1])
         last = int(self.classes.max())
@@ -162,7 +164,7 @@ class NearestCentreAgreement(Float64Sums):
         self.total += len(features)
 
     def compute(self) -> Tensor:
-        """The share in [0, 1], float64.
+        """The disagreement rate in [0, 1], float64.
 
         Raises:
             ValueError: if there was no sample.
@@ -178,7 +180,7 @@ def collapse_measures(
     bias: Tensor | None = None,
     decays: tuple[float, float] | None = None,
 ) -> dict[str, Tensor]:
-    """What :meth:`NeuralCollapse.compute` returns, of moments."""
+    """Compute the metrics of :meth:`NeuralCollapse.compute` from class moments."""
     measures = within_class(moments)
     measures |= {f"nc2_{name}": value for name, value in simplex_distances(moments.centred).items()}
     gram = moments.means @ moments.means.T
@@ -280,14 +282,14 @@ def frame_distance(gram: Tensor, target: Tensor) -> Tensor:
 def orthogonal_frame_norms(counts: Tensor, weight_decay: float, feature_decay: float) -> tuple[Tensor, Tensor]:
     """The general orthogonal frame of imbalanced classes: optimal ``diag(W W^T)`` and ``diag(mu mu^T)``.
 
-    Of ``|W H - Y|^2 / 2N + lambda_W |W|^2 / 2 + lambda_H |H|^2 / 2`` (Dang et al., ICML 2023, one layer): ``s_k^2 =
-    max(0, sqrt(n_k lambda_H / lambda_W) - N lambda_H)`` and ``s_k^2 / (s_k^2 + N lambda_H)^2``. A class with ``n_k <=
-    N^2 lambda_W lambda_H`` vanishes.
+    For the loss ``|W H - Y|^2 / 2N + lambda_W |W|^2 / 2 + lambda_H |H|^2 / 2`` (Dang et al., ICML 2023, one layer):
+    ``s_k^2 = max(0, sqrt(n_k lambda_H / lambda_W) - N lambda_H)`` and ``s_k^2 / (s_k^2 + N lambda_H)^2``. A class with
+    ``n_k <= N^2 lambda_W lambda_H`` vanishes.
 
     Args:
         counts: samples of each class, ``[K]``.
-        weight_decay: lambda_W.
-        feature_decay: lambda_H.
+        weight_decay: weight decay lambda_W of the classifier.
+        feature_decay: weight decay lambda_H of the features.
 
     Returns:
         two tensors ``[K]``.

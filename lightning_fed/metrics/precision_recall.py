@@ -20,23 +20,25 @@ class PrecisionRecall(TwoSamples):
     A set's manifold is the union of balls around its samples, each as wide as the distance to the k-th nearest other
     sample of the set.
 
-    * ``precision``: share of generated samples in the manifold of the real ones;
-    * ``recall``: share of real samples in the manifold of the generated ones;
+    * ``precision``: fraction of generated samples in the manifold of the real ones;
+    * ``recall``: fraction of real samples in the manifold of the generated ones;
     * ``density``: real balls that a generated sample lies in, on average, divided by k: 1 for the same distribution,
       more where samples crowd. An outlier among the real samples, with its wide ball, counts for little;
-    * ``coverage``: share of real balls with a generated sample inside, which needs no balls of generated outliers.
+    * ``coverage``: fraction of real balls with a generated sample inside, which needs no balls of generated outliers.
 
-    They depend on N, M and k: compare numbers of the same sizes, and with real against real.
+    The values depend on k and the sample sizes N and M. Keep these fixed, and use a comparison of two real sets as the
+    baseline.
 
-    ``4 d`` bytes a sample are kept; time ``(N + M)^2 d``, and memory for a block of at most 2^24 distances.
+    The metric stores ``4 d`` bytes per sample. Computing it takes time ``(N + M)^2 d``, and memory for a block of at
+    most 2^24 distances.
 
     Args:
-        k: of the neighbours; 3 in the first paper, 5 in the second.
-        reset_real: whether ``reset`` forgets the real samples too.
-        **settings: of :class:`torchmetrics.Metric`.
+        k: number of nearest neighbours; 3 in the first paper, 5 in the second.
+        reset_real: whether ``reset`` also clears the real samples.
+        **settings: keyword arguments for :class:`torchmetrics.Metric`.
 
     Raises:
-        ValueError: if k is below 1; in ``compute``, if a side has no more than k samples.
+        ValueError: if k is below 1; in ``compute``, if the real or the generated set has no more than k samples.
     """
 
     higher_is_better = True

@@ -19,19 +19,19 @@ class SlicedWasserstein(TwoSamples):
 
     0 for equal samples only (in the limit of many projections), and defined for samples of any two sizes. It measures
     whole images as well as features. The expected value for two sets of the same distribution is not 0, and falls with
-    their sizes: compare with real against real.
+    their sizes: use a comparison of two real sets as the baseline.
 
-    Only projections are kept, ``8 P`` bytes a sample; time ``P (N + M) (d + log(N + M))``.
+    Only projections are kept, ``8 P`` bytes per sample; time ``P (N + M) (d + log(N + M))``.
 
     Args:
-        projections: P; the error of the mean over them falls with its root.
-        p: of the Wasserstein distance, 1 or 2.
-        seed: of the projections, which are the same on all ranks and in every measurement.
-        reset_real: whether ``reset`` forgets the real samples too.
-        **settings: of :class:`torchmetrics.Metric`.
+        projections: number of random projections P. The estimation error falls as ``1 / sqrt(P)``.
+        p: order of the Wasserstein distance, 1 or 2.
+        seed: random seed of the projections, which are the same on all ranks and in every measurement.
+        reset_real: whether ``reset`` also clears the real samples.
+        **settings: keyword arguments for :class:`torchmetrics.Metric`.
 
     Raises:
-        ValueError: if a setting is out of range; in ``compute``, if a side has no sample.
+        ValueError: if an argument is out of range; in ``compute``, if the real or the generated set has no sample.
     """
 
     higher_is_better = False

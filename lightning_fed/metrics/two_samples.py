@@ -111,8 +111,8 @@ class TwoSamples(GeneratorMetric):
         rows = samples.detach().flatten(1)
         if self._dimensions not in (None, rows.shape[1]):
             raise ValueError(
-                f"samples have {rows.shape[1]} numbers, but earlier ones have {self._dimensions}: real and generated "
-                "samples must be alike."
+                f"samples have {rows.shape[1]} elements, but earlier ones have {self._dimensions}. Real and generated "
+                "samples must have the same size."
             )
         self._dimensions = rows.shape[1]
         (self.real if real else self.fake).append(self.kept(rows))

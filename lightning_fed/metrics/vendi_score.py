@@ -12,19 +12,19 @@ from lightning_fed.metrics.two_samples import TwoSamples
 
 
 class VendiScore(TwoSamples):
-    """The effective number of samples that differ (Friedman, Dieng 2022, arXiv 2210.02410), and that of real ones.
+    """The effective number of distinct generated and real samples (Friedman, Dieng 2022, arXiv 2210.02410).
 
     ``exp(entropy of the eigenvalues of K / M)`` with the cosines K between samples: 1 if all are alike, M if all are
-    orthogonal. It knows nothing of quality. It grows with M up to d, so compare equal numbers of samples.
+    orthogonal. It does not measure quality. It grows with M up to d, so compare equal numbers of samples.
 
-    ``4 d`` bytes a sample are kept; time ``M d^2 + d^3``.
+    The metric stores ``4 d`` bytes per sample. Computing it takes time ``M d^2 + d^3``.
 
     Args:
-        reset_real: whether ``reset`` forgets the real samples too.
-        **settings: of :class:`torchmetrics.Metric`.
+        reset_real: whether ``reset`` also clears the real samples.
+        **settings: keyword arguments for :class:`torchmetrics.Metric`.
 
     Raises:
-        ValueError: in ``compute``, if there is no sample on a side.
+        ValueError: in ``compute``, if there is no sample in the real or the generated set.
     """
 
     higher_is_better = True

@@ -14,22 +14,22 @@ class Binarize(nn.Module):
     """``sign(x)``, +1 at 0; backward as if it were ``sign(x) |x|^(1/o)`` (ReSTE, Wu et al., ICCV 2023).
 
     o = 1 is the straight-through estimator: the gradient passes as it is where ``|x| <= clip``, and stops elsewhere. A
-    larger o comes nearer to the sign's own, and makes training less stable, so the authors let it grow: call
-    :meth:`progress` at the beginning of epochs.
+    larger o approximates the sign function more closely and makes training less stable, so the authors let it grow:
+    call :meth:`progress` at the beginning of epochs.
 
     For activations put it between layers. For weights::
 
         torch.nn.utils.parametrize.register_parametrization(layer, "weight", Binarize(scale=True))
 
     Args:
-        power: o at the end of training; 3 is the authors'.
-        clip: beyond it there is no gradient; 1.5 is the authors'.
-        flat: below it the gradient is ``flat^(1/o) / flat``, since that of the power has a pole at 0; 0.1 is the
-            authors'. (For o > 1 it is o times as large there as next to it, as in their code.)
-        scale: multiply the signs by the mean of ``|x|``, which weights need; as a constant for the gradient.
+        power: exponent o at the end of training. The authors use 3.
+        clip: magnitude above which the gradient is zero. The authors use 1.5.
+        flat: magnitude below which the gradient is ``flat^(1/o) / flat``, since that of the power has a pole at 0. The
+            authors use 0.1. (For o > 1 it is o times as large there as next to it, as in their code.)
+        scale: whether to multiply the signs by the detached mean of ``|x|``. Use this for weights.
 
     Raises:
-        ValueError: if a setting is out of range.
+        ValueError: if an argument is out of range.
     """
 
     def __init__(self, power: float = 3.0, clip: float = 1.5, flat: float = 0.1, scale: bool = False) -> None:
@@ -41,7 +41,7 @@ class Binarize(nn.Module):
         self.o = power
 
     def progress(self, share: float) -> None:
-        """Let o be what it is after this share of the epochs: from 1 to ``power``, slowly at first."""
+        """Set the exponent o for this fraction of training. It rises from 1 to ``power``, slowly at first."""
         check_numbers("[0, 1]", share=share)
         self.o = 1 + (1 - math.cos(share * math.pi / 2)) * (self.power - 1)
 

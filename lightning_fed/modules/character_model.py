@@ -16,14 +16,13 @@ CHARACTERS = 256  # the bytes of UTF-8
 class CharacterModel(LightningModule):
     """The language model of the first federated experiments (McMahan et al. 2017, section 3), smaller by default.
 
-    Characters are embedded, read by layers of an LSTM, and at each place the next one is predicted. Theirs has
-    ``num_layers=2, hidden_size=256``.
+    An LSTM predicts the next character at each position. The paper uses ``num_layers=2, hidden_size=256``.
 
-    Logged once an epoch: ``loss`` (mean cross-entropy of a character in nats) and ``acc`` (share of characters that are
-    predicted) of ``train/``, ``val/`` and ``test/``.
+    Logged once per epoch: ``loss`` (mean cross-entropy of a character in nats) and ``acc`` (fraction of characters that
+    are predicted) of ``train/``, ``val/`` and ``test/``.
 
     Args:
-        embedding_size: numbers for each character.
+        embedding_size: dimension of the character embeddings.
         hidden_size: units of each layer.
         num_layers: layers of the LSTM.
         lr: learning rate of SGD. ``configs/characters.yaml`` clips gradients to a norm of 1, and then 10 is faster.
@@ -32,7 +31,7 @@ class CharacterModel(LightningModule):
         characters ``[B, T]`` integer, bytes of UTF-8; logits ``[B, T, 256]``.
 
     Raises:
-        ValueError: if a setting is out of range.
+        ValueError: if an argument is out of range.
     """
 
     def __init__(self, embedding_size: int = 8, hidden_size: int = 64, num_layers: int = 1, lr: float = 4.0) -> None:

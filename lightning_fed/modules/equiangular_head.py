@@ -17,16 +17,17 @@ class EquiangularHead(nn.Module):
 
     ``z = scale * E p / ||p||`` with ``p = P h``: P is a trained linear projection to as many dimensions as there are
     classes, E the rows of a simplex equiangular tight frame, scale a trained scalar (FedETF: Li et al., ICCV 2023, "No
-    Fear of Classifier Biases"). Clients with other classes have no classifier of their own that could drift apart.
+    Fear of Classifier Biases"). The fixed classifier cannot drift apart between clients with different label
+    distributions.
 
-    It stands where a timm model has its classifier: ``model.fc = EquiangularHead(model.num_features, 10)``, and in
+    It replaces the classifier of a timm model: ``model.fc = EquiangularHead(model.num_features, 10)``, and in
     ``ImageClassifier(model)``. ``NeuralCollapseMonitor`` measures it as ``head="....prototypes"``.
 
     Args:
-        num_features: d.
-        num_classes: C.
-        scale: where the scale of the logits starts. FedETF's code starts at 1.
-        seed: of E. All clients must have the same one.
+        num_features: feature dimension d.
+        num_classes: number of classes C.
+        scale: initial scale of the logits. FedETF's code starts at 1.
+        seed: random seed of E. All clients must have the same one.
 
     Shapes:
         features ``[..., d]``, logits ``[..., C]`` in ``[-scale, scale]``.

@@ -20,9 +20,9 @@ Batch = tuple[Tensor, Tensor]
 
 
 class ImageClassifier(LightningModule):
-    """Training of an image classifier. It knows nothing of federation and runs under any strategy.
+    """Trains an image classifier under any strategy, federated or not.
 
-    Logged once an epoch: ``train/loss``, ``train/acc``, ``val/loss``, ``val/acc``, ``test/loss``, ``test/acc``. Losses
+    Logged once per epoch: ``train/loss``, ``train/acc``, ``val/loss``, ``val/acc``, ``test/loss``, ``test/acc``. Losses
     are mean cross-entropies in nats (in training: ``loss``, or with label smoothing), accuracies lie in [0, 1].
 
     Args:
@@ -31,18 +31,19 @@ class ImageClassifier(LightningModule):
             A network given as an object is not stored in the checkpoint's hyperparameters, so it must be given again:
             ``ImageClassifier.load_from_checkpoint(path, model=network)``.
         num_classes: number of classes.
-        in_channels: channels of the images. 1 fits the digits; photographs have 3. A network given as an object
-            knows its own.
+        in_channels: channels of the images. 1 fits the digits; photographs have 3. Ignored for a network given as an
+            object.
         image_size: side of the square images in pixels, for networks that depend on it (``"mlp"``, vision
             transformers). None is the network's own default: 8 for ``"mlp"``, usually 224 in timm.
-        pretrained: start from timm's pretrained weights, which timm downloads.
+        pretrained: whether to start from timm's pretrained weights, which timm downloads.
         optimizer: ``"sgd"`` or ``"adamw"``.
         lr: learning rate of every local step.
-        momentum: of SGD. 0, because federated algorithms are stated for plain SGD as local optimizer.
-        weight_decay: of either optimizer.
+        momentum: momentum of SGD. The default is 0, because federated algorithms are stated for plain SGD as local
+            optimizer.
+        weight_decay: weight decay of either optimizer.
         lr_decay_per_epoch: factor on the learning rate after every epoch, which is a round under a federated strategy
-            with its default ``rounds_per_epoch``. 1 keeps the rate constant.
-        label_smoothing: in [0, 1), of the training loss.
+            with its default ``rounds_per_epoch``. 1 keeps the learning rate constant.
+        label_smoothing: label smoothing of the training loss, in [0, 1).
         loss: another training loss, called with logits and labels: one of :mod:`lightning_fed.modules.losses` or of
             torch. None is cross-entropy. Like a network given as an object, it must be given again to
             ``load_from_checkpoint``.
@@ -81,12 +82,15 @@ class ImageClassifier(LightningModule):
         check_numbers("[0, inf)", lr=lr, momentum=momentum, weight_decay=weight_decay)
         check_numbers(lr_decay_per_epoch=lr_decay_per_epoch, label_smoothing=label_smoothing)
         if not 0 < lr_decay_per_epoch <= 1:
-            raise ValueError(f"lr_decay_per_epoch={lr_decay_per_epoch} must be in (0, 1]; 1 keeps the rate constant.")
+            raise ValueError(
+                f"lr_decay_per_epoch={lr_decay_per_epoch} must be in (0, 1]; 1 keeps the learning rate constant."
+            )
         if not 0 <= label_smoothing < 1:
             raise ValueError(f"label_smoothing={label_smoothing} must be in [0, 1); 0 is plain cross-entropy.")
         if loss is not None and label_smoothing:
             raise ValueError(
-                f"label_smoothing={label_smoothing} is of cross-entropy, but loss={type(loss).__name__}: leave one out."
+                f"label_smoothing={label_smoothing} applies only to the default cross-entropy, but "
+                f"loss={type(loss).__name__}. Remove one of them."
             )
         self.optimizer, self.lr, self.momentum, self.weight_decay = optimizer, lr, momentum, weight_decay
         self.lr_decay_per_epoch = lr_decay_per_epoch
@@ -115,7 +119,7 @@ class ImageClassifier(LightningModule):
         return loss
 
     def log_training(self, logits: Tensor, labels: Tensor, loss: Tensor) -> None:
-        """Log what a training step has found, once an epoch."""
+        """Log the training loss and accuracy, aggregated per epoch."""
         accuracy = (logits.argmax(dim=1) == labels).float().mean()
         size = len(labels)
         self.log("train/loss", loss, on_step=False, on_epoch=True, prog_bar=True, batch_size=size)
@@ -179,7 +183,7 @@ def create_network(
         return (SmallConvNet if name == "small_convnet" else resnet18_cifar)(num_classes, in_channels)
     if not timm.is_model(name):
         raise ValueError(
-            f"model={name!r} is no known network: use 'small_convnet', 'mlp', 'resnet18_cifar', or a name from "
+            f"model={name!r} is unknown: use 'small_convnet', 'mlp', 'resnet18_cifar', or a name from "
             "timm.list_models()."
         )
     size: dict[str, Any] = {} if image_size is None else {"img_size": image_size}

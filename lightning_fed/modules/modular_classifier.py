@@ -17,18 +17,18 @@ Batch = tuple[Tensor, Tensor]
 class ModularClassifier(LightningModule):
     """An embedding that both operands share, one hidden layer, p classes: 25,536 parameters for p = 47.
 
-    The embedding is initialized by Xavier's rule. With torch's larger N(0, 1) it is another experiment
+    The embedding is initialized by Xavier's rule. With torch's larger N(0, 1) the results differ
     (``docs/callbacks/grokfast.md``).
 
-    Logged: ``train/loss``, ``train/acc`` once an epoch; ``val/loss``, ``val/acc``.
+    Logged: ``train/loss``, ``train/acc`` once per epoch; ``val/loss``, ``val/acc``.
 
     Args:
         p: the modulus of the data.
-        embedding_size: numbers for each operand.
+        embedding_size: embedding dimension of each operand.
         hidden_size: units of the hidden layer.
         lr: learning rate of Adam, whose second beta is 0.98 (Power et al. 2022).
         weight_decay: an L2 penalty in the gradient, or decoupled (AdamW) if ``decoupled``.
-        decoupled: which of the two.
+        decoupled: whether to use decoupled weight decay (AdamW).
         loss: ``"cross_entropy"`` or ``"stable_max"`` (:class:`~lightning_fed.modules.StableMaxCrossEntropy`).
 
     Shapes:

@@ -72,8 +72,14 @@ def test_what_cannot_grow_is_refused() -> None:
             trainer.fit(module, data)
 
     loader = DataLoader(samples(40), 8)
-    planned = "rounds of FedAvgStrategy are planned with one for all clients: .*GradientCoherence"
+    planned = "FedAvgStrategy requires a fixed batch size.*GradientCoherence"
     refused(FedAvgStrategy(num_clients=4), Classifier(), DataLoader(clients(4), 8), planned)
-    refused("auto", Classifier(), loader, "both accumulate: leave one out", GradientAccumulationScheduler({1: 2}))
+    refused(
+        "auto",
+        Classifier(),
+        loader,
+        "both control gradient accumulation. Remove one",
+        GradientAccumulationScheduler({1: 2}),
+    )
     refused("auto", Classifier(), DataLoader(samples(80), 80), "max_batch_size=64 is below the 80 samples")
     refused("auto", Classifier(), DataLoader(samples(40), batch_sampler=[[0, 1], [2]]), "batch_size, which is None")

@@ -242,7 +242,7 @@ def test_without_labels_topology_or_validation_the_other_pictures_are_drawn(tmp_
     with caplog.at_level("INFO"):
         trainer.fit(Regression(), DataLoader(data, 4))
     assert [path.name for path in (tmp_path / "here").glob("*.png")] == ["progress.png"]  # all trained in all rounds
-    assert caplog.text.count("no labels.png") == 1
+    assert caplog.text.count("skips labels.png") == 1
 
 
 def test_nothing_is_written_by_a_fast_dev_run_or_without_plots(in_tmp_path):
@@ -438,7 +438,7 @@ def test_a_hundred_clients_keep_readable_pictures(tmp_path):
 @pytest.mark.parametrize("strategy", ["auto", "ddp"])
 def test_another_strategy_is_refused_by_name(strategy):
     name = {"auto": "SingleDeviceStrategy", "ddp": "DDPStrategy"}[strategy]
-    with pytest.raises(ValueError, match=rf"FederationMonitor .* {name}: pass a federated one"):
+    with pytest.raises(ValueError, match=rf"FederationMonitor .* {name}. Use, for example, Trainer"):
         FederationMonitor().setup(trainer_of(strategy), Linear(), "fit")
 
 

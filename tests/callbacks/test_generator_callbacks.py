@@ -165,7 +165,7 @@ def test_other_modules_are_refused(callback: Any) -> None:
         (lambda: SampleGrid(num=0), "num=0"),
         (lambda: SampleGrid(steps=0), "steps=0"),
         (lambda: SampleGrid(class_labels=[]), "class_labels="),
-        (lambda: fit([SampleGrid(class_labels=[0])]), "knows no classes"),
+        (lambda: fit([SampleGrid(class_labels=[0])]), "is not class-conditional"),
         (lambda: fit([SampleGrid(class_labels=[0, 4])], module=Recorded(classes=4)), "must be in 0 .. 3"),
         (lambda: DiffusionMonitor(bins=0), "bins=0"),
         (lambda: GenerativeMetrics(num=0), "num=0"),
@@ -175,7 +175,7 @@ def test_other_modules_are_refused(callback: Any) -> None:
         (lambda: GenerativeMetrics(extractor="pixel"), "extractor='pixel' is unknown"),  # type: ignore[arg-type]
         (lambda: GenerativeMetrics(measures=["fid"]), "measures=.* choose one or more of frechet"),  # type: ignore[list-item]
         (lambda: GenerativeMetrics(measures=[]), "measures="),
-        (lambda: fit([GenerativeMetrics(measures=["mode_coverage"])], data=digits()), "nothing tells modes"),
+        (lambda: fit([GenerativeMetrics(measures=["mode_coverage"])], data=digits()), "cannot be assigned to modes"),
         (lambda: fit([GenerativeMetrics(extractor=nn.Identity())]), r"extractor gives \[192, 2, 1, 1\]"),
         (lambda: fit([GenerativeMetrics(data="val")], module=WithoutValidation()), "has no validation_step"),
         (lambda: fit([GenerativeMetrics(num=3, measures=["precision_recall"])]), "3 generated samples"),
@@ -357,7 +357,7 @@ def test_scales_of_guidance_are_compared_in_a_picture(tmp_path: Path) -> None:
     own = metrics_of(trainer, "gen/")
     assert set(own) == {"precision", "recall", "density", "coverage", "class_accuracy"}
     assert callback.fronts[1.0] == pytest.approx(own, abs=1e-6) and callback.fronts[3.0] != callback.fronts[1.0]
-    with pytest.raises(ValueError, match="guidance needs a network that knows classes"):
+    with pytest.raises(ValueError, match="guidance needs a conditional network"):
         fit([GenerativeMetrics(scales=(2.0,))])
 
 

@@ -81,5 +81,5 @@ def test_a_fast_dev_run_writes_nothing(in_tmp_path: Path) -> None:
 
 
 def test_a_report_without_a_monitor_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"has none: callbacks=\[SharpnessMonitor\(\), GeometryReport"):
+    with pytest.raises(ValueError, match=r"has none\. Use callbacks=\[SharpnessMonitor\(\), GeometryReport"):
         fit(GeometryReport())

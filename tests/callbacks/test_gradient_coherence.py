@@ -73,5 +73,5 @@ def test_an_iterable_data_set_in_batches_is_refused() -> None:
             return iter(samples(60))
 
     trainer: pl.Trainer = silent_trainer("auto", callbacks=[GradientCoherence()])
-    with pytest.raises(ValueError, match=r"single samples, but data='train' comes in batches of 8.*data="):
+    with pytest.raises(ValueError, match=r"per-sample gradients, but data='train' comes in batches of 8.*data="):
         trainer.fit(Classifier(), DataLoader(Stream(), 8))

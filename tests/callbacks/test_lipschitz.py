@@ -54,5 +54,5 @@ def test_the_truth_lies_between_them(name: str) -> None:
 
 
 def test_a_layer_without_a_rule_is_named() -> None:
-    with pytest.raises(TypeError, match="GroupNorm has no rule"):
+    with pytest.raises(TypeError, match="interval arithmetic is not implemented for GroupNorm"):
         interval_bound(nn.Sequential(nn.GroupNorm(1, 4)), torch.zeros(1, 4), 0.1)

@@ -45,8 +45,8 @@ def test_without_an_upper_bound_the_reason_is_told_once(caplog: pytest.LogCaptur
     whole, part = LocalLipschitz(epsilon=1e-6), LocalLipschitz(epsilon=1e-6, network="net", prefix="net")
     with caplog.at_level("INFO"):
         silent_trainer("auto", callbacks=[whole, part]).fit(Wrapped(), *loaders(samples(40)))
-    assert caplog.text.count("logs no lipschitz/upper: Wrapped has no rule") == 1
-    assert caplog.text.count("logs no net/upper: GroupNorm has no rule") == 1
+    assert caplog.text.count("logs no lipschitz/upper: interval arithmetic is not implemented for Wrapped") == 1
+    assert caplog.text.count("logs no net/upper: interval arithmetic is not implemented for GroupNorm") == 1
     for (_, twice), (_, once) in zip(whole.curves["lower"], part.curves["lower"], strict=True):
         assert twice == pytest.approx(2 * once, rel=1e-3)
 
@@ -65,7 +65,7 @@ def test_what_has_no_slope_is_refused() -> None:
         with pytest.raises(ValueError, match=message):
             silent_trainer("auto", callbacks=[LocalLipschitz(**settings)]).fit(Tokens(), *loaders(samples(40)))
 
-    refused(r"inputs of Embedding are torch\.int64.*behind the embedding")
+    refused(r"inputs of Embedding are torch\.int64.*after the embedding")
     refused("no layer of Linear runs in the loss", network="unused")
     refused("no layer 'nets'", network="nets")
     monitor = LocalLipschitz(network="net")

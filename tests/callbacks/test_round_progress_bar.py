@@ -124,5 +124,5 @@ def test_refresh_rate_zero_is_silent(capsys):
 
 
 def test_another_strategy_is_refused_by_name():
-    with pytest.raises(ValueError, match=r"RoundProgressBar .* SingleDeviceStrategy: pass a federated one"):
+    with pytest.raises(ValueError, match=r"RoundProgressBar .* SingleDeviceStrategy. Use, for example, Trainer"):
         fit("auto", RoundProgressBar())

@@ -306,7 +306,7 @@ def test_two_monitors_keep_apart(tmp_path: Path) -> None:
         ({"tolerance": 0.0}, r"tolerance=0.0 must be in \(0, 1\)"),
         ({"tolerance": 1.0}, r"tolerance=1.0 must be in \(0, 1\)"),
         ({"rho": -0.1}, "rho=-0.1 must not be negative"),
-        ({"rho": 0.0}, "rho=0 is no radius"),
+        ({"rho": 0.0}, "rho=0 does not perturb the weights"),
         ({"data": "test"}, "data='test' is not one of"),
         ({"mode": "both"}, "mode='both' is not one of"),
     ],

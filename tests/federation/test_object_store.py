@@ -135,5 +135,5 @@ def test_ranks_hear_of_each_others_failures(store: ObjectStore, tmp_path: Path) 
 
 def test_pictures_go_to_a_local_folder() -> None:
     trainer = silent_trainer("auto", default_root_dir="memory://run")
-    with pytest.warns(UserWarning, match=r"memory://run is no local folder, so pictures are written to ./federation"):
+    with pytest.warns(UserWarning, match=r"memory://run is not a local folder, so plots are written to ./federation"):
         assert figure_directory(trainer, "federation") == Path("federation")

@@ -247,19 +247,19 @@ class First(nn.Module):
     ("call", "message"),
     [
         (lambda: NearestMode(torch.zeros(3), 1.0), r"means have shape \[3\]"),
-        (lambda: NearestMode(torch.zeros(3, 2), 1.0)(torch.zeros(5, 3)), "points have 3 numbers"),
+        (lambda: NearestMode(torch.zeros(3, 2), 1.0)(torch.zeros(5, 3)), "points have 3 dimensions"),
         (lambda: measured(SlicedWasserstein(), samples(3), samples(0)), "0 generated samples, .* needs 1 or more"),
         (lambda: measured(MaximumMeanDiscrepancy(), samples(1), samples(9)), "1 real samples, .* needs 2 or more"),
         (lambda: measured(MaximumMeanDiscrepancy(), torch.zeros(9, 2), samples(9)[:, :2]), "pass bandwidths="),
         (lambda: measured(PrecisionRecall(k=3), samples(9), samples(3)), "3 generated samples, .* needs 4 or more"),
-        (lambda: measured(PrecisionRecall(), samples(9), samples(9)[:, :2]), "2 numbers, but earlier ones have 6"),
-        (lambda: measured(SlicedWasserstein(), samples(9), samples(9)[:, :2]), "2 numbers, but earlier ones have 6"),
+        (lambda: measured(PrecisionRecall(), samples(9), samples(9)[:, :2]), "2 elements, but earlier ones have 6"),
+        (lambda: measured(SlicedWasserstein(), samples(9), samples(9)[:, :2]), "2 elements, but earlier ones have 6"),
         (lambda: SlicedWasserstein().update(torch.zeros(3, 2, dtype=torch.uint8), real=True), "must be floats"),
         (lambda: SlicedWasserstein().update(torch.zeros(3), real=True), r"must be floats \[batch"),
         (lambda: ModeCoverage(First(), 3).compute(), "no generated sample"),
         (lambda: ModeCoverage(First(), 2).update(torch.eye(3), real=True), "modes 0 .. 2, but num_modes=2"),
         (lambda: ModeCoverage(nn.Flatten(0), 2).update(torch.eye(3), real=True), "must give logits"),
-        (lambda: DigitsFeatures()(torch.zeros(1, 3, 8, 8)), "knows digits only"),
+        (lambda: DigitsFeatures()(torch.zeros(1, 3, 8, 8)), "accepts only digits"),
     ],
 )
 @pytest.mark.filterwarnings("ignore:The ``compute`` method of metric")

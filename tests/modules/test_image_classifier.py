@@ -191,14 +191,17 @@ def test_training_step_runs_stacked_under_vmap(digits):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"model": "resnet_of_mine"}, "model='resnet_of_mine' is no known network"),
+        ({"model": "resnet_of_mine"}, "model='resnet_of_mine' is unknown"),
         ({"model": "mlp", "pretrained": True}, "'mlp' has no pretrained weights"),
         ({"model": "small_convnet", "image_size": 8}, "image_size=8: 'small_convnet' takes images of any size"),
         ({"model": "resnet18", "image_size": 32}, "image_size=32: 'resnet18' takes images of any size"),
         ({"optimizer": "adam"}, "optimizer='adam' is not one of"),
         ({"lr_decay_per_epoch": 0.0}, r"lr_decay_per_epoch=0.0 must be in \(0, 1\]"),
         ({"label_smoothing": 1.0}, r"label_smoothing=1.0 must be in \[0, 1\)"),
-        ({"label_smoothing": 0.1, "loss": LDRKL()}, "label_smoothing=0.1 is of cross-entropy, but loss=LDRKL"),
+        (
+            {"label_smoothing": 0.1, "loss": LDRKL()},
+            "label_smoothing=0.1 applies only to the default cross-entropy, but loss=LDRKL",
+        ),
     ],
 )
 def test_impossible_settings_are_refused(settings, message):

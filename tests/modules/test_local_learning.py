@@ -261,7 +261,7 @@ def test_blocks_that_cannot_be_found() -> None:
     assert "'layers.3'" in message
     assert "calls ['layers.0', 'layers.3']" in refusal("small_convnet", blocks=["layers.3", "layers.0"])
     message = refusal("small_convnet", blocks=["layers.0", "layers.3"], input_shape=[3, 8, 8])
-    assert "input_shape=[3, 8, 8] is none that" in message
+    assert "input_shape=[3, 8, 8] is not a valid input shape" in message
     swin = timm.create_model("swin_tiny_patch4_window7_224", depths=(1, 1), embed_dim=8, num_heads=(1, 1))
     assert "channels last" in refusal(swin, input_shape=(3, 224, 224))
 

@@ -45,43 +45,43 @@ RECORDED_CLIENTS = 1000
 
 
 class FederationMonitor(Callback):
-    """Logs the facts of every round, and draws what a reader of the run asks first.
+    """Logs per-round metrics of federated training and plots the run.
 
-    Logged when a round's communication is done, whatever ``log_every_n_steps`` says, to all loggers and (as float32)
-    for ``EarlyStopping``, ``ModelCheckpoint`` and the progress bar:
+    These metrics are logged after each round's communication, regardless of ``log_every_n_steps``. They go to all
+    loggers and, as float32, to ``EarlyStopping``, ``ModelCheckpoint`` and the progress bar:
 
     * ``fed/round``: rounds completed; ``fed/cohort_size``: clients that took part in this one;
-    * ``fed/consensus_distance``: ``sqrt(mean_i ||x_i - x_bar||^2)``, x_bar the mean of all clients' rows (of the
-      cohort's alone, where idle clients keep none: see ``Algorithm.keeps_rows``);
-    * ``fed/bytes_sent``: by clients and server since the federation began, as the algorithm counts it;
+    * ``fed/consensus_distance``: ``sqrt(mean_i ||x_i - x_bar||^2)``, x_bar the mean of all client models (only the
+      cohort's if idle clients keep no model; see ``Algorithm.keeps_rows``);
+    * ``fed/bytes_sent``: cumulative bytes sent by the clients and the server, as counted by the algorithm;
     * ``fed/update_norm``: how far the consensus model has moved since the last logged round, in the 2-norm;
-    * with a server, ``fed/update_coherence``: ``||sum_k u_k||^2 / sum_k ||u_k||^2``, u_k what client k has changed in
-      the round: the cohort's size if all pull in one direction, 1 if the updates are orthogonal, 0 if they cancel.
-      Without a server only where clients remember how they began: with ``max_update_norm`` or an attack;
-    * with a virtual clock, ``fed/virtual_seconds``: the time that it shows; ``fed/training_seconds``: local steps of
-      all clients until then, added up;
-    * what the algorithm tells of its rounds (:meth:`~lightning_fed.federation.algorithm.Algorithm.round_facts`), for
-      example ``fed/live_nodes`` in MoDeST.
+    * with a server, ``fed/update_coherence``: ``||sum_k u_k||^2 / sum_k ||u_k||^2``, where u_k is the update of client
+      k. It equals the cohort size if all updates are equal, 1 if the updates are orthogonal, 0 if they cancel. Without
+      a server it is logged only with ``max_update_norm`` or an attack;
+    * with a virtual clock, ``fed/virtual_seconds``: simulated time; ``fed/training_seconds``: total local training time
+      of all clients;
+    * algorithm-specific metrics (:meth:`~lightning_fed.federation.algorithm.Algorithm.round_facts`), for example
+      ``fed/live_nodes`` in MoDeST.
 
-    Drawn by rank zero: ``labels.png`` (who holds which classes) and ``topology.png`` (up to 200 clients) when training
-    begins; when it ends, ``progress.png`` (validation accuracy and consensus distance over rounds), ``bytes.png``
-    (accuracy against bytes sent) and, unless all clients took part in all rounds, ``participation.png`` (who trained
-    when, up to 1,000 clients), and of servers that do not wait ``timeline.png`` (when clients have trained, from which
-    version of the model, and how old it was at their arrival). Accuracies are the metrics with "acc" in their name that
-    are known after a validation, except those that begin with "train"; where clients' own models are evaluated, their
-    range is a band. Weights & Biases and TensorBoard get the images too. A resumed run draws its curves from the first
-    round on. ``federation.json`` has what ``lightning-fed report`` needs (see
+    Rank zero saves ``labels.png`` (label distribution) and ``topology.png`` (up to 200 clients) when training begins.
+    When it ends, it saves ``progress.png`` (validation accuracy and consensus distance over rounds), ``bytes.png``
+    (accuracy against bytes sent) and, unless all clients took part in all rounds, ``participation.png`` (clients per
+    round, up to 1,000 clients). Asynchronous strategies add ``timeline.png`` (training intervals, model versions and
+    staleness). Accuracies are the metrics with "acc" in their name that are known after a validation, except those that
+    begin with "train"; where clients' own models are evaluated, their range is a band. Weights & Biases and TensorBoard
+    also receive the plots. A resumed run draws its curves from the first round on. ``federation.json`` holds the data
+    that ``lightning-fed report`` needs (see
     :class:`~lightning_fed.callbacks.federation.federation_summary.FederationSummary`).
 
     Args:
-        directory: of the images; by default ``federation`` in the logger's directory, or in the Trainer's
-            ``default_root_dir`` if there is no logger.
-        every_n_rounds: log every so many rounds; measuring costs up to three means over all clients, and memory for one
-            row.
-        plots: draw images.
+        directory: output directory for the plots; by default ``federation`` in the logger's directory, or in the
+            Trainer's ``default_root_dir`` if there is no logger.
+        every_n_rounds: number of rounds between measurements. Each costs up to three averages over all clients and
+            memory for one copy of the parameters.
+        plots: whether to save plots.
 
     Raises:
-        ValueError: if ``every_n_rounds`` is below 1, or (at set-up) if the Trainer's strategy is not a federated one.
+        ValueError: if ``every_n_rounds`` is below 1, or (at setup) if the Trainer's strategy is not a federated one.
     """
 
     def __init__(self, directory: str | None = None, every_n_rounds: int = 1, plots: bool = True) -> None:
@@ -213,7 +213,9 @@ class FederationMonitor(Callback):
     def _draw_setting(self, trainer: Trainer, strategy: FederatedStrategy, summary: FederationSummary) -> None:
         topology = getattr(strategy, "topology", None)
         if summary.label_counts is None:
-            rank_zero_info("FederationMonitor draws no labels.png: the training data does not tell its labels.")
+            rank_zero_info(
+                "FederationMonitor skips labels.png because the training dataset does not expose its labels."
+            )
         else:
             self._save(trainer, "labels", draw_labels(np.array(summary.label_counts)))
         if summary.edges is not None and topology is not None:
@@ -254,9 +256,9 @@ def federation_of(trainer: Trainer, callback: Callback) -> FederatedStrategy:
     """
     if not isinstance(trainer.strategy, FederatedStrategy):
         raise ValueError(
-            f"{type(callback).__name__} watches the rounds of a federation, but the Trainer's strategy is "
-            f"{type(trainer.strategy).__name__}: pass a federated one, for example "
-            "Trainer(strategy=GossipStrategy(num_clients=8)), or remove the callback."
+            f"{type(callback).__name__} requires a federated strategy, but the Trainer's strategy is "
+            f"{type(trainer.strategy).__name__}. Use, for example, Trainer(strategy=GossipStrategy(num_clients=8)), "
+            "or remove the callback."
         )
     return trainer.strategy
 

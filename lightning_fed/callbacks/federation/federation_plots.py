@@ -48,14 +48,14 @@ def draw_labels(counts_NK: np.ndarray) -> Figure:
     figure = new_figure(width=min(5 + num_clients / 16, 12), height=min(3.5 + num_classes / 6, 9))
     top, axes = figure.subplots(2, 1, sharex=True, height_ratios=[1, 1 + num_classes / 8])
     top.bar(range(num_clients), counts_NK.sum(axis=1), width=0.8, color="tab:blue")
-    top.set(ylabel="samples", title="Training samples of each client")
+    top.set(ylabel="samples", title="Label distribution per client")
     top.spines[["top", "right"]].set_visible(False)
     image = axes.imshow(counts_NK.T, aspect="auto", origin="lower", cmap="Blues", vmin=0, interpolation="nearest")
     axes.xaxis.set_major_locator(MaxNLocator(nbins=10, integer=True, min_n_ticks=1))
     axes.yaxis.set_major_locator(MaxNLocator(nbins=10, integer=True, min_n_ticks=1))
     axes.set(xlabel="client", ylabel="class")
     axes.spines[:].set_visible(False)
-    figure.colorbar(image, ax=axes, label="samples of a class").outline.set_visible(False)
+    figure.colorbar(image, ax=axes, label="samples per class").outline.set_visible(False)
     return figure
 
 
@@ -175,10 +175,10 @@ def draw_timeline(arrivals: Sequence[Arrival]) -> Figure:
         top.plot(seconds, clients, "|", color="white", markersize=width)
     top.set(xlabel="virtual seconds", ylabel="client", xlim=(0, seconds.max()), ylim=(num_clients - 0.5, -0.5))
     top.yaxis.set_major_locator(MaxNLocator(nbins=10, integer=True, min_n_ticks=1))
-    figure.colorbar(lines, label="began from version").outline.set_visible(False)
+    figure.colorbar(lines, label="starting model version").outline.set_visible(False)
     bottom.hist(staleness, bins=np.arange(staleness.max() + 2) - 0.5, color="tab:blue", edgecolor="white")
     bottom.xaxis.set_major_locator(MaxNLocator(integer=True, min_n_ticks=1))
-    bottom.set(xlabel="staleness: versions that the server has made meanwhile", ylabel="arrivals")
+    bottom.set(xlabel="staleness (server updates during local training)", ylabel="arrivals")
     for axes in (top, bottom):
         axes.spines[["top", "right"]].set_visible(False)
     return figure

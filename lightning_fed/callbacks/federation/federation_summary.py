@@ -63,7 +63,7 @@ class FederationSummary:
         try:
             write_record(folder / FILE, asdict(self))
         except ValueError as error:  # a summary is no reason to stop training
-            rank_zero_warn(f"the summary of this run is not written: {error}")
+            rank_zero_warn(f"the run summary could not be written: {error}")
 
     @classmethod
     def read(cls, path: Path) -> FederationSummary:

@@ -18,20 +18,20 @@ SECONDS_BETWEEN_LOG_LINES = 10.0
 
 
 class RoundProgressBar(TQDMProgressBar):
-    """``Round 12/60: 100%|███| 8/8 [..., cohort=10, val/acc=0.912, consensus=0.034]``: the joint steps of an epoch.
+    """A progress bar such as ``Round 12/60: 100%|███| 8/8 [..., cohort=10, val/acc=0.912, consensus=0.034]``.
 
-    Beside the cohort's size it shows an accuracy that validation logged, the consensus distance if a
-    :class:`~lightning_fed.callbacks.FederationMonitor` measures it, and what the module logs with ``prog_bar=True``.
-    Where the output is neither a terminal nor a notebook (CI, a batch system), it draws at most every ten seconds and
-    leaves out the bars of validations inside a fit.
+    It counts the Trainer steps of an epoch and shows the cohort size, a validation accuracy, the consensus distance if
+    a :class:`~lightning_fed.callbacks.FederationMonitor` measures it, and what the module logs with ``prog_bar=True``.
+    Where the output is neither a terminal nor a notebook (CI, a batch system), it refreshes at most every ten seconds
+    and leaves out the bars of validations inside a fit.
 
     Args:
-        refresh_rate: joint steps between updates; 0 switches the bar off.
-        process_position: lines to leave free above, for other bars.
-        leave: keep the finished bar of every epoch.
+        refresh_rate: number of Trainer steps between updates; 0 disables the bar.
+        process_position: number of lines to reserve above for other bars.
+        leave: whether to keep the finished bar of every epoch.
 
     Raises:
-        ValueError: at set-up, if the Trainer's strategy is not a federated one.
+        ValueError: at setup, if the Trainer's strategy is not a federated one.
     """
 
     def __init__(self, refresh_rate: int = 1, process_position: int = 0, leave: bool = False) -> None:

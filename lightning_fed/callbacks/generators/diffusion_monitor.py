@@ -34,27 +34,28 @@ DRAWN_EPOCHS = 5
 
 
 class DiffusionMonitor(EpochSums, Callback):
-    """Logs the loss by noise level in every epoch, and draws it, and the density ratio of distillation, at the end.
+    """Logs the loss by noise level each epoch, and plots it and the distillation density ratio after training.
 
     Reads ``last_step`` of a diffusion module after every training step. Its noise levels are sorted into bins of equal
-    width in log sigma, from ``sigma_min`` to ``sigma_max``; the outer ones have no end. Logged at the end of an epoch,
-    for each bin that had a sample: ``noise/loss_0.13``, the mean loss around sigma = 0.13, with the weighting of
-    training; and where steps tell a ``weight`` (h of f-distill, with mean 1), ``noise/weight_0.13``.
+    width in log sigma, from ``sigma_min`` to ``sigma_max``; the outer ones are unbounded. Logged at the end of an
+    epoch, for each bin that had a sample: ``noise/loss_0.13``, the mean loss around sigma = 0.13, with the weighting of
+    training; and if steps report a ``weight`` (h of f-distill, with mean 1), ``noise/weight_0.13``.
 
-    Drawn by rank zero when training ends: ``loss_by_noise.png`` (a line an epoch, up to five epochs), and where steps
-    tell a ``log_ratio``, ``density_ratio.png``: its histogram in the first and the last epoch, and the mean weight by
-    noise level. Weights & Biases and TensorBoard get the images too. In a federation these are the losses of the
-    clients' own local steps. Ranks are added up; of an elastic federation rank zero speaks for its own clients.
+    When training ends, rank zero saves ``loss_by_noise.png`` (one line per epoch, up to five epochs), and if steps
+    report a ``log_ratio``, ``density_ratio.png``: its histogram in the first and the last epoch, and the mean weight by
+    noise level. Weights & Biases and TensorBoard also receive the plots. In federated training these are the losses of
+    the clients' own local steps. Results are aggregated over ranks; in fault-tolerant training they cover only the
+    clients of rank zero.
 
     Args:
-        bins: of noise levels, K.
-        prefix: of the logged names. Two monitors need two.
-        directory: of the images; by default ``diffusion`` in the logger's directory, or in the Trainer's
-            ``default_root_dir`` if there is no logger.
-        plots: draw images.
+        bins: number of noise level bins.
+        prefix: prefix of the logged metric names. Each instance needs its own.
+        directory: output directory for the plots; by default ``diffusion`` in the logger's directory, or in the
+            Trainer's ``default_root_dir`` if there is no logger.
+        plots: whether to save plots.
 
     Raises:
-        ValueError: if there are no bins; at the start of the fit, if the module is no diffusion module.
+        ValueError: if there are no bins; at the start of the fit, if the module is not a diffusion module.
     """
 
     def __init__(self, bins: int = 10, prefix: str = "noise", directory: str | None = None, plots: bool = True) -> None:
@@ -262,7 +263,9 @@ def draw_ratios(ratios: list[tuple[int, list[int]]], curves: dict[str, list[tupl
     used = edges[:-1][np.sum([counts for _, counts in ratios[-2:]], axis=0) > 0]
     panels[0].set_xlim(min(used[0], -1), max(used[-1] + edges[1] - edges[0], 1))
     panels[0].axvline(0, color="0.4", linestyle="--", linewidth=1)
-    panels[0].set(xlabel="log of the density ratio, real over fake", ylabel="share of samples", title="Density ratio")
+    panels[0].set(
+        xlabel="log of the density ratio, real over fake", ylabel="fraction of samples", title="Density ratio"
+    )
     panels[0].legend(frameon=False)
     if weights:
         done = list(weights)[-1]

@@ -39,8 +39,8 @@ def drawable_module(module: LightningModule, callback: Callback) -> DiffusionMod
     found = diffusion_module(module, callback)
     if found.generator.text_shapes:
         raise ValueError(
-            f"{type(callback).__name__} has no texts, which this network reads: leave it out, and draw samples by "
-            "module.sample(num, text=...)."
+            f"{type(callback).__name__} does not support text-conditional networks. Remove the callback and generate "
+            "samples with module.sample(num, text=...)."
         )
     return found
 
@@ -72,7 +72,7 @@ def sampled_in_batches(
         module: to draw from.
         num: samples of all ranks together.
         batch_size: of a call; together with the seed it decides which samples these are, not the number of ranks.
-        steps: of the sampler; None for the module's own default.
+        steps: number of sampling steps; None for the module's own default.
         seed: of the first batch.
         share: ``(rank, ranks)``: each rank draws every ranks-th batch.
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 AXES = {
     "recall": "diversity (recall)",
     "precision": "realism (precision)",
-    "class_accuracy": "consistency (right class)",
+    "class_accuracy": "consistency (class accuracy)",
 }
 
 
@@ -33,7 +33,9 @@ def check_guidable(module: DiffusionModule) -> None:
     from lightning_fed.modules.diffusion.denoisers.guidance import GuidedDenoiser
 
     if not isinstance(module, DiffusionTraining):
-        raise ValueError(f"scales are of guided samples, which {type(module).__name__} does not draw: leave them out.")
+        raise ValueError(
+            f"scales requires guided sampling, which {type(module).__name__} does not support. Remove scales."
+        )
     GuidedDenoiser(module.denoiser, rule_of(module, 1.0))
 
 
@@ -82,5 +84,5 @@ def draw_fronts(found: Mapping[float, Mapping[str, float]]) -> Figure:
         axes.margins(0.15)
         axes.grid(color="0.92")
         axes.spines[["top", "right"]].set_visible(False)
-    figure.suptitle("Guidance scales; filled: no other is better in everything")
+    figure.suptitle("Guidance scales (filled: Pareto-optimal)")
     return figure

@@ -63,15 +63,15 @@ Measure = Literal[
 
 PANELS = (
     ("Distance from real samples", ("frechet_distance", "sliced_wasserstein"), True),
-    ("Squared mean discrepancy", ("mmd", "kid"), False),
+    ("Squared MMD", ("mmd", "kid"), False),
     ("Precision and recall", ("precision", "recall", "density", "coverage", "memorized"), False),
-    ("Samples that differ", ("vendi", "real_vendi"), False),
+    ("Diversity (Vendi score)", ("vendi", "real_vendi"), False),
     ("Modes", ("mode_coverage", "mode_quality", "mode_total_variation", "class_accuracy"), False),
 )
 
 
 class GenerativeMetrics(Callback):
-    """Draws samples with a fixed seed at the end of an epoch, and compares them with the training or validation set.
+    """Generates samples with a fixed seed after an epoch, and compares them with the training or validation set.
 
     Logged for all loggers, and for ``ModelCheckpoint`` with ``save_on_train_epoch_end=True`` (and the same
     ``every_n_epochs``):
@@ -79,47 +79,49 @@ class GenerativeMetrics(Callback):
     * ``gen/frechet_distance``: torchmetrics' FID, with features of your choice;
     * ``gen/kid`` and ``gen/mmd`` (squared, unbiased, so they may be negative), ``gen/sliced_wasserstein``;
     * ``gen/precision``, ``gen/recall``, ``gen/density``, ``gen/coverage``;
-    * ``gen/vendi`` and ``gen/real_vendi``: how many samples there are that differ, see
+    * ``gen/vendi`` and ``gen/real_vendi``: the effective number of distinct samples, see
       :class:`~lightning_fed.metrics.VendiScore`;
-    * ``gen/memorized``: the share of samples that are nearly one of the real ones, which should be those of training;
-    * ``gen/class_accuracy``: the share of samples that the classifier takes for the class that was asked for, if there
-      is a classifier, and the network knows classes;
+    * ``gen/memorized``: the fraction of samples that nearly duplicate a real one (use the training set);
+    * ``gen/class_accuracy``: the fraction of samples that the classifier assigns to the requested class, if there is a
+      classifier and the network is class-conditional;
     * ``gen/mode_coverage``, ``gen/mode_total_variation``, if the data are a
-      :class:`~lightning_fed.data.GaussianMixtureDataModule`, then with ``gen/mode_quality`` (share of samples within 3
-      standard deviations of a mode), or there is a classifier.
+      :class:`~lightning_fed.data.GaussianMixtureDataModule`, then with ``gen/mode_quality`` (fraction of samples within
+      3 standard deviations of a mode), or there is a classifier.
 
-    All depend on how many samples there are on either side: compare with real against real. See
-    :mod:`lightning_fed.metrics`. Training goes on bit by bit as without the measurement. In a federation the consensus
-    model is drawn from. Ranks share the work; a sample counts once. Real samples are read at the first measurement of a
-    fit, and their features kept. Drawn by rank zero when training ends: ``curves.png``; Weights & Biases and
-    TensorBoard get it too. In ``fast_dev_run`` one batch of each side is compared.
+    All metrics depend on the sample sizes, so use a comparison of two real sets as the baseline. See
+    :mod:`lightning_fed.metrics`. Measuring does not affect training. Federated training samples from the global
+    (consensus) model. Ranks share the work; a sample counts once. Real samples are read at the first measurement of a
+    fit, and their features kept. When training ends, rank zero saves ``curves.png``; Weights & Biases and TensorBoard
+    also receive it. In ``fast_dev_run`` one batch of each set is compared.
 
     Args:
-        every_n_epochs: measure after every so many epochs.
-        num: generated samples, of all ranks together.
-        steps: of the sampler; None for the module's own default.
-        seed: of the noise.
-        data: ``"train"``, the training set, as papers do, or ``"val"``, the (first) validation loader's data set.
-        max_batches: of real samples on each rank, spread evenly over the data set; None for all samples.
-        batch_size: of both sides. Which samples are generated depends on it, but not on the number of ranks.
-        measures: which of ``"frechet_distance"``, ``"kid"``, ``"sliced_wasserstein"``, ``"mmd"``,
-            ``"precision_recall"``, ``"vendi"``, ``"memorized"`` and ``"mode_coverage"``; None for all that there are.
-        extractor: whose features are compared. ``"pixels"``: samples as they are, in [-1, 1], not clamped.
-            ``"digits"``: :class:`~lightning_fed.metrics.DigitsFeatures`. Or a module from images in [0, 1] (clamped) to
-            features ``[B, d]``, such as :class:`~lightning_fed.metrics.TimmFeatures` for photographs.
-        classifier: for mode coverage, a module from images in [0, 1] to logits ``[B, classes]``; None: that of
+        every_n_epochs: number of epochs between measurements.
+        num: total number of generated samples over all ranks.
+        steps: number of sampling steps. None uses the module's default.
+        seed: random seed of the noise.
+        data: ``"train"``, the training set, as papers do, or ``"val"``, the (first) validation loader's dataset.
+        max_batches: maximum number of batches of real samples on each rank, spread evenly over the dataset; None for
+            all samples.
+        batch_size: batch size for real and generated samples. Which samples are generated depends on it, but not on the
+            number of ranks.
+        measures: metrics to compute, from ``"frechet_distance"``, ``"kid"``, ``"sliced_wasserstein"``, ``"mmd"``,
+            ``"precision_recall"``, ``"vendi"``, ``"memorized"`` and ``"mode_coverage"``; None for all available ones.
+        extractor: feature extractor. ``"pixels"``: samples as they are, in [-1, 1], not clamped. ``"digits"``:
+            :class:`~lightning_fed.metrics.DigitsFeatures`. Or a module from images in [0, 1] (clamped) to features
+            ``[B, d]``, such as :class:`~lightning_fed.metrics.TimmFeatures` for photographs.
+        classifier: for mode coverage, a module from images in [0, 1] to logits ``[B, classes]``. None uses that of
             ``"digits"`` features, or the modes of a mixture, if there is one of these.
-        scales: of classifier-free guidance, such as ``(1, 1.5, 2, 4)``: samples of each are compared too, and
-            ``fronts.png`` shows which are more real, more of their class, or more different. Each costs as much again.
-        prefix: of the logged names. Two callbacks need two.
-        directory: of the images; by default ``generative_metrics`` in the logger's directory, or in the Trainer's
-            ``default_root_dir`` if there is no logger.
-        plots: draw the images.
+        scales: classifier-free guidance scales to compare, such as ``(1, 1.5, 2, 4)``. ``fronts.png`` shows their
+            trade-off between fidelity, class accuracy and diversity. Each scale costs another measurement.
+        prefix: prefix of the logged metric names. Each instance needs its own.
+        directory: output directory for the plots; by default ``generative_metrics`` in the logger's directory, or in
+            the Trainer's ``default_root_dir`` if there is no logger.
+        plots: whether to save plots.
 
     Raises:
-        ValueError: if a setting is out of range or unknown; at the start of the fit, if the module is no diffusion
-            module, its samples cannot be guided as ``scales`` ask, or nothing tells modes, but their coverage is asked
-            for; at the first measurement, if an extractor gives no vectors, or there are too few samples.
+        ValueError: if an argument is out of range or unknown; at the start of the fit, if the module is not a diffusion
+            module, ``scales`` is set and it cannot be guided, or mode coverage is requested without a classifier or
+            mixture; at the first measurement, if an extractor gives no vectors, or there are too few samples.
     """
 
     def __init__(
@@ -153,7 +155,9 @@ class GenerativeMetrics(Callback):
         if measures is not None and (not measures or set(measures) - set(get_args(Measure))):
             raise ValueError(f"measures={measures}: choose one or more of {', '.join(get_args(Measure))}.")
         if num < 2 and "frechet_distance" in (measures or get_args(Measure)):
-            raise ValueError(f"num={num}: one sample has no covariance, by which 'frechet_distance' compares.")
+            raise ValueError(
+                f"num={num}: 'frechet_distance' cannot estimate a covariance from one sample. Set num to at least 2."
+            )
         self.every_n_epochs, self.num, self.steps, self.seed = every_n_epochs, num, steps, seed
         self.data, self.max_batches, self.batch_size = data, max_batches, batch_size
         self.measures = None if measures is None else tuple(measures)
@@ -194,8 +198,8 @@ class GenerativeMetrics(Callback):
         )
         if not known and "mode_coverage" in (self.measures or ()):
             raise ValueError(
-                "measures has 'mode_coverage', but nothing tells modes: pass classifier=, or train on a "
-                "GaussianMixtureDataModule."
+                "measures has 'mode_coverage', but samples cannot be assigned to modes: pass classifier=, or train "
+                "on a GaussianMixtureDataModule."
             )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -375,7 +379,10 @@ def evaluated(network: nn.Module, images: Tensor) -> Tensor:
     found = network.to(images.device).eval()(images.to(dtype))
     results = [*found.values()] if isinstance(found, Mapping) else [found]
     if len(results) != 1 or not isinstance(results[0], Tensor):
-        raise ValueError(f"{type(network).__name__} gives {type(found).__name__}: it must be one tensor, [batch, ...].")
+        raise ValueError(
+            f"{type(network).__name__} returned {type(found).__name__}, but must return one tensor of shape [batch, "
+            "...]."
+        )
     return results[0].float()
 
 

@@ -36,27 +36,27 @@ LIMIT = 1.3
 
 
 class SampleGrid(Callback):
-    """Draws samples with a fixed seed at the end of an epoch: a picture an epoch, of the same noise in each.
+    """Saves a grid of samples at the end of an epoch, generated from the same noise each time.
 
-    ``samples/epoch=0007.png`` is the picture after seven epochs: images in [-1, 1] in a square grid, row by row, or, of
-    points ``[2, 1, 1]``, a scatter plot in fixed axes, with the modes of a
-    :class:`~lightning_fed.data.GaussianMixtureDataModule` as crosses. Weights & Biases and TensorBoard get it too,
-    under ``prefix``. Training goes on bit by bit as without it. In a federation the consensus model is drawn from. Rank
-    zero draws. In ``fast_dev_run`` samples are drawn, and no picture.
+    ``samples/epoch=0007.png`` shows the samples after seven epochs: images in [-1, 1] in a square grid, row by row, or,
+    for points ``[2, 1, 1]``, a scatter plot in fixed axes, with the modes of a
+    :class:`~lightning_fed.data.GaussianMixtureDataModule` as crosses. Weights & Biases and TensorBoard also receive it,
+    under ``prefix``. Sampling does not affect training. Federated training samples from the global (consensus) model.
+    Only rank zero generates samples. ``fast_dev_run`` saves no image.
 
     Args:
-        every_n_epochs: draw after every so many epochs.
-        num: samples; None: 64 images, or 2,000 points.
-        steps: of the sampler; None for the module's own default.
-        seed: of the noise.
-        class_labels: for networks that know classes, taken in turn; None: all classes in turn.
-        prefix: under which loggers show the picture. Two callbacks need two.
-        directory: of the pictures; by default ``prefix`` in the logger's directory, or in the Trainer's
+        every_n_epochs: number of epochs between grids.
+        num: number of samples. None uses 64 images, or 2,000 points.
+        steps: number of sampling steps. None uses the module's default.
+        seed: random seed of the noise.
+        class_labels: labels to cycle through for a class-conditional network. None cycles through all classes.
+        prefix: name under which loggers show the grid. Each instance needs its own.
+        directory: output directory for the images; by default ``prefix`` in the logger's directory, or in the Trainer's
             ``default_root_dir`` if there is no logger.
 
     Raises:
-        ValueError: if a setting is out of range; at the start of the fit, if the module is no diffusion module, or
-            knows no such classes.
+        ValueError: if an argument is out of range; at the start of the fit, if the module is not a diffusion module, or
+            ``class_labels`` are invalid for it.
     """
 
     def __init__(
@@ -88,7 +88,10 @@ class SampleGrid(Callback):
         if self.class_labels is None:
             return
         if classes is None:
-            raise ValueError("class_labels were given, but the network knows no classes (num_class_embeds).")
+            raise ValueError(
+                "class_labels were given, but the network is not class-conditional. Remove them, or set "
+                "num_class_embeds."
+            )
         if not 0 <= min(self.class_labels) <= max(self.class_labels) < classes:
             raise ValueError(f"class_labels={self.class_labels} must be in 0 .. {classes - 1}.")
 

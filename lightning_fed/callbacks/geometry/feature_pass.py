@@ -288,9 +288,9 @@ class FeatureTap:
             feature = feature.flatten(2).mean(dim=2)
         if not isinstance(feature, Tensor) or feature.ndim != 2 or len(feature) != len(labels):
             raise ValueError(
-                f"layer {name!r} yields {described(feature)} for {len(labels)} labels, but a feature is a vector a "
-                f"sample, [{len(labels)}, d] (or feature maps [{len(labels)}, d, height, width], which are averaged): "
-                "name another layer, or pass pool=, a function from its output to vectors."
+                f"layer {name!r} yields {described(feature)} for {len(labels)} labels, but features must have shape "
+                f"[{len(labels)}, d] or [{len(labels)}, d, height, width]. Name another layer, or pass pool=, a "
+                "function that maps its output to one vector per sample."
             )
         return feature
 

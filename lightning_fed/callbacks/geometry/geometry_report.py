@@ -25,16 +25,17 @@ COLLAPSE = ("nc1", "nc2", "nc3", "nc4")
 
 
 class GeometryReport(Callback):
-    """Draws ``geometry.png`` when a fit has ended, from what the Trainer's monitors have measured.
+    """Plots the measurements of the Trainer's monitors in ``geometry.png`` after training.
 
     Panels are those of each :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`, for example
     :class:`~lightning_fed.callbacks.SharpnessMonitor`: the top eigenvalue, with the edge of stability; the trace, with
-    its standard error; the loss along the ascent direction at the first and at the last measurement. And NC1 to NC4, if
-    the Trainer has a :class:`~lightning_fed.callbacks.NeuralCollapseMonitor`. Of two monitors of a kind, the first is
-    drawn. Weights & Biases and TensorBoard get the image too. A resumed run draws its curves from the start.
+    its standard error; the loss along the ascent direction at the first and at the last measurement. NC1 to NC4 are
+    added if the Trainer has a :class:`~lightning_fed.callbacks.NeuralCollapseMonitor`. Only the first monitor of each
+    type is plotted. Weights & Biases and TensorBoard also receive the plot. A resumed run draws its curves from the
+    start.
 
     Args:
-        directory: of the image; by default ``geometry`` in the logger's directory, or in the Trainer's
+        directory: output directory for the plot; by default ``geometry`` in the logger's directory, or in the Trainer's
             ``default_root_dir`` if there is no logger.
 
     Raises:
@@ -49,8 +50,8 @@ class GeometryReport(Callback):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if not monitors_of(trainer):
             raise ValueError(
-                "GeometryReport draws what a SharpnessMonitor or another monitor of the loss measures, but the Trainer "
-                "has none: callbacks=[SharpnessMonitor(), GeometryReport()]."
+                "GeometryReport needs a SharpnessMonitor or another loss monitor, but the Trainer has none. Use "
+                "callbacks=[SharpnessMonitor(), GeometryReport()]."
             )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:

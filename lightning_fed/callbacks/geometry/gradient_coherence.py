@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 
 class GradientCoherence(LossMonitor):
-    """Measures how many samples a step along one sample's gradient helps, and which batch size its noise asks for.
+    """Measures the coherence of per-sample gradients and the gradient noise scale.
 
-    When, on which samples and under which strategies:
-    see :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`. The samples' gradients ``g_1 ... g_m`` are
-    computed one by one in evaluation mode. Logged are
+    For timing, sample selection and supported strategies, see
+    :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`. The samples' gradients ``g_1 ... g_m`` are
+    computed one by one in evaluation mode. Logged metrics:
 
     * ``coherence/m_coherence``: ``||sum_i g_i||^2 / sum_i ||g_i||^2`` (arXiv 2008.01217): m if all are equal, 1 if they
       are orthogonal, 0 if they cancel;
@@ -33,18 +33,19 @@ class GradientCoherence(LossMonitor):
       the bias of m samples (McCandlish et al. 2018, equation 2.9 and appendix A.1). Batches much smaller than that gain
       from more samples, larger ones hardly. Infinite where m samples cannot tell G from zero.
 
-    Near the end of training both say little: the sum of gradients is zero at a minimum, whatever the data.
+    Near the end of training both are uninformative: the sum of gradients is zero at a minimum, whatever the data.
 
     Args:
-        num_samples: m; a forward and a backward pass each.
-        every_n_epochs: measure after every so many epochs.
-        data: ``"train"``, or the (first) ``"val"`` loader's data set. It must tell its length.
-        loss: from the module and a batch (on its device) to a scalar; None: what ``training_step`` returns.
-        prefix: of the logged names. Two monitors need two.
+        num_samples: number of samples m. Each costs a forward and a backward pass.
+        every_n_epochs: number of epochs between measurements.
+        data: ``"train"`` for the training dataset, or ``"val"`` for that of the first validation loader. It must have a
+            length.
+        loss: function that maps the module and a batch (on its device) to a scalar loss. None uses ``training_step``.
+        prefix: prefix of the logged metric names. Each instance needs its own.
 
     Raises:
-        ValueError: if a setting is out of range; as ``LossMonitor`` does; at the first measurement, if the data cannot
-            be loaded by single samples.
+        ValueError: if an argument is out of range; in the cases listed for ``LossMonitor``; at the first measurement,
+            if the data cannot be loaded by single samples.
     """
 
     def __init__(
@@ -62,8 +63,8 @@ class GradientCoherence(LossMonitor):
         sizes = {extract_batch_size(batch) for batch in self.batches}
         if sizes != {1}:
             raise ValueError(
-                f"{type(self).__name__} needs gradients of single samples, but data={self.data!r} comes in batches of "
-                f"{max(sizes)}: an iterable data set cannot be loaded otherwise. Name the other loader in data=."
+                f"{type(self).__name__} needs per-sample gradients, but data={self.data!r} comes in batches of "
+                f"{max(sizes)} from an iterable dataset that cannot be rebatched. Select the other loader with data=."
             )
         parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         found = coherence(

@@ -23,29 +23,29 @@ QUANTILES = {"low": 0.1, "high": 0.9}
 class GradientWeightAlignment(ClassifierMonitor):
     """Measures the cosine between each sample's descent direction and the classifier's weight, ``cos(-grad_W l_i, W)``.
 
-    When, on which samples and under which strategies:
-    see :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`. Logged are ``alignment/mean`` over the
-    samples, and the quantiles ``alignment/low`` (0.1) and ``alignment/high`` (0.9). With wrong labels the mean falls
-    when the network begins to learn them by heart.
+    For timing, sample selection and supported strategies, see
+    :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`. Logged metrics: ``alignment/mean`` over the
+    samples, and the quantiles ``alignment/low`` (0.1) and ``alignment/high`` (0.9). With label noise the mean falls
+    when the network begins to memorize the noisy labels.
 
     The idea is gradient-weight alignment (GWA), whose score is ``mean / (excess kurtosis + 1.2)``. That has a pole at
     -1.2, the kurtosis of a uniform distribution, which cosines pass where part of the labels is wrong; so the plain
     mean is logged. The authors gather cosines from training steps; here all are those of one model in evaluation mode.
 
     Args:
-        head: dotted name of the classifier, a linear layer; None: the last layer with a weight matrix that runs in the
-            loss.
-        every_n_epochs: measure after every so many epochs.
-        num_batches: of the fixed batch; a forward pass each, and a backward pass through the loss alone.
-        batch_size: samples of each; None for the loader's.
-        data: ``"train"``, or the (first) ``"val"`` loader's data set.
-        loss: from the module and a batch (on its device) to a scalar, a mean over samples; None: what
-            ``training_step`` returns.
-        prefix: of the logged names. Two monitors need two.
+        head: dotted name of the classifier, a linear layer. None uses the last layer with a weight matrix that runs in
+            the loss.
+        every_n_epochs: number of epochs between measurements.
+        num_batches: number of fixed batches to measure on. Each costs a forward pass and a backward pass through the
+            loss alone.
+        batch_size: number of samples per batch. None uses the loader's batch size.
+        data: ``"train"`` for the training dataset, or ``"val"`` for that of the first validation loader.
+        loss: function that maps the module and a batch (on its device) to the mean loss. None uses ``training_step``.
+        prefix: prefix of the logged metric names. Each instance needs its own.
 
     Raises:
-        ValueError: if a setting is out of range; as ``LossMonitor`` does; at the start of the fit, if there is no layer
-            ``head``; at the first measurement, if the loss does not depend on it.
+        ValueError: if an argument is out of range; in the cases listed for ``LossMonitor``; at the start of the fit, if
+            there is no layer ``head``; at the first measurement, if the loss does not depend on it.
     """
 
     def __init__(

@@ -31,37 +31,37 @@ SIZES = {
 
 
 class HealthMonitor(ClassifierMonitor):
-    """Measures what grows before a network diverges, or before it stops to learn.
+    """Measures early signs of divergence and stalled training.
 
-    When, on which samples and under which strategies:
-    see :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`. Logged are
+    For timing, sample selection and supported strategies, see
+    :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`. Logged metrics:
 
-    * ``health/softmax_collapse``: the share of samples (or tokens) whose loss pulls no logit up any more, because in
-      the logits' dtype the softmax has rounded to 1 at the label (Prieto et al. 2025, arXiv 2501.04697). Between two
-      classes that takes a gap of 16.6 in float32, of 5.5 in bfloat16. It says something of losses with a softmax only,
-      and counts tokens that the loss ignores;
+    * ``health/softmax_collapse``: the fraction of samples (or tokens) whose loss no longer increases any logit, because
+      in the logits' dtype the softmax has rounded to 1 at the label (Prieto et al. 2025, arXiv 2501.04697). Between two
+      classes that takes a gap of 16.6 in float32, of 5.5 in bfloat16. It applies to losses with a softmax only, and
+      counts tokens that the loss ignores;
     * ``health/radial``: the cosine between ``-g`` and w, g the gradient and w all trainable weights: 1 if descent only
       scales the network up (naive loss minimization, likewise);
     * ``health/logit_norm``: the mean 2-norm of a sample's logits;
-    * ``health/attention_logit``, if the loss has attention: the largest number that goes into its softmax. Where it
-      grows without end, attention has one place left and training diverges; LayerNorm of queries and keys is the cure
+    * ``health/attention_logit``, if the loss has attention: the largest input to its softmax. If it grows without
+      bound, attention collapses to one position and training diverges; LayerNorm on queries and keys prevents this
       (Wortsman et al. 2023, arXiv 2309.14322);
-    * ``health/update_ratio``: ``||w_after - w|| / ||w||`` of the epoch's last step. Not in a federation, where each
-      client steps on its own.
+    * ``health/update_ratio``: ``||w_after - w|| / ||w||`` of the epoch's last step. Not in federated training, where
+      each client steps on its own.
 
     Args:
-        head: dotted name of the layer that yields the logits ``[..., classes]``; None: the last layer with a weight
+        head: dotted name of the layer that yields the logits ``[..., classes]``. None uses the last layer with a weight
             matrix that runs in the loss.
-        every_n_epochs: measure after every so many epochs.
-        num_batches: of the fixed batch; a forward and a backward pass each.
-        batch_size: samples of each; None for the loader's.
-        data: ``"train"``, or the (first) ``"val"`` loader's data set.
-        loss: from the module and a batch (on its device) to a scalar; None: what ``training_step`` returns.
-        prefix: of the logged names. Two monitors need two.
+        every_n_epochs: number of epochs between measurements.
+        num_batches: number of fixed batches to measure on. Each costs a forward and a backward pass.
+        batch_size: number of samples per batch. None uses the loader's batch size.
+        data: ``"train"`` for the training dataset, or ``"val"`` for that of the first validation loader.
+        loss: function that maps the module and a batch (on its device) to a scalar loss. None uses ``training_step``.
+        prefix: prefix of the logged metric names. Each instance needs its own.
 
     Raises:
-        ValueError: if a setting is out of range; as ``LossMonitor`` does; at the start of the fit, if there is no layer
-            ``head``; at the first measurement, if the loss does not depend on it.
+        ValueError: if an argument is out of range; in the cases listed for ``LossMonitor``; at the start of the fit, if
+            there is no layer ``head``; at the first measurement, if the loss does not depend on it.
     """
 
     def __init__(

@@ -25,35 +25,37 @@ POINTS, WIDTH = 500, 0.01
 
 
 class HessianSpectrum(LossMonitor):
-    """Measures how many directions are steep, and how much of the gradient lies along the steepest ones.
+    """Estimates the Hessian spectrum and the fraction of the gradient in its top eigenspace.
 
-    When, on which samples and under which strategies:
-    see :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`. With the eigenvalues of the Hessian of the
-    mean loss, logged are
+    For timing, sample selection and supported strategies, see
+    :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`. The logged metrics describe the eigenvalues of
+    the Hessian of the mean loss:
 
-    * ``spectrum/largest`` and ``spectrum/smallest`` (negative: the model is at no minimum);
+    * ``spectrum/largest`` and ``spectrum/smallest`` (negative: the model is not at a minimum);
     * ``spectrum/outliers``: an estimate of how many are above a tenth of the largest, the tail beside the bulk at zero,
       in trained classifiers about as many as classes; and its standard error ``spectrum/outliers_error``;
     * ``spectrum/gradient_in_top``: ``||P g||^2 / ||g||^2``, g the gradient of the same loss, P the projection on the
       eigenvectors of the ``top`` largest (Gur-Ari, Roberts, Dyer 2018). NaN if g is zero.
 
-    The picture shows the density at the first and at the last measurement.
+    The plot shows the density at the first and at the last measurement.
 
     Args:
-        top: eigenvectors that ``gradient_in_top`` counts: the number of classes.
-        steps: of Lanczos, a product with the Hessian each; memory for as many copies of the weights. Early in training,
-            where no eigenvalue stands alone, fewer overestimate ``gradient_in_top``.
-        probes: random vectors that the density is averaged over, at least 2. There are ``(probes + 1) steps`` products.
-        every_n_epochs: measure after every so many epochs.
-        num_batches: of the fixed batch; more than one evaluate each anew in every product.
-        batch_size: samples of each; None for the loader's.
-        data: ``"train"``, or the (first) ``"val"`` loader's data set.
-        mode: ``"eval"``, or ``"train"``: as modules train, with one fixed mask of dropout.
-        loss: from the module and a batch (on its device) to a scalar; None: what ``training_step`` returns.
-        prefix: of the logged names. Two monitors need two.
+        top: number of eigenvectors for ``gradient_in_top``, typically the number of classes.
+        steps: number of Lanczos steps. Each costs a Hessian-vector product and memory for a copy of the weights. Too
+            few steps overestimate ``gradient_in_top`` early in training, before the top eigenvalues separate.
+        probes: number of random vectors that the density is averaged over, at least 2. There are ``(probes + 1) steps``
+            products.
+        every_n_epochs: number of epochs between measurements.
+        num_batches: number of fixed batches to measure on. With more than one, each is re-evaluated in every
+            Hessian-vector product.
+        batch_size: number of samples per batch. None uses the loader's batch size.
+        data: ``"train"`` for the training dataset, or ``"val"`` for that of the first validation loader.
+        mode: ``"eval"`` for evaluation mode, or ``"train"`` for training mode with a fixed dropout mask.
+        loss: function that maps the module and a batch (on its device) to a scalar loss. None uses ``training_step``.
+        prefix: prefix of the logged metric names. Each instance needs its own.
 
     Raises:
-        ValueError: if a setting is out of range; and as ``LossMonitor`` does.
+        ValueError: if an argument is out of range; and in the cases listed for ``LossMonitor``.
     """
 
     def __init__(
@@ -73,11 +75,13 @@ class HessianSpectrum(LossMonitor):
         check_counts(top=top, steps=steps)
         check_counts(2, probes=probes)
         if top >= steps:
-            raise ValueError(f"top={top} must be less than steps={steps}, which find no more eigenvalues than that.")
+            raise ValueError(
+                f"top={top} must be less than steps={steps}, because each Lanczos step finds at most one eigenvalue."
+            )
         self.top, self.steps, self.probes = top, steps, probes
 
     def measure(self, trainer: Trainer, module: LightningModule, losses: list[Loss]) -> Measured:
-        """As profile, pairs of an eigenvalue and how many it stands for."""
+        """Measure the spectrum. The profile holds pairs of an eigenvalue and its estimated multiplicity."""
         hessian = Hessian(losses, module.parameters())
         seen = [lanczos(hessian, z, self.steps) for z in random_signs(hessian, self.probes, SEED)]
         largest = max(float(spectrum.eigenvalues[-1]) for spectrum in seen)
@@ -113,12 +117,12 @@ class HessianSpectrum(LossMonitor):
             axes.plot(x, near @ pairs[:, 1], color=colour, label=f"epoch {done}")
         axes.set_yscale("log")
         axes.set_ylim(bottom=0.1)
-        style(axes, "Number of Hessian eigenvalues near a value", "eigenvalue", legend=True)
+        style(axes, "Hessian eigenvalue density", "eigenvalue", legend=True)
 
     def _draw_gradient(self, axes: Axes) -> None:
         plot_line(axes, *zip(*self.curves["gradient_in_top"]))
         axes.set_ylim(0, 1)
-        style(axes, f"Share of the gradient along the top {self.top}")
+        style(axes, f"Gradient fraction in the top {self.top} eigenvectors")
 
 
 def share_above(spectrum: Spectrum, threshold: float) -> Tensor:

@@ -94,7 +94,7 @@ def leaves(layers: nn.Module) -> Iterator[nn.Module]:
     elif isinstance(layers, LINEAR + SAME + RISING + FADING):
         yield layers
     else:
-        raise TypeError(f"{type(layers).__name__} has no rule of interval arithmetic here")
+        raise TypeError(f"interval arithmetic is not implemented for {type(layers).__name__}")
 
 
 def magnitudes(layer: nn.Module) -> nn.Module:

@@ -22,31 +22,33 @@ if TYPE_CHECKING:
 
 
 class LocalLipschitz(LossMonitor):
-    """Measures the local Lipschitz constant of the network, from its inputs to its outputs, both in the largest number.
+    """Measures the local Lipschitz constant of the network, using the infinity norm on inputs and outputs.
 
-    When, on which samples and under which strategies:
-    see :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`. Of ``max_k sum_j |df_k / dx_j|`` in a box
-    around each sample are logged, as means over samples,
+    For timing, sample selection and supported strategies, see
+    :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`. It logs bounds on ``max_k sum_j |df_k / dx_j|``
+    in a box around each sample, averaged over samples:
 
     * ``lipschitz/lower``: the largest value at some points of the box;
-    * ``lipschitz/upper``: one that no point exceeds, by interval arithmetic. It is useful in small boxes only. It is
-      missing unless the network is an ``nn.Sequential`` of linear layers, convolutions, BatchNorm, average pooling,
-      dropout, and ReLU, LeakyReLU, tanh or sigmoid; then a message names the layer.
+    * ``lipschitz/upper``: an upper bound from interval arithmetic. It is useful in small boxes only. It is missing
+      unless the network is an ``nn.Sequential`` of linear layers, convolutions, BatchNorm, average pooling, dropout,
+      and ReLU, LeakyReLU, tanh or sigmoid; then a message names the layer.
 
     Args:
         epsilon: half the side of the box, in units of the inputs.
-        points: of each box; as many backward passes a batch as the network has outputs, for each.
-        network: dotted name of the network; None: the outermost module that gets what the first layer of the loss gets.
-        every_n_epochs: measure after every so many epochs.
-        num_batches: of the fixed batch.
-        batch_size: samples of each; None for the loader's.
-        data: ``"train"``, or the (first) ``"val"`` loader's data set.
-        loss: from the module and a batch (on its device) to a scalar; None: what ``training_step`` returns.
-        prefix: of the logged names. Two monitors need two.
+        points: number of points evaluated per box. Each costs one backward pass per batch and network output.
+        network: dotted name of the network. None uses the outermost module that receives the same input as the first
+            layer that runs in the loss.
+        every_n_epochs: number of epochs between measurements.
+        num_batches: number of fixed batches to measure on.
+        batch_size: number of samples per batch. None uses the loader's batch size.
+        data: ``"train"`` for the training dataset, or ``"val"`` for that of the first validation loader.
+        loss: function that maps the module and a batch (on its device) to a scalar loss. None uses ``training_step``.
+        prefix: prefix of the logged metric names. Each instance needs its own.
 
     Raises:
-        ValueError: if a setting is out of range; as ``LossMonitor`` does; at the start of the fit, if there is no layer
-            ``network``; at the first measurement, if it does not run in the loss, or its inputs are no real numbers.
+        ValueError: if an argument is out of range; in the cases listed for ``LossMonitor``; at the start of the fit, if
+            there is no layer ``network``; at the first measurement, if it does not run in the loss, or its inputs are
+            not floating point.
     """
 
     def __init__(
@@ -81,8 +83,8 @@ class LocalLipschitz(LossMonitor):
             network, x = network_in(loss, root)
             if not x.is_floating_point():
                 raise ValueError(
-                    f"network: the inputs of {type(network).__name__} are {x.dtype}, which cannot change by a little: "
-                    "name a later part of the network, for example the one behind the embedding."
+                    f"network: the inputs of {type(network).__name__} are {x.dtype}, which cannot be perturbed "
+                    "continuously: name a later part of the network, such as the layers after the embedding."
                 )
             lower.append(sampled_bound(network, x, self.epsilon, self.points))
             if self._has_upper:

@@ -55,8 +55,8 @@ class LossMonitor(Callback, ABC):
     """Measures on a fixed batch: samples drawn from the data by a fixed seed, the same in each measurement.
 
     Every rank computes all of it, so that the numbers do not depend on how many there are. (The ranks of an iterable
-    data set have batches of their own; the mean is logged.) Measured are the model at the start of the fit, that of
-    every ``every_n_epochs`` epochs, and the last one. Training goes on bit by bit as without it. In a federation the
+    data set have batches of their own; the mean is logged.) The model is measured at the start of the fit,
+    every ``every_n_epochs`` epochs, and at the end. Measuring does not affect training. In a federation the
     consensus model is measured, on samples of all clients. Under mixed precision the loss is evaluated without
     autocast, in the weights' float32. Not for strategies that split the module itself over ranks (FSDP).
 
@@ -64,15 +64,15 @@ class LossMonitor(Callback, ABC):
     ``save_on_train_epoch_end=True``. :class:`~lightning_fed.callbacks.GeometryReport` draws them.
 
     Args:
-        every_n_epochs: measure after every so many epochs.
-        num_batches: of the fixed batch.
-        batch_size: samples of each; None for the loader's.
+        every_n_epochs: number of epochs between measurements.
+        num_batches: number of fixed batches to measure on.
+        batch_size: number of samples per batch; None for the loader's.
         data: ``"train"``, or the (first) ``"val"`` loader's data set.
         mode: ``"eval"``, or ``"train"``: modules in the modes in which they train, with BatchNorm's batch statistics
             and one fixed mask of dropout.
         loss: from the module and a batch (on its device) to a scalar; None: what ``training_step`` returns. A module
             with manual optimization needs it.
-        prefix: of the logged names. Two monitors of a kind need two.
+        prefix: prefix of the logged metric names. Each instance needs its own.
 
     Raises:
         ValueError: if a setting is out of range; at the start of the fit, if the strategy splits modules or there is no

@@ -56,47 +56,47 @@ if TYPE_CHECKING:
 
 
 class NeuralCollapseMonitor(Callback):
-    """Measures NC1 to NC4 in a pass of its own over the training or validation set, and draws them at the end.
+    """Measures neural collapse (NC1 to NC4) in a separate pass over the data, and plots it after training.
 
-    The pass runs at the end of an epoch in evaluation mode: with dropout, BatchNorm's batch statistics, or features
-    gathered while weights move, one would measure something else, often tenfold. Training goes on bit by bit as without
-    it. In a federation the consensus model is measured, on the samples of all clients. Ranks share the samples, none is
-    counted twice. Not for strategies that split the module itself over ranks (FSDP).
+    The pass runs at the end of an epoch in evaluation mode, because dropout, batch statistics and changing weights
+    distort the metrics, often tenfold. It does not affect training. In federated training the consensus model is
+    measured, on the samples of all clients. Ranks split the samples without duplicates. Sharded strategies (FSDP) are
+    not supported.
 
     Logged for all loggers, and for ``ModelCheckpoint`` with ``save_on_train_epoch_end=True`` (and the same
-    ``every_n_epochs``): ``nc/nc1``, ``nc/nc1_trace``, ``nc/cdnv``,
-    ``nc/nc2`` (distance from the simplex ETF), ``nc/nc2_equinorm``, ``nc/nc2_equiangle``, ``nc/nc2_of``, ``nc/nc3``,
-    ``nc/nc3_etf``, ``nc/nc2_weight_etf`` and the like, ``nc/bias_residual``, ``nc/effective_rank``, ``nc/nc4``; for a
-    layer in ``layers``, ``nc/<layer>/nc1`` and so on, without what compares with the classifier's weight. See
-    :class:`~lightning_fed.metrics.NeuralCollapse`. A classifier without a weight ``[C, d]`` for these features has no
-    ``nc3``.
+    ``every_n_epochs``): ``nc/nc1``, ``nc/nc1_trace``, ``nc/cdnv``, ``nc/nc2`` (distance from the simplex ETF),
+    ``nc/nc2_equinorm``, ``nc/nc2_equiangle``, ``nc/nc2_of``, ``nc/nc3``, ``nc/nc3_etf``, ``nc/nc2_weight_etf`` and the
+    like, ``nc/bias_residual``, ``nc/effective_rank``, ``nc/nc4``; for a layer in ``layers``, ``nc/<layer>/nc1`` and so
+    on, without the metrics that need the classifier's weight. See :class:`~lightning_fed.metrics.NeuralCollapse`. A
+    classifier without a weight ``[C, d]`` for these features has no ``nc3``.
 
-    Drawn by rank zero when training ends: ``curves.png`` (measures over epochs), ``gram.png`` (cosines between class
+    When training ends, rank zero saves ``curves.png`` (measures over epochs), ``gram.png`` (cosines between class
     means), ``means.png`` (class means in a plane in which a simplex is a regular polygon) and, with ``layers``,
-    ``depth.png``. Weights & Biases and TensorBoard get the images too.
+    ``depth.png``. Weights & Biases and TensorBoard also receive the plots.
 
     Args:
-        head: dotted name of the classifier, for example ``"model.fc"``; None: the linear layer whose output the
+        head: dotted name of the classifier, for example ``"model.fc"``. None uses the linear layer whose output the
             module's ``forward`` returns.
-        layer: dotted name of a layer whose output is the feature; None: what goes into the head.
+        layer: dotted name of a layer whose output is the feature. None uses the input of the head.
         layers: names of further layers to follow collapse through depth.
-        every_n_epochs: measure after every so many epochs, and after the last one. A measurement takes two passes over
-            the data, which is more than half an epoch.
-        data: ``"train"``, or the (first) ``"val"`` loader's data set.
-        max_batches: of each rank, of samples spread evenly over the data set; None for all samples.
-        batch_size: of the pass; None for the loader's.
-        nearest_centre: measure NC4, which takes a second pass.
-        split_batch: from a batch to ``(inputs, labels)``, labels integer ``[B]``; None: its first two elements.
-        pool: from a layer's output to features ``[B, d]``; None: feature maps ``[B, d, H, W]`` are averaged over their
-            positions, and anything else but ``[B, d]`` is refused.
-        decays: see :class:`~lightning_fed.metrics.NeuralCollapse`.
-        prefix: of the logged names. Two monitors need two.
-        directory: of the images; by default ``neural_collapse`` in the logger's directory, or in the Trainer's
-            ``default_root_dir`` if there is no logger.
-        plots: draw images.
+        every_n_epochs: number of epochs between measurements. The last epoch is always measured. A measurement takes
+            two passes over the data, which is more than half an epoch.
+        data: ``"train"`` for the training dataset, or ``"val"`` for that of the first validation loader.
+        max_batches: maximum number of batches per rank, spread evenly over the dataset; None for all samples.
+        batch_size: batch size of the measurement. None uses the loader's batch size.
+        nearest_centre: whether to measure NC4, which takes a second pass.
+        split_batch: function from a batch to ``(inputs, labels)``, labels integer ``[B]``. None uses its first two
+            elements.
+        pool: function from a layer's output to features ``[B, d]``. If None, feature maps ``[B, d, H, W]`` are averaged
+            over their positions, and any other shape except ``[B, d]`` raises ``ValueError``.
+        decays: weight decays of the classifier and features; see :class:`~lightning_fed.metrics.NeuralCollapse`.
+        prefix: prefix of the logged metric names. Each instance needs its own.
+        directory: output directory for the plots; by default ``neural_collapse`` in the logger's directory, or in the
+            Trainer's ``default_root_dir`` if there is no logger.
+        plots: whether to save plots.
 
     Raises:
-        ValueError: if a setting is out of range; at the start of the fit, if there is no such layer; at the first
+        ValueError: if an argument is out of range; at the start of the fit, if there is no such layer; at the first
             measurement, if a layer yields no vectors.
     """
 

@@ -30,10 +30,10 @@ STANDARD_DEVIATIONS = 2
 Curves = dict[str, list[tuple[int, float]]]
 
 PANELS = (
-    ("NC1: variability within classes", ("nc1", "nc1_trace", "cdnv"), True),
-    ("NC2: class means against a simplex", ("nc2", "nc2_equinorm", "nc2_equiangle"), False),
-    ("NC3: classifier against class means", ("nc3", "nc3_etf", "nc2_weight_etf"), False),
-    ("NC4: not the nearest class mean", ("nc4",), False),
+    ("NC1: within-class variability", ("nc1", "nc1_trace", "cdnv"), True),
+    ("NC2: distance from a simplex ETF", ("nc2", "nc2_equinorm", "nc2_equiangle"), False),
+    ("NC3: classifier vs. class means", ("nc3", "nc3_etf", "nc2_weight_etf"), False),
+    ("NC4: nearest-mean disagreement", ("nc4",), False),
 )
 
 

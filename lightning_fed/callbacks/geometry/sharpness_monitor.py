@@ -24,10 +24,10 @@ MULTIPLES = range(11)
 
 
 class SharpnessMonitor(LossMonitor):
-    """Measures the top Hessian eigenvalue, the trace, and how the loss rises towards the worst point around the model.
+    """Measures the top Hessian eigenvalue, the Hessian trace and the loss increase under SAM's perturbation.
 
-    When, on which samples and under which strategies:
-    see :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`. Logged are
+    For timing, sample selection and supported strategies, see
+    :class:`~lightning_fed.callbacks.geometry.loss_monitor.LossMonitor`. Logged metrics:
 
     * ``sharpness/top_eigenvalue``: the largest (not: largest in magnitude) of the Hessian of the mean loss;
     * ``sharpness/trace``, and its standard error ``sharpness/trace_error``;
@@ -37,20 +37,20 @@ class SharpnessMonitor(LossMonitor):
       ``top_eigenvalue / threshold``, which is ``top_eigenvalue lr / 2`` for plain SGD: 1 is the edge of stability.
 
     Args:
-        every_n_epochs: measure after every so many epochs.
-        num_batches: of the fixed batch; more of them cost time, not memory.
-        batch_size: samples of each; None for the loader's.
-        data: ``"train"``, or the (first) ``"val"`` loader's data set.
-        rho: the radius of ``ascent_rise`` (SAM's default), and a tenth of the largest one in the picture.
-        iterations: of power iteration, at most.
-        tolerance: stop earlier if ``||H v - value v||`` is below this share of the value.
-        trace_samples: vectors of Hutchinson's estimate.
-        mode: ``"eval"``, or ``"train"``: as modules train, with one fixed mask of dropout.
-        loss: from the module and a batch (on its device) to a scalar; None: what ``training_step`` returns.
-        prefix: of the logged names. Two monitors need two.
+        every_n_epochs: number of epochs between measurements.
+        num_batches: number of fixed batches to measure on; more of them cost time, not memory.
+        batch_size: number of samples per batch. None uses the loader's batch size.
+        data: ``"train"`` for the training dataset, or ``"val"`` for that of the first validation loader.
+        rho: perturbation radius of ``ascent_rise``. The plot extends to ten times this radius.
+        iterations: maximum number of power iterations.
+        tolerance: power iteration stops early if ``||H v - value v||`` is below this fraction of the value.
+        trace_samples: number of random vectors for Hutchinson's trace estimate.
+        mode: ``"eval"`` for evaluation mode, or ``"train"`` for training mode with a fixed dropout mask.
+        loss: function that maps the module and a batch (on its device) to a scalar loss. None uses ``training_step``.
+        prefix: prefix of the logged metric names. Each instance needs its own.
 
     Raises:
-        ValueError: if a setting is out of range; and as ``LossMonitor`` does.
+        ValueError: if an argument is out of range; and in the cases listed for ``LossMonitor``.
     """
 
     def __init__(
@@ -72,10 +72,12 @@ class SharpnessMonitor(LossMonitor):
         check_counts(2, trace_samples=trace_samples)
         check_numbers(tolerance=tolerance)
         if not 0 < tolerance < 1:
-            raise ValueError(f"tolerance={tolerance} must be in (0, 1): a share of the eigenvalue.")
+            raise ValueError(f"tolerance={tolerance} must be in (0, 1): it is relative to the eigenvalue.")
         check_ball(rho)
         if rho == 0:
-            raise ValueError("rho=0 is no radius: the loss does not rise over no distance (SAM's default is 0.05).")
+            raise ValueError(
+                "rho=0 does not perturb the weights. Use a positive radius, such as SAM's default of 0.05."
+            )
         self.rho, self.iterations, self.tolerance, self.trace_samples = rho, iterations, tolerance, trace_samples
 
     @property
@@ -84,7 +86,7 @@ class SharpnessMonitor(LossMonitor):
         return [self.rho * multiple for multiple in MULTIPLES]
 
     def measure(self, trainer: Trainer, module: LightningModule, losses: list[Loss]) -> Measured:
-        """Curvature, and as profile the loss at each radius."""
+        """Measure the curvature. The profile holds the loss at each radius."""
         hessian = Hessian(losses, module.parameters())
         gradient = hessian.gradient()
         top = top_eigenvalue(hessian, self.iterations, self.tolerance, seed=SEED)

@@ -49,8 +49,8 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
 
     With Adam much of the effect is that of a larger learning rate: see ``docs/callbacks/grokfast.md`` before using it.
 
-    Logged every ``log_every_n_steps`` steps, not in a federation: ``grokfast/slow_ratio``, ``||lamb h|| / ||g||`` over
-    all parameters.
+    Logged every ``log_every_n_steps`` steps, not in federated training: ``grokfast/slow_ratio``, ``||lamb h|| / ||g||``
+    over all parameters.
 
     Args:
         filter: ``"ema"`` for an exponential moving average, or ``"ma"`` for a windowed moving average.

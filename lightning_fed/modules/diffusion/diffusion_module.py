@@ -55,8 +55,8 @@ def check_pixels(images: Tensor) -> None:
         raise ValueError(f"images are {images.dtype}: transform them to floating point, in [-1, 1].")
     if images.min() >= 0 or images.abs().max() > 1.5:
         rank_zero_warn(
-            f"images lie in [{images.min():.3g}, {images.max():.3g}]; diffusion models are trained, and diffusers "
-            "shows their samples, in [-1, 1]."
+            f"images lie in [{images.min():.3g}, {images.max():.3g}], but diffusion models expect values in [-1, 1]. "
+            "Rescale the images."
         )
 
 
@@ -85,17 +85,17 @@ class DiffusionModule(LightningModule):
     Random numbers of training come from torch's default generators, which differ between the ranks of a fit.
 
     Args:
-        denoiser: what is trained and sampled from.
-        ema_decay: of an exponential moving average of the denoiser, one update a step of its optimizer, from which
-            samples are drawn; None for no average. It warms up. A federation keeps none: its consensus model is one.
+        denoiser: the denoiser to train and sample from.
+        ema_decay: decay of the exponential moving average used for sampling, or None to disable it. The average warms
+            up and is updated once per optimizer step. Federated training uses the global (consensus) model instead.
 
     Attributes:
         is_one_step_generator: whether the denoiser makes images in one step, and so cannot be a teacher.
         can_be_compiled: whether ``torch.compile(module)`` can take the whole training step, not its network alone.
-        sampling_sigmas: levels of the new noise that further steps begin with, decreasing; solvers have none.
+        sampling_sigmas: decreasing noise levels of the second and later sampling steps; solvers have none.
         denoiser: the trained denoiser.
         average: its moving average, or None.
-        last_step: what monitors draw of the last training step, detached: ``sigma`` and ``loss``, ``[B]`` each, and
+        last_step: detached values of the last training step, for monitors: ``sigma`` and ``loss``, ``[B]`` each, and
             more where a subclass says so.
 
     Raises:
@@ -135,7 +135,7 @@ class DiffusionModule(LightningModule):
 
     @property
     def generator(self) -> EDMDenoiser:
-        """What samples are drawn from: the average if there is one that has begun, else the denoiser."""
+        """The model used for sampling: the moving average once it has been updated, else the denoiser."""
         if self.average is not None and self.average.n_averaged > 0:
             return self.average.module  # type: ignore[return-value]
         return self.denoiser
@@ -154,16 +154,16 @@ class DiffusionModule(LightningModule):
         shape: tuple[int, ...] | None = None,
         text: Condition | None = None,
     ) -> Tensor:
-        """Draw images, without a trace in the module or in the random numbers of training.
+        """Generate images without changing the module or the random state of training.
 
         Args:
-            num: images, B.
-            class_labels: integers ``[B]`` for a network that knows classes; by default they take turns.
-            steps: of the sampler; None for the module's own default.
-            seed: of the noise, which is drawn on the CPU; the same seed gives what the exported pipeline gives. None
+            num: number of images B.
+            class_labels: integers ``[B]`` for a class-conditional network; by default the classes are cycled.
+            steps: number of sampling steps; None for the module's own default.
+            seed: seed of the noise, drawn on the CPU. The exported pipeline gives the same images for it. None
                 draws one.
-            shape: of an image, for networks that do not tell.
-            text: for a network that reads text, the embeddings of B texts, as batches have them.
+            shape: image shape, if the network does not declare it.
+            text: for a text-conditional network, the embeddings of B texts, in the format of a batch.
 
         Returns:
             float32 ``[B, C, H, W]`` on the module's device, in the range of the data, not clamped.
@@ -199,11 +199,11 @@ class DiffusionModule(LightningModule):
         """From unit noise ``[B, C, H, W]`` to images.
 
         Args:
-            denoiser: to use, in evaluation mode.
+            denoiser: the denoiser to use, in evaluation mode.
             noise: standard normal.
-            condition: what the network is told of each image, or None.
-            steps: of the sampler; None for the default.
-            source: of further noise, on the CPU.
+            condition: class labels or text embeddings of the images, or None.
+            steps: number of sampling steps; None for the default.
+            source: random generator for further noise, on the CPU.
         """
 
     def _condition_to_sample(
@@ -214,10 +214,13 @@ class DiffusionModule(LightningModule):
             found = check_text(text, shapes, num, "the arguments of sample()")
             return {name: value.to(self.device) for name, value in found.items()}
         if text is not None:
-            raise ValueError("text was given, but the network reads none.")
+            raise ValueError("text was given, but the network is not text-conditional. Remove text.")
         if num_classes is None:
             if class_labels is not None:
-                raise ValueError("class_labels were given, but the network knows no classes (num_class_embeds).")
+                raise ValueError(
+                    "class_labels were given, but the network is not class-conditional. Remove them, or set "
+                    "num_class_embeds."
+                )
             return None
         labels = torch.arange(num) % num_classes if class_labels is None else torch.as_tensor(class_labels)
         largest = num_classes - 1 if no_class is None else no_class
@@ -231,9 +234,9 @@ class DiffusionModule(LightningModule):
         """A pipeline of plain diffusers that draws the same images from the same seed.
 
         Args:
-            average: of the averaged weights, if there are any, or of those that were trained last.
+            average: whether to export the averaged weights, if there are any, instead of the latest ones.
             base: for networks of latents or texts, a pipeline, its folder or its name on the hub, from which
-                autoencoder and text encoders are taken. What comes out is to be called with ``guidance_scale=1.0``.
+                autoencoder and text encoders are taken. Call the result with ``guidance_scale=1.0``.
 
         Raises:
             ValueError: if diffusers has no pipeline for this denoiser; the message names the setting.
@@ -251,7 +254,7 @@ class DiffusionModule(LightningModule):
     def pipeline_calls(self) -> PipelineCalls:
         """How :meth:`to_pipeline` is called to draw what :meth:`sample` draws, by the number of steps.
 
-        The first is the one that is meant, and the model card's example. By default there is one step.
+        The first is the recommended call and the model card's example. By default there is one step.
         """
         return {1: {"num_inference_steps": 1}}
 
@@ -279,7 +282,7 @@ class DiffusionModule(LightningModule):
     # ----------------------------------------------------------------------------------------------------- training
 
     def images_and_condition(self, batch: Batch) -> tuple[Tensor, Condition | None]:
-        """Images ``[B, C, H, W]``, with labels ``[B]`` if the network knows classes, and embeddings if it reads text.
+        """Images ``[B, C, H, W]``, with the labels ``[B]`` or text embeddings that the network needs.
 
         Raises:
             ValueError: if the images do not fit the network, or labels or text are absent.
@@ -292,8 +295,8 @@ class DiffusionModule(LightningModule):
         num_classes = self.denoiser.num_classes
         if num_classes is not None and told is None:
             raise ValueError(
-                f"the network knows {num_classes} classes, but batches have no labels: let the data give (images, "
-                "labels), or make the network without num_class_embeds (a DiT: with num_embeds_ada_norm=0)."
+                f"the network has {num_classes} classes, but batches have no labels. Return (images, labels) from the "
+                "dataset, or build the network without num_class_embeds (for a DiT, set num_embeds_ada_norm=0)."
             )
         if num_classes is not None:
             self._check_labels(told, len(images), num_classes)
@@ -306,7 +309,7 @@ class DiffusionModule(LightningModule):
 
     @contextmanager
     def same_noise(self, batch_idx: int) -> Iterator[None]:
-        """Inside, random numbers are those of this validation batch in every epoch; outside, as if none were drawn."""
+        """Use the same random numbers for this validation batch in every epoch, then restore the random state."""
         with torch.random.fork_rng([self.device] if self.device.type == "cuda" else []):
             torch.manual_seed(VALIDATION_SEED + batch_idx)
             yield
@@ -322,7 +325,8 @@ class DiffusionModule(LightningModule):
             torch._assert_async(are_known)
         elif not are_known:
             raise ValueError(
-                f"labels are in {labels.min()} .. {labels.max()}, but the network knows {num_classes} classes, from 0."
+                f"labels are in {labels.min()} .. {labels.max()}, but the network has {num_classes} classes, numbered "
+                "from 0. Correct the labels or the number of classes."
             )
 
     def _look(self, images: Tensor) -> None:
@@ -333,27 +337,30 @@ class DiffusionModule(LightningModule):
             raise ValueError(f"latents are {images.dtype}: they must be floating point.")
         elif (deviation := float(images.std())) > 3:
             raise ValueError(
-                f"images of {images.shape[1]} channels have a standard deviation of {deviation:.3g}, and networks are "
-                "for about 1: latents must be multiplied by the scaling_factor of their autoencoder, as encode_images "
-                "does."
+                f"images of {images.shape[1]} channels have a standard deviation of {deviation:.3g}, but the network "
+                "expects about 1: latents must be multiplied by the scaling_factor of their autoencoder, as "
+                "encode_images does."
             )
 
     def setup(self, stage: str) -> None:
         # Before a federation takes its copies: it would go on with the average of a run before it.
         if stage == "fit" and self.average is not None and self.is_federated:
             self.average.n_averaged.zero_()
-            rank_zero_info("ema_decay is not used: samples of a federation come from its consensus model.")
+            rank_zero_info("ema_decay is not used: federated training samples from the global (consensus) model.")
 
     def on_fit_start(self) -> None:
         if not self.can_be_compiled and getattr(self, "_compiler_ctx", None) is not None:
             raise ValueError(
-                f"torch.compile({type(self).__name__}) cannot take its whole training step: fit the module itself, "
-                "after module.denoiser.network.compile()."
+                f"torch.compile({type(self).__name__}) cannot compile this training step. Call "
+                "module.denoiser.network.compile() and fit the module itself."
             )
         if self.average is None or self.is_federated:
             return
         if next(self.average.parameters()).dtype in (torch.float16, torch.bfloat16):
-            rank_zero_warn("The average of weights in half precision hardly moves: use precision='bf16-mixed'.")
+            rank_zero_warn(
+                "The moving average of the weights loses most updates to rounding in half precision: use "
+                "precision='bf16-mixed'."
+            )
 
     def on_train_start(self) -> None:
         # Only now has a run that is resumed got its step.
@@ -364,7 +371,7 @@ class DiffusionModule(LightningModule):
 
     @property
     def is_federated(self) -> bool:
-        """Whether clients take turns in this module."""
+        """Whether the module is trained under a federated strategy."""
         return isinstance(self.trainer.strategy, FederatedStrategy)
 
     @property
@@ -393,7 +400,7 @@ class DiffusionModule(LightningModule):
         return super().load_from_checkpoint(source, map_location, hparams_file, strict, weights_only, **kwargs)
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Refuse weights that would mean something else here.
+        """Check that the checkpoint's denoiser settings match this module's.
 
         Raises:
             ValueError: naming the setting.
@@ -402,8 +409,8 @@ class DiffusionModule(LightningModule):
         for name in ("adapter", "parametrisation", "sigma_data"):
             if name in theirs and (value := ours[name]) != theirs[name]:
                 raise ValueError(
-                    f"the checkpoint's network has {name}={theirs[name]!r}, the one here {value!r}: make it like "
-                    f"that, or let {type(self).__name__}.load_from_checkpoint(path) make it."
+                    f"the checkpoint's network has {name}={theirs[name]!r}, but this network has {value!r}. Match the "
+                    f"checkpoint, or use {type(self).__name__}.load_from_checkpoint(path)."
                 )
 
     def _meaning(self) -> dict[str, Any]:

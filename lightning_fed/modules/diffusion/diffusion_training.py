@@ -35,40 +35,42 @@ class DiffusionTraining(DiffusionModule):
     rectified flow (Liu et al. 2022, arXiv 2209.03003), ``E[ mean ||v(x_t, t) - (eps - x)||^2 ]``. Logged:
     ``train/loss``, and ``val/loss`` with noise that is the same in every epoch.
 
-    Samples are drawn by Heun's method, which diffusers does not have for these models: the exported pipeline goes by
+    Samples are drawn by Heun's method, which diffusers does not have for these models: the exported pipeline uses
     Euler's, and draws the same images as this module with ``sampler="euler"``.
 
     Args:
         network: a diffusers model, its configuration (``{"_class_name": "UNet2DModel", ...}``), or a folder, hub name
             or checkpoint to start from; see :func:`~lightning_fed.modules.diffusion.load_denoiser`.
-        sigma_data: standard deviation of the data; None: that of what is loaded, or 0.5.
-        sigma_min: smallest noise level of sampling; None likewise, or 0.002.
-        sigma_max: largest; None likewise, or 80.
-        parametrisation: what the network predicts, see :class:`~lightning_fed.modules.diffusion.EDMDenoiser`. None: as
-            what is loaded, or ``"edm"``. ``"flow"`` is for a rectified flow. A teacher of consistency distillation that
-            is to be exported with several steps needs ``"consistency"``.
-        noise: the distribution of noise levels; None: EDM's ``LogNormal(-1.2, 1.2)``; for a rectified flow
-            ``LogNormal(0, 1)``, with which its time is logit-normal; for parametrisations of DDPM that with the mean
-            and deviation of its steps.
-        weighting: of the squared error.
-        lr: of Adam; 1e-3 for CIFAR-10 and 1e-4 for ImageNet-64 in EDM.
-        betas: of Adam.
-        warmup_steps: steps over which the learning rate rises from 0; the papers' 10 million images.
-        ema_decay: see :class:`DiffusionModule`; 0.9999 is a half-life of 6,900 steps.
-        sampling_steps: of the sampler, 18 in EDM for CIFAR-10.
-        sampler: ``"heun"``, of two evaluations a step but one at the last, or ``"euler"``, of one.
-        label_dropout: how often an image is shown without its label, 0.1 as a rule, so that the model can be guided.
-            The last of a U-Net's ``num_class_embeds`` then means no class. None: 0.1 for a DiT, which has a label of no
-            class from the start, and 0 for others.
-        noisy_data: whether the last entry of a batch tells the standard deviation ``[B]`` of the noise that each image
-            holds already, 0 for a clean one (Daras et al. 2024, arXiv 2411.02780). Noisy images then teach the larger
-            noise levels, and samples are clean, if some of the images are.
+        sigma_data: standard deviation of the data. None uses the loaded model's value, or 0.5.
+        sigma_min: smallest noise level of sampling. None uses the loaded model's value, or 0.002.
+        sigma_max: largest noise level. None uses the loaded model's value, or 80.
+        parametrisation: what the network predicts, see :class:`~lightning_fed.modules.diffusion.EDMDenoiser`. None uses
+            the loaded model's value, or ``"edm"``. ``"flow"`` is for a rectified flow. A teacher of consistency
+            distillation that is to be exported with several steps needs ``"consistency"``.
+        noise: the distribution of noise levels. None uses EDM's ``LogNormal(-1.2, 1.2)``; for a rectified flow
+            ``LogNormal(0, 1)``, with which its time is logit-normal; for parametrisations of DDPM a log-normal with the
+            mean and standard deviation of its steps.
+        weighting: weighting of the squared error by noise level.
+        lr: learning rate of Adam; 1e-3 for CIFAR-10 and 1e-4 for ImageNet-64 in EDM.
+        betas: beta coefficients of Adam.
+        warmup_steps: steps over which the learning rate rises from 0; the papers use 10 million images.
+        ema_decay: decay of the moving average of the weights; see :class:`DiffusionModule`; 0.9999 is a half-life of
+            6,900 steps.
+        sampling_steps: number of sampling steps, 18 in EDM for CIFAR-10.
+        sampler: ``"heun"`` (two network evaluations per step, except the last) or ``"euler"`` (one).
+        label_dropout: probability of dropping an image's label, typically 0.1, so that the model can be guided. The
+            last of a U-Net's ``num_class_embeds`` is then the null class. None uses 0.1 for a DiT, which always has a
+            null class, and 0 for others.
+        noisy_data: whether the last entry of a batch is the standard deviation ``[B]`` of the noise that each image
+            already contains, 0 for a clean one (Daras et al. 2024, arXiv 2411.02780). Noisy images then train the
+            larger noise levels, and samples are clean, if some of the images are.
         contrast: lambda of contrastive flow matching (Stoica et al. 2025, arXiv 2506.05350), 0.05 there; 0 for none.
-            For a rectified flow only. Guided samples are freed of its bias, by the mean of the images seen in training.
+            For a rectified flow only. Guided samples are corrected for its bias using the mean of the images seen in
+            training.
         augmented_dimensions: D of PFGM++, whose noise has heavier tails, 128 or 2,048 in its paper; None for normal
-            noise. What was trained so teaches no student and is not exported, since both begin with normal noise.
-        guidance: of sampling: ``{"name": "cfg", "scale": 2.0}``, or one of
-            :class:`~lightning_fed.modules.diffusion.Guidance`; None for none. What is guided is not exported.
+            noise. Such a model cannot be distilled or exported, since both require Gaussian noise.
+        guidance: guidance for sampling, such as ``{"name": "cfg", "scale": 2.0}``, or one of
+            :class:`~lightning_fed.modules.diffusion.Guidance`; None disables it. A guided model cannot be exported.
 
     Attributes:
         start: a :class:`~lightning_fed.modules.diffusion.GaussianStart`, with which samples are drawn in fewer
@@ -80,7 +82,7 @@ class DiffusionTraining(DiffusionModule):
         deviations ``[B]``) or (images, labels, deviations).
 
     Raises:
-        ValueError: if a setting is out of range or does not fit what is loaded.
+        ValueError: if an argument is out of range or conflicts with the loaded model.
     """
 
     mean_image: Tensor
@@ -135,10 +137,16 @@ class DiffusionTraining(DiffusionModule):
         self.sampling_steps, self.sampler = sampling_steps, sampler
         check_flags(noisy_data=noisy_data)
         if noisy_data and contrast:
-            raise ValueError("noisy_data with contrast: the velocity to a noisy image is not known. Leave one out.")
+            raise ValueError(
+                "noisy_data with contrast is not supported, because the target velocity of a noisy image is unknown. "
+                "Remove one of them."
+            )
         check_counts(**given(augmented_dimensions=augmented_dimensions))
         if noisy_data and augmented_dimensions:
-            raise ValueError("noisy_data with augmented_dimensions: images hold normal noise already. Leave one out.")
+            raise ValueError(
+                "noisy_data with augmented_dimensions is not supported, because the images already contain Gaussian "
+                "noise. Remove one of them."
+            )
         self.denoiser.augmented_dimensions = augmented_dimensions
         self.start: GaussianStart | None = None
         self.label_dropout, self.noisy_data = label_dropout, noisy_data
@@ -149,8 +157,8 @@ class DiffusionTraining(DiffusionModule):
             GuidedDenoiser(denoiser, self.guidance)  # refuses what cannot be guided
             if sampler == "heun" and self.guidance.new_memory() is not None:
                 raise ValueError(
-                    "guidance with momentum counts steps, and sampler='heun' has two evaluations in each: "
-                    "use sampler='euler'."
+                    "guidance with momentum requires one evaluation per step, but sampler='heun' takes two: use "
+                    "sampler='euler'."
                 )
         self.save_hyperparameters(ignore=["network", "noise", "weighting", "guidance"])
         self.remember(
@@ -183,7 +191,9 @@ class DiffusionTraining(DiffusionModule):
                 "matching is for velocities. Use parametrisation='flow', or contrast=0."
             )
         if self.denoiser.sample_shape is None:
-            raise ValueError(f"contrast={self.contrast} needs a network that tells its sample_size and in_channels.")
+            raise ValueError(
+                f"contrast={self.contrast} needs a network whose configuration has sample_size and in_channels."
+            )
         self.register_buffer("mean_image", torch.zeros(self.denoiser.sample_shape))
         self.register_buffer("batches_seen", torch.zeros((), dtype=torch.int64))
 
@@ -221,11 +231,11 @@ class DiffusionTraining(DiffusionModule):
 
         Args:
             images: ``[B, C, H, W]``.
-            sigma: deviation ``[B]`` of the noise that is added.
-            noise: of deviation 1, like images.
-            condition: what the network is told of each image.
-            denoiser: to judge; None: the trained one.
-            held: deviation ``[B]`` of the noise that images hold already; None for clean ones.
+            sigma: standard deviation ``[B]`` of the noise that is added.
+            noise: noise of unit variance, shaped like the images.
+            condition: class labels or text embeddings of the images.
+            denoiser: the denoiser to evaluate. None uses the trained one.
+            held: standard deviation ``[B]`` of the noise that images hold already; None for clean ones.
         """
         denoiser = denoiser or self.denoiser
         noisy = images + like_images(sigma, images) * noise
@@ -249,8 +259,8 @@ class DiffusionTraining(DiffusionModule):
         size = len(parts[0]) if parts else None
         if not isinstance(held, Tensor) or held.shape != (size,) or not held.is_floating_point():
             raise ValueError(
-                "noisy_data: the last entry of a batch must be the deviation of the noise in each image, floats [B]; 0 "
-                "for clean ones."
+                "noisy_data: the last entry of a batch must be the standard deviation of the noise in each image, as "
+                "floats [B], with 0 for clean images."
             )
         return parts, held
 
@@ -275,8 +285,8 @@ class DiffusionTraining(DiffusionModule):
             denoiser = GuidedDenoiser(denoiser, self.guidance).eval()
         if self.start is not None and condition is not None:
             raise ValueError(
-                "module.start takes all images for one normal distribution, and this network is told which images to "
-                "make: set module.start = None."
+                "module.start fits one Gaussian to all images and does not support conditional networks: set "
+                "module.start = None."
             )
         solve, noise = heun if self.sampler == "heun" else euler, self._noise(noise, source)
         return solve(denoiser, noise, condition, self.sampling_steps if steps is None else steps, self.start)
@@ -284,20 +294,22 @@ class DiffusionTraining(DiffusionModule):
     def to_export(self, average: bool) -> EDMDenoiser:
         if self.guidance is not None:
             raise ValueError(
-                f"guidance={self.guidance}: it is no part of a pipeline. Set module.guidance = None to export the "
-                "model that was trained; pipelines of texts are guided when they are called, by guidance_scale."
+                f"guidance={self.guidance} cannot be exported to a pipeline. Set module.guidance = None to export the "
+                "model. Text-to-image pipelines accept guidance_scale when called."
             )
         if (dimensions := self.denoiser.augmented_dimensions) is not None:
             raise ValueError(
-                f"augmented_dimensions={dimensions}: pipelines begin with normal noise, which this network does not "
-                "know. Draw images with module.sample()."
+                f"augmented_dimensions={dimensions}: pipelines start from Gaussian noise, which this network was not "
+                "trained on. Generate images with module.sample()."
             )
         if self.start is not None:
-            raise ValueError("module.start is no part of a pipeline, which begins with noise: set module.start = None.")
+            raise ValueError(
+                "module.start cannot be exported, because pipelines start from pure noise: set module.start = None."
+            )
         return super().to_export(average)
 
     def pipeline_calls(self) -> PipelineCalls:
-        """Of Euler's method, as many steps as the module's sampler makes evaluations."""
+        """The pipeline call with one Euler step per network evaluation of the module's sampler."""
         steps = self.sampling_steps if self.sampler == "euler" else 2 * self.sampling_steps - 1
         return {steps: {"num_inference_steps": steps}}
 

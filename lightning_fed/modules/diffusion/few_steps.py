@@ -47,8 +47,8 @@ class FewStepGenerator(DiffusionModule):
         further = (self.default_steps if steps is None else steps) - 1
         if not 0 <= further <= len(self.sampling_sigmas):
             raise ValueError(
-                f"steps={steps}, but sampling_sigmas={self.sampling_sigmas} are noise levels for 1 to "
-                f"{1 + len(self.sampling_sigmas)} steps: give one more level for each further step."
+                f"steps={steps}, but sampling_sigmas={self.sampling_sigmas} supports only 1 to "
+                f"{1 + len(self.sampling_sigmas)} steps. Add one noise level per additional step."
             )
         return consistency_steps(denoiser, noise, condition, self.sampling_sigmas[:further], source)
 
@@ -133,8 +133,8 @@ def levels_of_student(student: EDMDenoiser, steps: int | None, sigmas: Sequence[
         raise ValueError(f"sampling_steps={steps}, but {asked} are for {1 + len(levels)} steps: give one of the two.")
     if levels and not has_further_steps(student):
         raise ValueError(
-            f"{asked} with parametrisation={student.parametrisation!r}: diffusers knows students of several steps with "
-            "'consistency', 'flow' and those of DDPM only. Train the teacher with one of them."
+            f"{asked} with parametrisation={student.parametrisation!r}: diffusers supports multi-step students only "
+            "with the 'consistency', 'flow' and DDPM parametrisations. Train the teacher with one of them."
         )
     if counts_steps_only(student) and levels != even_levels(student, 1 + len(levels)):
         raise ValueError(

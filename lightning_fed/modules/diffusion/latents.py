@@ -20,19 +20,20 @@ from lightning_fed.modules.diffusion.diffusion_module import check_pixels
 
 @torch.no_grad()
 def encode_images(autoencoder: AutoencoderKL, images: Tensor) -> Tensor:
-    """``(z - shift_factor) scaling_factor`` with z drawn as the autoencoder says, by torch's default generator.
+    """Encode images as ``(z - shift_factor) scaling_factor``, sampling z with torch's default generator.
 
-    Of autoencoders that tell ``latents_mean`` and ``latents_std``, ``(z - latents_mean) scaling_factor / latents_std``.
+    For autoencoders with ``latents_mean`` and ``latents_std``, the result is
+    ``(z - latents_mean) scaling_factor / latents_std``.
 
     Args:
-        autoencoder: that of the pipeline which is to be trained or distilled.
+        autoencoder: autoencoder of the pipeline to train or distil.
         images: ``[B, C, H, W]`` in [-1, 1].
 
     Returns:
         ``[B, c, h, w]``, of variance near 1, in the precision of the images.
 
     Raises:
-        ValueError: if the autoencoder does not tell its ``scaling_factor``.
+        ValueError: if the autoencoder has no ``scaling_factor``.
     """
     scale, shift = (value.to(images) for value in _scale_and_shift(autoencoder))
     weights: Any = next(autoencoder.parameters())
@@ -41,7 +42,7 @@ def encode_images(autoencoder: AutoencoderKL, images: Tensor) -> Tensor:
 
 @torch.no_grad()
 def decode_latents(autoencoder: AutoencoderKL, latents: Tensor) -> Tensor:
-    """Images ``[B, C, H, W]`` of latents ``[B, c, h, w]``, such as a module samples.
+    """Decode latents ``[B, c, h, w]``, such as a module's samples, into images ``[B, C, H, W]``.
 
     Raises:
         ValueError: as :func:`encode_images`.
@@ -66,14 +67,14 @@ def _scale_and_shift(autoencoder: AutoencoderKL) -> tuple[Tensor, Tensor]:
 
 
 class LatentDataset(Dataset[tuple[Any, ...]]):
-    """The samples of another data set with latents for images, encoded anew whenever they are asked for.
+    """Wraps a dataset and encodes its images into latents on every access.
 
     Args:
-        samples: a data set of images ``[C, H, W]`` in [-1, 1], or of tuples that begin with one.
+        samples: a dataset of images ``[C, H, W]`` in [-1, 1], or of tuples that begin with one.
         autoencoder: see :func:`encode_images`.
 
     Raises:
-        ValueError: if they are something else, or the autoencoder does not tell its ``scaling_factor``.
+        ValueError: if the samples have another form, or the autoencoder has no ``scaling_factor``.
     """
 
     def __init__(self, samples: Dataset[Any], autoencoder: AutoencoderKL) -> None:
@@ -103,12 +104,12 @@ class LatentDataset(Dataset[tuple[Any, ...]]):
         """All samples, encoded once; its ``save`` writes them for ``TensorFileDataModule``.
 
         Raises:
-            ValueError: if more than one thing is known of each image.
+            ValueError: if a sample has more than one entry besides the image.
         """
         latents, *known = zip(*DataLoader(self, batch_size))
         if len(known) > 1:
             raise ValueError(
-                f"samples have {len(known)} entries beside the image, and one can be kept with its latents: encode "
-                "them while training, without cached()."
+                f"samples have {len(known)} entries besides the image, but only one can be cached with the latents. "
+                "Encode them during training, without cached()."
             )
         return TensorSamples(torch.cat(latents), joined(known[0]) if known else None)

@@ -70,13 +70,13 @@ def pipeline_of(denoiser: EDMDenoiser, base: Base | None = None, renoisings: int
         pipeline = diffusers.DDPMPipeline
         if denoiser.num_classes is not None:
             raise ValueError(
-                f"parametrisation={denoiser.parametrisation!r} with a network that knows classes: diffusers has a "
-                "pipeline of images for it without classes only. Sample from the module itself."
+                f"parametrisation={denoiser.parametrisation!r} with a class-conditional network has no diffusers "
+                "pipeline. Sample from the module itself."
             )
     if shape is None or (shape[1] != shape[2] and pipeline is not diffusers.DDPMPipeline):
         raise ValueError(
-            f"the network has sample_size={network_config(network)['sample_size']!r}: the pipeline of diffusers draws "
-            "squares of a known size. Make the network with such a sample_size, or sample from the module itself."
+            f"the network has sample_size={network_config(network)['sample_size']!r}, but the diffusers pipeline "
+            "needs a fixed square size. Set an integer sample_size, or sample from the module itself."
         )
     exported = _exported_network(denoiser)
     if shape[1] == shape[2]:
@@ -93,22 +93,28 @@ def _with_parts_of(base: Base, denoiser: EDMDenoiser, scheduler: Any) -> Any:
     name = type(denoiser.network).__name__
     if denoiser.parametrisation not in PIPELINES.get(name, ()):
         raise ValueError(
-            f"base={_short(base)} with a {name} of parametrisation={denoiser.parametrisation!r}: its pipeline can draw "
-            f"with {', '.join(map(repr, PIPELINES.get(name, ()))) or 'none'} only."
+            f"base={_short(base)} with a {name} of parametrisation={denoiser.parametrisation!r} cannot be exported. "
+            f"Parametrisations that its pipeline supports: {', '.join(map(repr, PIPELINES.get(name, ()))) or 'none'}."
         )
     try:
         loaded: Any = diffusers.DiffusionPipeline.from_pretrained(base) if isinstance(base, (str, Path)) else base
     except OSError as error:
-        raise ValueError(f"base={_short(base)} is no pipeline that can be loaded: {error}") from error
+        raise ValueError(f"base={_short(base)} cannot be loaded as a pipeline: {error}") from error
     slots = [slot for slot in ("unet", "transformer") if type(getattr(loaded, slot, None)).__name__ == name]
     if not slots:
-        raise ValueError(f"base={_short(base)} is a {type(loaded).__name__}, which has no {name}: take one that has.")
+        raise ValueError(
+            f"base={_short(base)} is a {type(loaded).__name__}, which has no {name}. Use a pipeline with this "
+            "component."
+        )
     theirs, ours = (
         {"in_channels": network_config(network)["in_channels"], **text_shapes(network)}
         for network in (getattr(loaded, slots[0]), denoiser.network)
     )
     if theirs != ours:
-        raise ValueError(f"base={_short(base)} is for networks that read {theirs}, not {ours}: take the teacher's.")
+        raise ValueError(
+            f"base={_short(base)} is for networks with the text embeddings {theirs}, not {ours}. Use the teacher's "
+            "pipeline."
+        )
     pipeline = copy.copy(loaded)
     pipeline.register_modules(**{slots[0]: _exported_network(denoiser), "scheduler": scheduler})
     return pipeline

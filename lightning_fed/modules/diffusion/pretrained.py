@@ -65,18 +65,18 @@ def load_denoiser(
         source: one of
 
             - a network, or an :class:`EDMDenoiser`, whose network is then used as it is;
-            - a module of this package, of whose ``generator`` a copy is taken;
+            - a module of this package, whose ``generator`` is copied;
             - the configuration of a diffusers model, with its ``_class_name``: a new network with random weights;
-            - a folder, or a name on the hub, of a diffusers pipeline, whose scheduler tells the noise levels and the
+            - a folder, or a name on the hub, of a diffusers pipeline, whose scheduler defines the noise levels and the
               parametrisation, or of a bare diffusers model, which does not;
             - a Lightning checkpoint (``.ckpt``) of a module of this package; its average, if it has one.
-        sigma_data: None: that of the source, or EDM's; likewise the others.
-        sigma_min: see there.
-        sigma_max: see there.
+        sigma_data: standard deviation of the data. None uses the source's value, or EDM's default.
+        sigma_min: smallest noise level, with the same fallback.
+        sigma_max: largest noise level, with the same fallback.
         parametrisation: see :class:`EDMDenoiser`.
         boundary: see :class:`EDMDenoiser`.
         betas: DDPM's schedule of the teacher, which a bare network takes over; None without one.
-        setting: that the source was given as, for errors.
+        setting: name of the argument that supplied ``source``, for error messages.
         kind: the class of the denoiser.
 
     Raises:
@@ -103,7 +103,7 @@ def load_denoiser(
     for name, value in given.items():
         if value is not None and name in known and value != known[name]:
             raise ValueError(
-                f"{name}={value!r}, but {_name(source)} was trained with {known[name]!r}: set it so, or start "
+                f"{name}={value!r}, but {_name(source)} was trained with {known[name]!r}. Use that value, or start "
                 "from another model."
             )
         settings[name] = known.get(name, defaults[name]) if value is None else value
@@ -114,12 +114,12 @@ def _check_bare(network: nn.Module, setting: str) -> None:
     """Do not take a trained network for one of EDM in silence; those of latents hardly ever are, and are refused."""
     if origin := network_config(network).get("_name_or_path"):
         what = (
-            f"{setting} is the bare {type(network).__name__} of {str(origin)!r}, which does not tell what it predicts: "
-            f"name its whole pipeline, or pass {setting}=load_denoiser(..., parametrisation=...)."
+            f"{setting} is the bare {type(network).__name__} of {str(origin)!r}, which does not record its prediction "
+            f"type: name its whole pipeline, or pass {setting}=load_denoiser(..., parametrisation=...)."
         )
         if type(network).__name__ in PIPELINES:
             raise ValueError(what)
-        rank_zero_warn(f"{what} It is taken for {DEFAULTS['parametrisation']!r}.")
+        rank_zero_warn(f"{what} Assuming {DEFAULTS['parametrisation']!r}.")
 
 
 def _follow_schedule(network: nn.Module, betas: Betas, setting: str, is_bare: bool) -> None:
@@ -152,8 +152,8 @@ def _as_scheduled(levels: Mapping[str, float], given: Mapping[str, Any]) -> dict
     for name, level in levels.items():
         if given[name] is not None and not math.isclose(given[name], level, rel_tol=1e-3):
             raise ValueError(
-                f"{name}={given[name]!r}, but the network is told steps of DDPM's schedule, which has "
-                f"{name}={level:.6g}: set it so, or leave it out."
+                f"{name}={given[name]!r}, but the network uses DDPM's schedule, which has {name}={level:.6g}. Use "
+                "that value, or omit the argument."
             )
     return {name: level for name, level in levels.items() if given[name] is not None}
 
@@ -241,7 +241,7 @@ def _from_diffusers(source: str, setting: str) -> tuple[nn.Module, dict[str, Any
     """Of a pipeline only the network is loaded, after a look at the scheduler: the others may be large."""
     if Path(source).is_dir() and not any(Path(source, name).is_file() for name in ("model_index.json", "config.json")):
         raise ValueError(
-            f"{setting}={source!r} is no folder of diffusers: it has neither model_index.json (a pipeline) nor "
+            f"{setting}={source!r} is not a diffusers folder: it has neither model_index.json (a pipeline) nor "
             "config.json (a model)."
         )
     # A name on the hub is "model" or "owner/model".
@@ -294,7 +294,7 @@ def _pretrained(source: str, class_name: Any, setting: str, part: str | None = N
     model = _model_class(class_name)
     if model is None:
         raise ValueError(
-            f"{setting}={source!r} is a {class_name}, which is no model of diffusers {diffusers.__version__}."
+            f"{setting}={source!r} is a {class_name}, which is not a model class in diffusers {diffusers.__version__}."
         )
     subfolder = _subfolder(source, part, model) if part else None
     where = f"its folder {subfolder!r}" if subfolder else "it"
@@ -322,14 +322,13 @@ def _from_checkpoint(path: Path, setting: str) -> tuple[nn.Module, dict[str, Any
     prefix = AVERAGE if int(state.get("average.n_averaged", 0)) else TRAINED
     if checkpoint.get(CLASS_KEY) == "MeanFlow":
         raise ValueError(
-            f"{setting}={str(path)!r} holds a mean flow, whose network is told two times: only another MeanFlow can go "
-            "on from it."
+            f"{setting}={str(path)!r} holds a mean flow, whose network takes two time inputs. Load it with MeanFlow."
         )
     weights = {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
     if not weights or settings.get("network") is None or not DEFAULTS.keys() <= settings.keys():
         raise ValueError(
-            f"{setting}={str(path)!r} is no checkpoint of a diffusion module with a diffusers network: train one with "
-            "DiffusionTraining, or pass the network itself."
+            f"{setting}={str(path)!r} is not a checkpoint of a diffusion module with a diffusers network: train one "
+            "with DiffusionTraining, or pass the network itself."
         )
     network = _from_config(settings["network"], setting)
     network.load_state_dict(weights)
@@ -375,7 +374,7 @@ def read_checkpoint(path: str | Path, setting: str) -> dict[str, Any]:
             f"{setting}={str(path)!r} cannot be loaded as a checkpoint of plain values: {first_line(error)}"
         ) from error
     if not isinstance(checkpoint, dict) or "state_dict" not in checkpoint:
-        raise ValueError(f"{setting}={str(path)!r} is no checkpoint of Lightning: it has no state_dict.")
+        raise ValueError(f"{setting}={str(path)!r} is not a Lightning checkpoint: it has no state_dict.")
     return upgrade_checkpoint(checkpoint, path)
 
 

@@ -39,7 +39,7 @@ def noise_of(scheduler: Any) -> dict[str, Any]:
     config, name = scheduler.config, type(scheduler).__name__
     prediction = config.get("prediction_type", "epsilon")
     if "original_inference_steps" in config and config.get("timestep_scaling") != NO_BOUNDARY:
-        raise ValueError(f"{name} is for generators of a few steps, which were distilled already: take their teacher.")
+        raise ValueError(f"{name} is for few-step generators, which are already distilled. Use their teacher instead.")
     if "beta_schedule" in config and name not in SCHEDULERS:
         if prediction not in DDPM:
             raise ValueError(f"{name} has prediction_type={prediction!r}: it must be one of {', '.join(DDPM)}.")
@@ -52,10 +52,12 @@ def noise_of(scheduler: Any) -> dict[str, Any]:
                 "'scaled_linear' in 1,000 steps."
             )
         if (told := config.get("timestep_type", "discrete")) != "discrete":
-            raise ValueError(f"{name} has timestep_type={told!r}: networks are told one of 1,000 steps, 'discrete'.")
+            raise ValueError(f"{name} has timestep_type={told!r}: only 'discrete' is supported.")
         return {"parametrisation": prediction, **({} if betas == Betas() else {BETAS_KEY: list(betas)})}
     if name not in SCHEDULERS:
-        raise ValueError(f"{name} is for no denoiser: it must be of DDPM's kind, or one of {', '.join(SCHEDULERS)}.")
+        raise ValueError(
+            f"{name} is not a supported scheduler. Use a DDPM-style scheduler or one of {', '.join(SCHEDULERS)}."
+        )
     if prediction != "epsilon":
         raise ValueError(f"{name} has prediction_type={prediction!r}: only 'epsilon' can be used with it.")
     if SCHEDULERS[name] == "flow" and config["num_train_timesteps"] != 1000:
@@ -115,6 +117,7 @@ def scheduler_of(denoiser: EDMDenoiser, renoisings: int = 0) -> Any:
             return schedulers.LCMScheduler(**ddpm, original_inference_steps=1000, timestep_scaling=NO_BOUNDARY)
         return schedulers.DPMSolverMultistepScheduler(**ddpm, solver_order=1, timestep_spacing="linspace")
     raise ValueError(
-        f"parametrisation={name!r} with boundary={denoiser.boundary}: diffusers has no scheduler for it. Consistency "
-        "models need parametrisation='consistency', other denoisers any but that and 'trigflow', from the start."
+        f"parametrisation={name!r} with boundary={denoiser.boundary}: diffusers has no scheduler for it. Train "
+        "consistency models with parametrisation='consistency', and other denoisers with any parametrisation except "
+        "'consistency' and 'trigflow'."
     )

@@ -71,16 +71,16 @@ def find_blocks(network: nn.Module, names: Sequence[str] | None, input_shape: Se
     for name in names:
         if name not in modules or not name:
             near = difflib.get_close_matches(str(name), list(modules), n=3, cutoff=0.0)
-            raise ValueError(f"blocks: {type(network).__name__} has no module {name!r}. Near it are {near}.")
+            raise ValueError(f"blocks: {type(network).__name__} has no module {name!r}. The closest names are {near}.")
     if len(names) < 2:
         raise ValueError(
-            f"blocks={list(names)} are too few in {type(network).__name__} to learn apart: name two or more of its "
-            "modules. They are found by themselves in an nn.Sequential of modules with weights, and in timm's models "
-            "with feature_info."
+            f"blocks={list(names)} are too few in {type(network).__name__} for local learning: name two or more of "
+            "its modules. Blocks are detected automatically in an nn.Sequential of modules with weights and in timm "
+            "models with feature_info."
         )
     if getattr(network, "output_fmt", "NCHW") == "NHWC":
         name = type(network).__name__
-        raise ValueError(f"{name} has its channels last, which auxiliary networks do not read: use another network.")
+        raise ValueError(f"{name} has its channels last, which auxiliary networks do not support: use another network.")
     return tried(network, names, input_shape)
 
 
@@ -113,7 +113,7 @@ def tried(network: nn.Module, names: Sequence[str], input_shape: Sequence[int]) 
         trial(torch.zeros(1, *input_shape, device=next(trial.parameters()).device))
     except RuntimeError as error:
         name = type(network).__name__
-        raise ValueError(f"input_shape={list(input_shape)} is none that {name} can take: {error}") from error
+        raise ValueError(f"input_shape={list(input_shape)} is not a valid input shape for {name}: {error}") from error
     called = [block.name for block in found]
     if called != list(names):
         raise ValueError(

@@ -15,14 +15,14 @@ from lightning_fed.modules.image_classifier import Batch, ImageClassifier
 class ForwardGradient(ImageClassifier):
     """An image classifier that steps along ``(dL/dv) v``, v a random direction in the space of its P weights.
 
-    One pass forward yields the loss and its slope dL/dv (``torch.func.jvp``); nothing is stored for a way back. In the
-    mean over v that is the gradient, but the square of one draw is ``P + 2`` times as large, nearly all of it noise. So
-    the learning rate must be smaller the larger the network is, which is why nobody trains like this: it is here to be
-    looked at, beside :class:`~lightning_fed.modules.LocalLearning`.
+    One forward pass yields the loss and its directional derivative (``torch.func.jvp``) without storing activations.
+    The estimate is unbiased, but its expected squared norm is ``P + 2`` times that of the gradient, so larger networks
+    need smaller learning rates. It serves as a baseline for :class:`~lightning_fed.modules.LocalLearning`, not for
+    practical training.
 
     Args:
-        directions: over how many v a step is averaged; a pass forward each.
-        **classifier: see :class:`~lightning_fed.modules.ImageClassifier`.
+        directions: number of random directions averaged per step. Each costs a forward pass.
+        **classifier: keyword arguments for :class:`~lightning_fed.modules.ImageClassifier`.
     """
 
     def __init__(self, directions: int = 1, **classifier: Any) -> None:

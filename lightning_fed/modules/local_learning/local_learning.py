@@ -22,35 +22,35 @@ from lightning_fed.modules.local_learning.reconstruction import Target, reconstr
 class LocalLearning(ImageClassifier):
     """An image classifier without backpropagation from block to block.
 
-    Block k maps what it gets, without a gradient, to ``h_k``, and learns from ``loss(auxiliary_k(h_k), labels)``; the
-    last one learns from the network's own logits. Auxiliary networks are for training only: validation and prediction
-    use the network alone.
+    Block k maps its detached input to ``h_k``, and learns from ``loss(auxiliary_k(h_k), labels)``; the last one learns
+    from the network's own logits. Auxiliary networks are for training only: validation and prediction use the network
+    alone.
 
-    There are two ways to take these gradients, which end at the same weights to the bit. With ``backward_each=False``
-    the sum of the losses is backpropagated as usual, which works with all that Lightning does around an optimizer
-    step, and takes *more* memory than backpropagation. With ``True`` each block backpropagates as soon as it has its
-    loss, and forgets what it has stored: that is the gain in memory. It is manual optimization, so no gradient
-    clipping, no accumulation and no ``SharpnessAware``; under DDP it is refused.
+    The two backward modes give bitwise identical weights. With ``backward_each=False`` the sum of the losses is
+    backpropagated as usual, which works with all that Lightning does around an optimizer step, and takes *more* memory
+    than backpropagation. With ``True`` each block backpropagates as soon as it has its loss, and frees its activations,
+    which saves memory. This mode uses manual optimization and does not support gradient clipping, accumulation,
+    ``SharpnessAware`` or DDP.
 
     Args:
-        blocks: names of the network's blocks, in order, as in ``network.named_modules()``. What comes before the first
-            belongs to it, what comes after the last (the classifier) to that one. None finds them in timm's models with
+        blocks: names of the network's blocks, in order, as in ``network.named_modules()``. Earlier layers join the
+            first block, and later ones (the classifier) join the last. None finds them in timm's models with
             ``feature_info`` and in an ``nn.Sequential``.
-        auxiliary: ``"pool"``, a linear classifier on the mean over places; ``"augmented"``, copies of some of the
-            following blocks before it (AugLocal, Ma et al., ICLR 2024); ``"momentum"``, two copies of the next block
-            (MAN, Su et al., ECCV 2024).
-        input_shape: of one image, ``[channels, height, width]``.
-        backward_each: see above.
-        depth: of ``"augmented"``: how many blocks the first auxiliary network has; later ones have fewer.
-        momentum_of_copy: of ``"momentum"``: the share of the past in the copy that follows; 0.995 is the authors'.
-        reconstruct: what a decoder must be able to tell from each ``h_k``, too, as a further part of its loss: the
-            ``"image"`` (like InfoPro, Wang et al., ICLR 2021, and MAN), or the ``"input"`` of the block, which suits
-            transformers. None: nothing.
-        reconstruction_weight: of the mean squared error in the first block's loss; it falls linearly with k.
-        **classifier: see :class:`~lightning_fed.modules.ImageClassifier`.
+        auxiliary: ``"pool"``, a linear classifier on the spatial mean; ``"augmented"``, copies of some of the following
+            blocks before it (AugLocal, Ma et al., ICLR 2024); ``"momentum"``, two copies of the next block (MAN, Su et
+            al., ECCV 2024).
+        input_shape: shape of one image, ``[channels, height, width]``.
+        backward_each: whether to backpropagate after each block to save memory.
+        depth: for ``"augmented"``: how many blocks the first auxiliary network has; later ones have fewer.
+        momentum_of_copy: for ``"momentum"``: decay of the moving-average copy. The authors use 0.995.
+        reconstruct: target that a decoder reconstructs from each ``h_k`` as an additional loss: the ``"image"`` (like
+            InfoPro, Wang et al., ICLR 2021, and MAN), or the ``"input"`` of the block, which suits transformers. None
+            disables it.
+        reconstruction_weight: weight of the mean squared error in the first block's loss; it falls linearly with k.
+        **classifier: keyword arguments for :class:`~lightning_fed.modules.ImageClassifier`.
 
     Raises:
-        ValueError: if a setting is out of range, or blocks cannot be found.
+        ValueError: if an argument is out of range, or blocks cannot be found.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class LocalLearning(ImageClassifier):
         for size in input_shape:
             check_counts(input_shape=size)
         if len(input_shape) != 3:
-            raise ValueError(f"input_shape={input_shape} must be that of an image, (channels, height, width).")
+            raise ValueError(f"input_shape={input_shape} must be an image shape, (channels, height, width).")
         found = find_blocks(self.model, blocks, input_shape)
         self.block_names = [block.name for block in found]
         num_classes = self.hparams["num_classes"]
@@ -92,7 +92,7 @@ class LocalLearning(ImageClassifier):
     def on_train_start(self) -> None:
         if not self.automatic_optimization and isinstance(self.trainer.model, DistributedDataParallel):
             raise ValueError(
-                "backward_each=True under DDP, which waits for one backward pass a step, not one a block: set "
+                "backward_each=True under DDP is not supported, because DDP expects one backward pass per step: set "
                 "backward_each=False, or use one device."
             )
 

@@ -17,17 +17,16 @@ from lightning_fed.modules.losses.logits import checked_logits
 def balanced_softmax(logits: Tensor, target: Tensor, class_counts: Tensor) -> Tensor:
     """``-log(n_y exp(z_y) / sum_k n_k exp(z_k))``, the mean over samples (equation 3 of the paper).
 
-    Frequent classes get their head start from the counts, not from the logits, so that ``argmax z`` decides as if all
-    classes were equally frequent.
+    The counts account for the class prior, so that ``argmax z`` decides as if all classes were equally frequent.
 
     Args:
         logits: z ``[B, C]`` float.
         target: ``[B]`` integer.
-        class_counts: n ``[C]``, training samples of each class; any multiple of them is the same. A class without
-            samples has probability 0, and its logits no gradient.
+        class_counts: n ``[C]``, training samples of each class; only their ratios matter. A class without samples has
+            probability 0, and its logits no gradient.
 
     Raises:
-        ValueError: if logits and target do not fit each other.
+        ValueError: if logits and target are incompatible.
     """
     logits = checked_logits(logits, target)
     return F.cross_entropy(logits + class_counts.to(logits.dtype).log(), target)
@@ -36,12 +35,12 @@ def balanced_softmax(logits: Tensor, target: Tensor, class_counts: Tensor) -> Te
 class BalancedSoftmax(nn.Module):
     """:func:`balanced_softmax` that counts the labels it is given; plain cross-entropy in evaluation mode.
 
-    The counts include the present batch. They are right after a few batches, also where a sampler changes the
-    frequencies, and are part of checkpoints. In a federation each client counts its own labels, and the counts stay
-    there.
+    The counts include the present batch. They are accurate after a few batches, also where a sampler changes the
+    frequencies, and are part of checkpoints. In federated training each client counts its own labels, and the counts
+    are never sent.
 
     Args:
-        num_classes: C.
+        num_classes: number of classes C.
 
     Attributes:
         class_counts: ``[C]`` integer.
@@ -50,7 +49,7 @@ class BalancedSoftmax(nn.Module):
         logits ``[B, C]`` float, target ``[B]`` integer; loss: a scalar.
 
     Raises:
-        ValueError: if ``num_classes`` is below 2, or logits and target do not fit each other.
+        ValueError: if ``num_classes`` is below 2, or logits and target are incompatible.
     """
 
     class_counts: Tensor

@@ -16,18 +16,18 @@ class ClassNormalizedLoss(nn.Module):
     """Cross-entropy whose gradient is the mean over classes of ``g_c / |g_c|``, g_c that of the samples of class c.
 
     The gradient of a frequent class can point against that of a rare one, which then gets worse before it gets better.
-    Here both have the length 1. The gradient does not shrink near a minimum, so let the learning rate fall. Its value
-    is plain cross-entropy. It costs one more backward pass for each class in a batch.
+    Here both have unit norm. The gradient does not shrink near a minimum, so let the learning rate fall. Its value is
+    plain cross-entropy. It costs one more backward pass for each class in a batch.
 
-    Classes without a sample in the batch have no vote; in small batches that favours the frequent ones, so draw classes
-    alike. Micro-batches under ``accumulate_grad_batches``, and ranks, vote each for themselves. With fp16 small
-    gradients vanish before they are normalized: use bf16.
+    Classes without a sample in the batch do not contribute; in small batches that favours the frequent ones, so use a
+    balanced sampler. Micro-batches under ``accumulate_grad_batches``, and ranks, are normalized separately. With fp16
+    small gradients vanish before they are normalized: use bf16.
 
     Shapes:
         logits ``[B, C]`` float, target ``[B]`` integer, and the parameters that are trained; loss: a scalar.
 
     Raises:
-        ValueError: if logits and target do not fit each other.
+        ValueError: if logits and target are incompatible.
     """
 
     def forward(self, logits: Tensor, target: Tensor, parameters: Iterable[nn.Parameter]) -> Tensor:

@@ -36,7 +36,8 @@ class DomainAlignment(nn.Module):
     | ``"hessian_diagonal"`` | the same of the diagonal of ``H_e`` |
 
     Fishr (Rame, Dancette, Cord, ICML 2022): the authors' code smooths v over steps, and its correction multiplies v by
-    up to 20. Here the batch counts alone, so that their weight of 1,000 corresponds to one up to 400 times as large.
+    up to 20. Here only the current batch is used, so that their weight of 1,000 corresponds to one up to 400 times as
+    large.
 
     Fish (Shi et al., ICLR 2022, "Gradient Matching for Domain Generalization"): its objective, for the classifier.
     Their algorithm approximates it for all layers, by steps on one domain after the other.
@@ -45,18 +46,18 @@ class DomainAlignment(nn.Module):
     the first of them to one of the Hessian. They estimate the diagonal by random vectors; here it is exact.
 
     Domains without a sample in the batch do not count; with fewer than two the penalty is 0. Under DDP each rank
-    compares what it sees. In a federation each client does: domains are groups within its own data.
+    compares its own batch. In federated training each client does: domains are groups within its own data.
 
     Args:
-        num_domains: E.
-        kind: which penalty.
+        num_domains: number of domains.
+        kind: the penalty to use, from the table above.
 
     Shapes:
         logits ``[B, C]`` and the features ``[B, d]`` that they are a linear function of, target ``[B]`` and domains
         ``[B]`` integer; penalty: a scalar.
 
     Raises:
-        ValueError: if a setting is out of range, or the shapes do not fit each other.
+        ValueError: if an argument is out of range, or the shapes are incompatible.
     """
 
     def __init__(self, num_domains: int, kind: Kind = "fishr") -> None:

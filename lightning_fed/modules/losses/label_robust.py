@@ -18,23 +18,23 @@ from lightning_fed.modules.losses.logits import checked_logits
 class LDRKL(nn.Module):
     """``lamb log(1/C sum_k exp(d_k / lamb))`` with ``d_k = s_k - s_y + margin [k != y]``; the mean over samples.
 
-    With a large ``lamb`` it is nearly linear in the scores s, and labels that are wrong evenly in all directions
-    cancel; with ``lamb=1``, ``margin=0`` it is cross-entropy less ``log C``. So it may be negative.
+    With a large ``lamb`` it is nearly linear in the scores s, and symmetric label noise cancels; with ``lamb=1``,
+    ``margin=0`` it is cross-entropy less ``log C``. So it may be negative.
 
-    The robustness needs bounded scores: ``s = z / mean_k |z_k|`` of the logits z. Without, the logits grow until wrong
+    The robustness needs bounded scores: ``s = z / mean_k |z_k|`` of the logits z. Otherwise the logits grow until wrong
     labels are fitted too. The authors' code has ``softplus(z)`` in the place of z here, and z in that of ALDR-KL; under
-    softplus, classes whose logits have fallen have no gradient to come back by (docs/extras/losses.md).
+    softplus, classes whose logits have fallen have no gradient to recover (docs/extras/losses.md).
 
     Args:
         lamb: strength of the robustness, the lambda of the paper. 10, as in the authors' code.
-        margin: c. 0.1, as there.
-        normalize: bound the scores; else ``s = z``, the paper's equation alone.
+        margin: classification margin. The authors' code uses 0.1.
+        normalize: whether to bound the scores; otherwise ``s = z``, the paper's equation alone.
 
     Shapes:
         logits ``[B, C]`` float, target ``[B]`` integer; loss: a scalar.
 
     Raises:
-        ValueError: if a setting is out of range, or logits and target do not fit each other.
+        ValueError: if an argument is out of range, or logits and target are incompatible.
     """
 
     def __init__(self, lamb: float = 10.0, margin: float = 0.1, normalize: bool = True) -> None:
@@ -52,11 +52,11 @@ class LDRKL(nn.Module):
 
 
 class ALDRKL(nn.Module):
-    """:class:`LDRKL` with a ``lamb`` of each sample, smaller where the network is sure and its label can be trusted.
+    """:class:`LDRKL` with a per-sample ``lamb``, which is smaller where the network is confident.
 
     ``lamb = lamb_0 (1 - KL(p || uniform) / (alpha log C))`` with ``p = softmax(s / lamb_0)``, a constant for the
-    gradient. The authors iterate this equation, a step an epoch, on a number kept for each sample of the data set; here
-    is the first step of it, which needs no sample numbers. The loss is that of LDR-KL less
+    gradient. The authors iterate this equation once per epoch on a value stored per sample. This loss takes only the
+    first iteration, which needs no sample indices. The loss is that of LDR-KL less
     ``alpha log C (lamb - lamb_0)^2 / (2 lamb_0)``.
 
     With the defaults scores are so small against ``lamb_0`` that ``lamb`` hardly moves, and the loss is nearly LDR-KL;
@@ -64,14 +64,15 @@ class ALDRKL(nn.Module):
 
     Args:
         lamb: lamb_0, the largest ``lamb``. 10, as in the authors' code.
-        margin: c. 0.1, as there.
-        alpha: more than 1: the smallest ``lamb`` is ``lamb_0 (1 - 1 / alpha)``. 2, as there.
+        margin: classification margin. The authors' code uses 0.1.
+        alpha: limits the adaptation and must exceed 1: the smallest ``lamb`` is ``lamb_0 (1 - 1 / alpha)``. The
+            authors' code uses 2.
 
     Shapes:
         logits ``[B, C]`` float, target ``[B]`` integer; loss: a scalar.
 
     Raises:
-        ValueError: if a setting is out of range, or logits and target do not fit each other.
+        ValueError: if an argument is out of range, or logits and target are incompatible.
     """
 
     def __init__(self, lamb: float = 10.0, margin: float = 0.1, alpha: float = 2.0) -> None:

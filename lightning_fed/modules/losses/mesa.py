@@ -21,24 +21,24 @@ class MESA(nn.Module):
     first. So it moves as often as batches are evaluated, also within ``accumulate_grad_batches``; SAM's second pass
     leaves it alone. It costs a copy of the weights, and one more forward pass, in evaluation mode without gradients.
 
-    The average belongs to checkpoints. In a federation it is each client's own, goes on from round to round, and is
-    never sent.
+    The average is saved in checkpoints. In federated training each client keeps its own across rounds and never sends
+    it.
 
     ``self.loss = MESA(self.net)`` in a LightningModule, then ``self.loss(logits, target, inputs)`` in
     ``training_step``.
 
     Args:
-        network: maps ``inputs`` to logits. It stays no part of the loss.
-        lamb: of the penalty. 0.8, as in the authors' code.
-        decay: of the average.
-        temperature: T. 5, as in the authors' code.
-        loss: called with logits and target; None: cross-entropy.
+        network: network that maps ``inputs`` to logits. It is not registered as a submodule of the loss.
+        lamb: weight of the penalty. The authors' code uses 0.8.
+        decay: decay of the moving average of the weights.
+        temperature: softmax temperature T. The authors' code uses 5.
+        loss: base loss, called with logits and target. None uses cross-entropy.
 
     Shapes:
         logits ``[B, C]`` float, target ``[B]`` integer, inputs: what the network takes; loss: a scalar.
 
     Raises:
-        ValueError: if a setting is out of range.
+        ValueError: if an argument is out of range.
     """
 
     average: Tensor | None

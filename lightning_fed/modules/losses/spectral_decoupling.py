@@ -10,21 +10,21 @@ from lightning_fed.modules.losses.logits import precise
 
 
 class SpectralDecoupling(nn.Module):
-    """``loss + lamb * mean(logits^2)``: a feature that has already won takes no gradient from the others.
+    """``loss + lamb * mean(logits^2)``: prevents a dominant feature from starving the others of gradient.
 
-    Weight decay bounds the weights; this bounds what comes out, so no sample's logits grow without end, be its label
-    right or wrong. Not for outputs that mean something by themselves (regression, contrastive similarities).
+    Weight decay bounds the weights; this bounds the logits, for both clean and noisy labels. Do not use it on outputs
+    whose scale matters (regression, contrastive similarities).
 
     Args:
-        lamb: of the penalty. The authors' code has this form; their paper writes ``lamb / 2``. 0.1 is the default of
-            DomainBed; for wrong labels try 1 to 3.
-        loss: called with logits and target; None: cross-entropy.
+        lamb: weight of the penalty. The authors' code has this form; their paper writes ``lamb / 2``. 0.1 is the
+            default of DomainBed; for label noise try 1 to 3.
+        loss: base loss, called with logits and target. None uses cross-entropy.
 
     Shapes:
         logits ``[B, C]`` float, target ``[B]`` integer, or what ``loss`` takes; loss: a scalar.
 
     Raises:
-        ValueError: if ``lamb`` is negative, or ``loss`` is no module.
+        ValueError: if ``lamb`` is negative, or ``loss`` is not a module.
     """
 
     def __init__(self, lamb: float = 0.1, loss: nn.Module | None = None) -> None:

@@ -12,15 +12,15 @@ from lightning_fed.checks import check_counts
 class SpectralRegularization(nn.Module):
     """``sum (s(W)^k - 1)^2 + sum |b|^(2k)``: the largest singular value s of each weight stays near 1.
 
-    For networks that go on learning when their data change: weights that have grown make later tasks hard to learn.
-    Weight decay would take all singular values to 0. Add it to a loss: ``loss + weight * penalty(self.net)``.
+    Intended for continual learning, where large weights make later tasks hard to learn. Weight decay would take all
+    singular values to 0. Add it to a loss: ``loss + weight * penalty(self.net)``.
 
     Weights with more than two dimensions, such as those of convolutions, are taken as ``[out, rest]``, which bounds the
-    layer's own value only roughly. The scale of a normalization is a diagonal matrix. Singular
-    values are exact, which takes a moment for large layers.
+    layer's own value only roughly. The scale of a normalization is a diagonal matrix. Singular values are exact, which
+    is slow for large layers.
 
     Args:
-        power: k, how much larger values count than small ones.
+        power: exponent k. Larger values penalize large singular values more strongly.
 
     Shapes:
         a network; penalty: a scalar.

@@ -19,14 +19,14 @@ class StableMaxCrossEntropy(nn.Module):
     exact also near zero, and is computed in float64 as in the authors' code.
 
     Args:
-        reduction: over samples: ``"mean"``, ``"sum"`` or ``"none"``.
-        dtype: of the computation. ``"float32"`` is for devices without float64 (MPS).
+        reduction: reduction over samples: ``"mean"``, ``"sum"`` or ``"none"``.
+        dtype: precision of the computation. ``"float32"`` is for devices without float64 (MPS).
 
     Shapes:
         logits ``[B, C]`` float, labels ``[B]`` integer; loss: a scalar, or ``[B]`` without reduction, in ``dtype``.
 
     Raises:
-        ValueError: if ``reduction`` or ``dtype`` is none of these, or logits and labels do not fit each other.
+        ValueError: if ``reduction`` or ``dtype`` is none of these, or logits and labels are incompatible.
     """
 
     def __init__(

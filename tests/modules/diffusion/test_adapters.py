@@ -68,7 +68,7 @@ def test_an_adapter_that_is_switched_off() -> None:
     plain.load_state_dict(merged_copy(network).state_dict())
     x, time = torch.randn(2, 1, 8, 8), torch.ones(2)
     torch.testing.assert_close(plain(x, time)[0], network(x, time)[0])
-    with pytest.raises(ValueError, match="adapter 'default' is switched off: switch it on by enable_adapters"):
+    with pytest.raises(ValueError, match=r"adapter 'default' is switched off\. Call enable_adapters"):
         DiffusionTraining(network)
 
 
@@ -96,7 +96,9 @@ def test_weights_of_another_adapter_are_refused(tmp_path: Path) -> None:
     for network in (other, load_denoiser(unet_config()).network):
         with pytest.raises(ValueError, match=r"the checkpoint's network has adapter={.*'lora_alpha': 4"):
             DiffusionTraining.load_from_checkpoint(tmp_path / "it.ckpt", network=network)
-    with pytest.raises(ValueError, match="the checkpoint's network has parametrisation='edm', the one here 'flow'"):
+    with pytest.raises(
+        ValueError, match="the checkpoint's network has parametrisation='edm', but this network has 'flow'"
+    ):
         DiffusionTraining.load_from_checkpoint(tmp_path / "it.ckpt", network=adapted(), parametrisation="flow")
 
 
@@ -134,8 +136,8 @@ def test_what_cannot_be_kept_or_saved_is_refused(tmp_path: Path) -> None:
     low_rank = peft.inject_adapter_in_model(
         peft.LoHaConfig(target_modules=LAYERS), DiffusionTraining(unet_config()).denoiser.network
     )
-    with pytest.raises(ValueError, match="of peft's kind LOHA, of which diffusers loads no file: save_pretrained"):
+    with pytest.raises(ValueError, match=r"peft type LOHA, which diffusers cannot load\. Use save_pretrained"):
         DiffusionTraining(low_rank).save_lora_adapter(tmp_path)
     several = peft.inject_adapter_in_model(peft.LoraConfig(target_modules=LAYERS), adapted(), "second")
-    with pytest.raises(ValueError, match=r"has the adapters \['default', 'second'\]: one can be trained"):
+    with pytest.raises(ValueError, match=r"has the adapters \['default', 'second'\], but only one can be trained"):
         DiffusionTraining(several)

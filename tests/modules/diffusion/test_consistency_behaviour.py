@@ -290,7 +290,7 @@ def teacher_of(**settings: Any) -> EDMDenoiser:
         ({"network": teacher_of(sigma_max=40.0), "teacher": teacher_of()}, "sigma_max=80.0, but .* with 40.0"),
         ({"teacher": teacher_of()}, "parametrisation='consistency', but .* with 'edm'"),
         ({"teacher": teacher_of(boundary=True, parametrisation="consistency")}, "a one-step generator"),
-        ({"teacher": {"_class_name": "UNet2DModel"}}, "random weights teaches nothing"),
+        ({"teacher": {"_class_name": "UNet2DModel"}}, "its weights would be random"),
         ({"teacher": "no/such folder", "network": unet()}, "no/such folder"),
         ({"network": unet(), "teacher": teacher_of(network={"num_class_embeds": 3})}, "num_classes=3"),
         ({"network": unet(), "teacher": teacher_of(network={"sample_size": 16})}, r"sample_shape=\(1, 16, 16\)"),

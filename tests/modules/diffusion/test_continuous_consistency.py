@@ -107,7 +107,7 @@ def test_the_teacher_may_be_guided(kind: Any, tmp_path: Path) -> None:
     again = kind.load_from_checkpoint(tmp_path / "one.ckpt", weights_only=True)
     assert again.guidance == student.guidance
     assert torch.equal(again.sample(3, seed=0), student.sample(3, seed=0))
-    with pytest.raises(ValueError, match="guidance is that of a teacher, and there is none"):
+    with pytest.raises(ValueError, match="guidance requires a teacher"):
         kind(network, guidance=guidance)
 
 
@@ -147,7 +147,7 @@ def test_a_teacher_of_another_kind_needs_a_student_of_its_own() -> None:
         ({"parametrisation": "flow"}, "parametrisation='flow' must be one of 'trigflow', 'edm', 'consistency'"),
         ({"warmup_steps": -1}, "warmup_steps=-1"),
         ({"constant": 0.0}, "constant=0.0"),
-        ({"teacher": {"_class_name": "UNet2DModel"}}, "random weights teaches nothing"),
+        ({"teacher": {"_class_name": "UNet2DModel"}}, "its weights would be random"),
         ({"sampling_sigmas": (0.5, 0.8)}, r"sampling_sigmas=\(0.5, 0.8\) must decrease"),
     ],
 )

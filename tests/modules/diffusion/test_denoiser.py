@@ -166,7 +166,7 @@ def test_a_network_for_text_without_a_layer_that_reads_it() -> None:
     output = denoiser.network(scale * x, torch.full((2,), np.log(2) / 4), None, class_labels=labels).sample
     torch.testing.assert_close(denoiser(x, 2.0, labels), 0.25 * scale**2 * x + scale * output, rtol=1e-4, atol=1e-5)
     assert torch.equal(denoiser.copy(boundary=False)(x, 2.0, labels), denoiser(x, 2.0, labels))
-    with pytest.raises(ValueError, match="knows 3 classes and reads text: it can be told one"):
+    with pytest.raises(ValueError, match="both 3 classes and text, but only one condition"):
         load_denoiser(plain)  # its middle block does
 
 
@@ -213,7 +213,7 @@ class NeedsText(nn.Module):
         (lambda: load_denoiser(dit_config(sample_size=9)), "images of 9 x 9 do not fit.* multiples of 2"),
         (NeedsText, "NeedsText, cannot be called with images and a time.*'text'"),
         (lambda: nn.Linear(2, 2), "Linear, cannot be called with images and a time.*too many positional"),
-        (pixart, "PixArtTransformer2DModel, reads text in another way than those that can be used: UNet2DCond"),
+        (pixart, "PixArtTransformer2DModel, has an unsupported form of text conditioning. Use one of UNet2DCond"),
         (diffusers.AutoencoderKL, "AutoencoderKL, cannot be called with images and a time"),
     ],
 )
@@ -242,7 +242,7 @@ def test_a_network_that_makes_something_else_of_images() -> None:
         def forward(self, x: Tensor, time: Tensor) -> tuple[Tensor]:
             return (torch.cat([x, x], dim=1),)
 
-    with pytest.raises(ValueError, match=r"the network makes \[2, 8, 8\] of images \[1, 8, 8\]"):
+    with pytest.raises(ValueError, match=r"the network returns shape \[2, 8, 8\] for images of shape \[1, 8, 8\]"):
         EDMDenoiser(Learned())(torch.zeros(1, 1, 8, 8), 1.0)
 
 

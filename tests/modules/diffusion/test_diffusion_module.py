@@ -171,7 +171,7 @@ def test_a_federation_leaves_the_average_out(caplog: Any, tmp_path: Path) -> Non
     module, plain = module_of(lr=0.01), module_of(lr=0.01, ema_decay=None)
     with caplog.at_level("INFO"):
         strategy = federation(module)
-    assert "ema_decay is not used: samples of a federation come from its consensus model" in caplog.text
+    assert "ema_decay is not used: federated training samples from the global" in caplog.text
     rows = all_rows(strategy)
     assert rows.shape == (2, sum(parameter.numel() for parameter in module.denoiser.parameters()))
     assert (rows == all_rows(federation(plain))).all()
@@ -237,7 +237,7 @@ def test_labels_take_turns_unless_given() -> None:
     ("network", "arguments", "says"),
     [
         (unet_config(), {"num": 0}, "num=0 must be at least 1"),
-        (unet_config(), {"num": 2, "class_labels": [0, 1]}, "the network knows no classes"),
+        (unet_config(), {"num": 2, "class_labels": [0, 1]}, "the network is not class-conditional"),
         (unet_config(num_class_embeds=3), {"num": 2, "class_labels": [0, 3]}, r"\[0, 3\] must be 2 integers in 0 .. 2"),
         (unet_config(num_class_embeds=3), {"num": 2, "class_labels": [0]}, r"\[0\] must be 2 integers in 0 .. 2"),
         (unet_config(num_class_embeds=3), {"num": 1, "class_labels": [-1]}, "must be 1 integers"),
@@ -279,7 +279,7 @@ IMAGES = torch.rand(4, 1, 8, 8) * 2 - 1
         (unet_config(num_class_embeds=3), [IMAGES, torch.arange(4) - 2], "labels are in -2 .. 1"),
         (unet_config(num_class_embeds=3), [IMAGES, torch.ones(4)], r"labels are torch.float32 \[4\]: they must be 4"),
         (unet_config(num_class_embeds=3), [IMAGES, torch.eye(4, 3).long()], r"labels are torch.int64 \[4, 3\]"),
-        (dit_config(), [IMAGES], "a DiT: with num_embeds_ada_norm=0"),
+        (dit_config(), [IMAGES], "a DiT, set num_embeds_ada_norm=0"),
     ],
 )
 def test_batches_that_do_not_fit(network: dict[str, Any], tensors: list[Tensor], says: str) -> None:
@@ -301,7 +301,7 @@ def test_a_network_is_compiled_in_place() -> None:
 def test_labels_of_later_batches_do_not_become_no_class() -> None:
     module = module_of(network=unet_config(num_class_embeds=3), label_dropout=0.1)
     loader = DataLoader(TensorDataset(torch.cat([IMAGES, IMAGES]), torch.arange(8) // 4 * 2), 4)
-    with pytest.raises(ValueError, match=r"labels are in 2 \.\. 2, but the network knows 2 classes"):
+    with pytest.raises(ValueError, match=r"labels are in 2 \.\. 2, but the network has 2 classes"):
         silent_trainer("auto", max_epochs=1).fit(module, loader)
 
 
@@ -316,7 +316,7 @@ def test_a_range_that_is_not_that_of_diffusers_is_told_once(images: Tensor, warn
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         train_on(module_of(), images.repeat(3, 1, 1, 1))
-    assert sum("diffusion models are trained" in str(warning.message) for warning in caught) == warns
+    assert sum("diffusion models expect values in" in str(warning.message) for warning in caught) == warns
 
 
 def test_a_checkpoint_names_its_class(tmp_path: Path) -> None:

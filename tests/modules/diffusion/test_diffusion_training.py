@@ -149,7 +149,7 @@ def test_precisions(precision: Any) -> None:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         trainer.fit(module, batches())
-    said = any("average of weights in half precision hardly moves" in str(warning.message) for warning in caught)
+    said = any("loses most updates to rounding in half precision" in str(warning.message) for warning in caught)
     assert said == (precision == "bf16-true")
     assert module.last_step["loss"].dtype == (torch.float64 if precision == "64-true" else torch.float32)
     assert torch.isfinite(module.last_step["loss"]).all()
@@ -332,7 +332,9 @@ def test_a_few_clean_images_and_many_noisy_ones_train() -> None:
         trainer = silent_trainer("auto", max_epochs=1)
         trainer.fit(module, DataLoader(TensorDataset(*entries), 12), DataLoader(TensorDataset(*entries), 24))
         assert {"train/loss", "val/loss"} <= trainer.callback_metrics.keys()
-    with pytest.raises(ValueError, match="noisy_data: the last entry of a batch must be the deviation of the noise"):
+    with pytest.raises(
+        ValueError, match="noisy_data: the last entry of a batch must be the standard deviation of the noise"
+    ):
         silent_trainer("auto", max_epochs=1).fit(module, batches())
 
 

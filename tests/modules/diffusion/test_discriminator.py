@@ -79,7 +79,7 @@ class Idle(nn.Module):
 def test_bad_input() -> None:
     with pytest.raises(ValueError, match="UNet2DModel has no layer 'mid'; it has 'conv_in'"):
         FeatureDiscriminator(load_denoiser(unet_config()), ["mid"])
-    with pytest.raises(ValueError, match=r"feature_layers=\[\] must name a layer"):
+    with pytest.raises(ValueError, match=r"feature_layers=\[\] must name at least one layer"):
         FeatureDiscriminator(load_denoiser(unet_config()), [])
     with pytest.raises(ValueError, match=r"shape=\(1, 16, 16\), but the teacher's network is for images \(1, 8, 8\)"):
         FeatureDiscriminator(load_denoiser(unet_config()), shape=(1, 16, 16))

@@ -294,7 +294,7 @@ def test_bad_settings(settings: dict[str, Any], named: str) -> None:
 
 
 def test_a_configuration_is_no_teacher() -> None:
-    with pytest.raises(ValueError, match="a network with random weights teaches nothing"):
+    with pytest.raises(ValueError, match="a configuration, so its weights would be random"):
         FDistill(unet_config())
 
 
@@ -323,7 +323,7 @@ class Twice(nn.Module):
 
 
 def test_a_module_of_ones_own_teaches_only_networks_that_are_given() -> None:
-    with pytest.raises(ValueError, match=r"a module of your own, Twice, .*: pass student and fake_score too"):
+    with pytest.raises(ValueError, match=r"a custom module, Twice, .*: pass student and fake_score too"):
         FDistill(Twice(teacher()), student=teacher())
     with pytest.raises(ValueError, match="student and fake_score have the same parameters"):
         FDistill(Twice(teacher()), student=(same := teacher()), fake_score=same, sigma_max=20.0)

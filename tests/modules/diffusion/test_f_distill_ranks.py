@@ -113,7 +113,7 @@ def refused() -> str:
 
 
 def test_ddp_has_to_look_for_unused_parameters(by_rank: Any) -> None:
-    assert all("FDistill trains its networks in turns" in message for message in by_rank["error"])
+    assert all("FDistill alternates between its networks" in message for message in by_rank["error"])
 
 
 # --------------------------------------------------------------------------------------------------------- federations

@@ -211,5 +211,5 @@ def test_a_student_draws_in_one_step_what_its_pipeline_draws(embedding: Any, err
     expected = torch.as_tensor(theirs.images).view_as(ours)
     assert (ours.clamp(-1, 1) / 2 + 0.5 - expected).abs().max() <= error
     assert torch.equal(module.sample(3, seed=4, steps=1), ours)
-    with pytest.raises(ValueError, match=r"steps=2, but sampling_sigmas=\(\) are noise levels for 1 to 1 steps"):
+    with pytest.raises(ValueError, match=r"steps=2, but sampling_sigmas=\(\) supports only 1 to 1 steps"):
         module.sample(3, steps=2)

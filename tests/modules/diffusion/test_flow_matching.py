@@ -105,7 +105,7 @@ def test_a_flow_is_drawn_by_diffusers(tmp_path: Path) -> None:
         ours = (module.sample(4, steps=steps, seed=0) / 2 + 0.5).clamp(0, 1)
         assert (theirs - ours).abs().max() <= 1e-5 and ours.std() > 0.05
     labelled = DiffusionTraining(unet_config(num_class_embeds=CLASSES), parametrisation="flow")
-    with pytest.raises(ValueError, match="with a network that knows classes: diffusers has a pipeline"):
+    with pytest.raises(ValueError, match="with a class-conditional network has no diffusers pipeline"):
         labelled.to_pipeline()
 
 
@@ -126,7 +126,10 @@ def test_samplers_of_a_flow_take_noise_to_the_data(sampler: Any) -> None:
     [
         ({"contrast": 0.05}, "contrast=0.05 with parametrisation='edm': contrastive flow matching is for velocities"),
         ({"parametrisation": "flow", "contrast": 1.0}, r"contrast=1.0 must be in \[0, 1\)"),
-        ({"parametrisation": "flow", "contrast": 0.05}, "contrast=0.05 needs a network that tells its sample_size"),
+        (
+            {"parametrisation": "flow", "contrast": 0.05},
+            "contrast=0.05 needs a network whose configuration has sample_size",
+        ),
         ({"parametrisation": "flows"}, "parametrisation='flows' is not one of"),
     ],
 )

@@ -129,7 +129,7 @@ def test_checkpoints_and_folders_know_the_class_of_no_class(tmp_path: Path) -> N
     again = DiffusionTraining.load_from_checkpoint(tmp_path / "classes.ckpt", weights_only=True)
     images = module.sample(4, seed=1)
     assert torch.equal(again.sample(4, seed=1), images) and torch.equal(module.sample(4, seed=1), images)
-    with pytest.raises(ValueError, match=r"it is no part of a pipeline\. Set module.guidance = None"):
+    with pytest.raises(ValueError, match=r"cannot be exported to a pipeline\. Set module.guidance = None"):
         module.save_pretrained(tmp_path / "folder")
     module.guidance = None
     assert not torch.equal(module.sample(4, seed=1), images)
@@ -168,20 +168,23 @@ def test_the_teacher_alone_is_guided(network: dict[str, Any], tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("make", "says"),
     [
-        (lambda: DiffusionTraining(unet_config(), label_dropout=0.1), "has num_class_embeds=None: it must be one more"),
+        (
+            lambda: DiffusionTraining(unet_config(), label_dropout=0.1),
+            "has num_class_embeds=None. Set it to the number of classes plus one",
+        ),
         (lambda: classes(guidance={"name": "apg", "scale": 2.0, "momentum": -0.5}), "use sampler='euler'"),
         (lambda: classes(guidance={"name": "cfg"}), "guidance: 'cfg' needs other settings: .*'scale'"),
         (
             lambda: classes(label_dropout=0.0, guidance={"name": "cfg", "scale": 2.0}),
-            "needs a class of no class, and the network tells none: train it with label_dropout=0.1",
+            "needs a null class, but the network declares none: train it with label_dropout=0.1",
         ),
         (
             lambda: FDistill(load_denoiser(unet_config()), guidance={"name": "cfg", "scale": 2.0}),
-            "guidance needs a network that knows classes",
+            "guidance needs a conditional network",
         ),
         (
             lambda: FDistill(classes(), guidance={"name": "cfg", "scale": 2.0, "no_class": 99}),
-            "no_class=99, but the labels that the network can be told are 0",
+            "no_class=99 is out of range: the network's labels are 0",
         ),
         (
             lambda: FDistill(classes(), guidance={"name": "apg", "scale": 2.0, "momentum": -0.5}),

@@ -70,5 +70,5 @@ def test_one_evaluation_then_comes_nearer_to_guided_samples(tmp_path: Path) -> N
 
 
 def test_a_teacher_that_cannot_be_guided_is_refused() -> None:
-    with pytest.raises(ValueError, match="guidance needs a network that knows classes"):
+    with pytest.raises(ValueError, match="guidance needs a conditional network"):
         GuidanceDistillation(DiffusionTraining(unet_config()), GUIDANCE)

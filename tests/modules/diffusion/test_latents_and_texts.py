@@ -202,7 +202,7 @@ def test_a_guided_network_that_is_told_sizes_keeps_them(tmp_path: Path) -> None:
 
 def test_a_guided_teacher_for_text_without_its_file(tmp_path: Path) -> None:
     network, discriminator = small_pipelines.stable_diffusion().unet, {"layers": ["mid_block"]}
-    with pytest.raises(ValueError, match=r"reads text needs the embeddings of none, no_text=\.\.\."):
+    with pytest.raises(ValueError, match=r"needs the embeddings of the empty prompt\. Pass no_text=\.\.\."):
         FDistill(network, guidance={"name": "cfg", "scale": 2.0}, discriminator=discriminator)
     guidance = {"name": "cfg", "scale": 2.0, "no_text": str(tmp_path / "none.pt")}
     student = FDistill(network, guidance=guidance, discriminator=discriminator)
@@ -297,7 +297,7 @@ def test_a_data_set_is_encoded_on_the_fly_or_once() -> None:
         ),
         (Samples(torch.randn(8, TOKENS, 3)), r"batches have encoder_hidden_states \[4, 5, 3\] for 4 images"),
         (Samples(torch.arange(8)), r"batches have encoder_hidden_states \[4\] for 4 images"),
-        (Samples({"text": torch.randn(8, TOKENS, WIDTH)}), r"batches have \['text'\]: embed the texts"),
+        (Samples({"text": torch.randn(8, TOKENS, WIDTH)}), r"batches have \['text'\]\. Use the text encoders"),
     ],
 )
 def test_batches_that_do_not_fit(data: Any, says: str) -> None:
@@ -311,7 +311,7 @@ def test_batches_that_do_not_fit(data: Any, says: str) -> None:
 @pytest.mark.parametrize("callback", [SampleGrid, GenerativeMetrics])
 def test_callbacks_without_texts(callback: Any) -> None:
     module = DiffusionTraining(small_pipelines.stable_diffusion().unet, ema_decay=None)
-    with pytest.raises(ValueError, match=f"{callback.__name__} has no texts, which this network reads"):
+    with pytest.raises(ValueError, match=f"{callback.__name__} does not support text-conditional networks"):
         silent_trainer("auto", callbacks=[callback()]).fit(module, DataLoader(Samples(text(8)), 4))
 
 
@@ -324,24 +324,26 @@ def test_an_autoencoder_that_does_not_tell_its_scale() -> None:
 
 def test_latents_are_kept_with_one_thing_that_is_known() -> None:
     samples = TensorDataset(torch.rand(3, 3, 16, 16), torch.arange(3), torch.rand(3))
-    with pytest.raises(ValueError, match="samples have 2 entries beside the image, and one can be kept"):
+    with pytest.raises(ValueError, match="samples have 2 entries besides the image, but only one can be cached"):
         LatentDataset(samples, small_pipelines.autoencoder()).cached()
 
 
 def test_a_network_that_wants_a_scale_of_guidance() -> None:
-    with pytest.raises(ValueError, match="time_cond_proj_dim=8: it wants to be told a scale of guidance"):
+    with pytest.raises(ValueError, match="time_cond_proj_dim=8: guidance scale embeddings"):
         DiffusionTraining(small_pipelines.text_unet(time_cond_proj_dim=8))
 
 
 def test_pipelines_that_could_not_draw_the_same(tmp_path: Path) -> None:
     network = small_pipelines.dit().transformer
     flow = DiffusionTraining(network, parametrisation="flow")
-    with pytest.raises(ValueError, match=r"with a DiT.* of parametrisation='flow': .* 'epsilon', 'v_pred"):
+    with pytest.raises(
+        ValueError, match=r"with a DiT.* of parametrisation='flow' cannot be exported.* 'epsilon', 'v_pred"
+    ):
         flow.to_pipeline(base=small_pipelines.dit())
     module = DiffusionTraining(network, parametrisation="epsilon")
     with pytest.raises(ValueError, match=r"Name a pipeline that has its autoencoder, base=\.\.\."):
         module.to_pipeline()
     with pytest.raises(ValueError, match="is a StableDiffusionPipeline, which has no DiTTransformer2DModel"):
         module.to_pipeline(base=small_pipelines.stable_diffusion())
-    with pytest.raises(ValueError, match=r"base='.*' is no pipeline that can be loaded"):
+    with pytest.raises(ValueError, match=r"base='.*' cannot be loaded as a pipeline"):
         module.to_pipeline(base=tmp_path)

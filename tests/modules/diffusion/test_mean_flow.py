@@ -163,7 +163,7 @@ def test_a_guided_flow_of_classes_learns_and_comes_back(tmp_path: Path) -> None:
     assert brightness.diff().min() > 0.2
     again = MeanFlow.load_from_checkpoint(tmp_path / "one.ckpt", weights_only=True)
     assert torch.equal(again.sample(4, steps=2, seed=0), module.sample(4, steps=2, seed=0))
-    with pytest.raises(ValueError, match="diffusers has a pipeline of images for it without classes only"):
+    with pytest.raises(ValueError, match="class-conditional network has no diffusers pipeline"):
         module.to_pipeline()
 
 
@@ -191,8 +191,11 @@ def test_the_guided_velocity_is_learned_and_carries_the_derivative(monkeypatch: 
     ("settings", "says"),
     [
         ({"network": diffusers.UNet2DModel}, "class_embed_type=None: here it must be 'timestep'"),
-        ({"network": {"_class_name": "DiTTransformer2DModel"}}, "is a DiTTransformer2DModel, which cannot be told two"),
-        ({"guidance_scale": 2.0}, "guidance_scale=2.0 needs a class of no class: set label_dropout=0.1"),
+        (
+            {"network": {"_class_name": "DiTTransformer2DModel"}},
+            "is a DiTTransformer2DModel, which does not accept the two",
+        ),
+        ({"guidance_scale": 2.0}, "guidance_scale=2.0 needs a null class: set label_dropout=0.1"),
         ({"label_dropout": 0.1}, "label_dropout: the network has num_class_embeds=None"),
         ({"flow_share": 1.5}, "flow_share=1.5"),
         ({"constant": 0.0}, "constant=0.0"),
@@ -216,7 +219,7 @@ def test_a_unet_in_another_precision_is_refused_before_the_first_step() -> None:
 @pytest.mark.integration
 def test_a_compiled_module_is_refused_with_the_way_out() -> None:
     compiled: Any = torch.compile(MeanFlow(unet_config()), backend="eager")
-    with pytest.raises(ValueError, match=r"torch\.compile\(MeanFlow\) .*: fit the module itself, after .*compile\(\)"):
+    with pytest.raises(ValueError, match=r"torch\.compile\(MeanFlow\) .* Call .*compile\(\) and fit the module itself"):
         silent_trainer("auto", max_epochs=1).fit(compiled, batches())
 
 
@@ -236,5 +239,5 @@ def test_another_one_goes_on_from_a_module_and_from_its_checkpoint(classes: int 
         again = MeanFlow(source)
         assert torch.equal(again.sample(3, seed=0), first.sample(3, seed=0))
         assert not {*again.parameters()} & {*first.parameters()}
-    with pytest.raises(ValueError, match="holds a mean flow, whose network is told two times"):
+    with pytest.raises(ValueError, match="holds a mean flow, whose network takes two time inputs"):
         DiffusionTraining(tmp_path / "flow.ckpt")

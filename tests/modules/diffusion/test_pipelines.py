@@ -280,10 +280,10 @@ def test_a_folder_without_a_card_says_nothing(tmp_path: Path) -> None:
         ),
         (lambda: DiffusionTraining(dit_config()), "the network is a DiTTransformer2DModel: .* take a UNet2DModel only"),
         (lambda: DiffusionTraining(LinearNetwork()), "the network is a LinearNetwork"),
-        (lambda: DiffusionTraining(unet_config(sample_size=None)), "the network has sample_size=None: .* squares"),
+        (lambda: DiffusionTraining(unet_config(sample_size=None)), "the network has sample_size=None, .* square size"),
         (
             lambda: DiffusionTraining(unet_config(sample_size=[8, 4])),
-            r"sample_size=\[8, 4\]: .* squares",
+            r"sample_size=\[8, 4\], .* square size",
         ),
     ],
 )

@@ -202,7 +202,7 @@ def test_a_name_that_cannot_be_reached(name: str, in_tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("missing", "says"),
     [
-        ("model_index.json", "is no folder of diffusers: it has neither model_index.json"),
+        ("model_index.json", "is not a diffusers folder: it has neither model_index.json"),
         ("unet/config.json", "cannot be loaded, its folder 'unet' is incomplete: .*config.json"),
         (
             "unet/diffusion_pytorch_model.safetensors",
@@ -256,8 +256,8 @@ def with_code(path: Path) -> None:
         (lambda path: None, "there is no such checkpoint"),
         (damaged, "cannot be loaded as a checkpoint of plain values"),
         (with_code, "cannot be loaded as a checkpoint of plain values"),
-        (without_state, "is no checkpoint of Lightning: it has no state_dict"),
-        (of_another_module, "is no checkpoint of a diffusion module with a diffusers network"),
+        (without_state, "is not a Lightning checkpoint: it has no state_dict"),
+        (of_another_module, "is not a checkpoint of a diffusion module with a diffusers network"),
     ],
 )
 def test_checkpoints_that_are_none(write: Callable[[Path], None], says: str, tmp_path: Path) -> None:
@@ -349,8 +349,11 @@ def test_the_folder_of_a_one_step_generator_teaches_nobody(make: Any, tmp_path: 
 @pytest.mark.parametrize(
     ("scheduler", "says"),
     [
-        (diffusers.LCMScheduler(), "LCMScheduler is for generators of a few steps"),
-        (diffusers.EulerDiscreteScheduler(timestep_type="continuous"), "has timestep_type='continuous': networks"),
+        (diffusers.LCMScheduler(), "LCMScheduler is for few-step generators"),
+        (
+            diffusers.EulerDiscreteScheduler(timestep_type="continuous"),
+            "has timestep_type='continuous': only 'discrete'",
+        ),
         (diffusers.FlowMatchEulerDiscreteScheduler(num_train_timesteps=100), "num_train_timesteps=100: it must be"),
         (diffusers.EDMEulerScheduler(prediction_type="v_prediction"), "prediction_type='v_prediction': only 'epsilon'"),
         (diffusers.DDIMScheduler(prediction_type="flow"), "prediction_type='flow': it must be one of epsilon, v_pred"),
@@ -364,7 +367,7 @@ def test_the_folder_of_a_one_step_generator_teaches_nobody(make: Any, tmp_path: 
         ),
         (
             diffusers.KarrasVeScheduler(),
-            "KarrasVeScheduler is for no denoiser: it must be of DDPM's kind, or one of EDM",
+            "KarrasVeScheduler is not a supported scheduler. Use a DDPM-style scheduler or one of EDM",
         ),
     ],
 )
@@ -383,5 +386,5 @@ def test_a_pipeline_of_a_network_that_is_told_more_than_a_text(tmp_path: Path) -
     blocks = {"down_block_types": ("DownBlock2D",) * 2, "up_block_types": ("UpBlock2D",) * 2}
     image = {"addition_embed_type": "image", "encoder_hid_dim": 8}
     diffusers.UNet2DConditionModel(**settings, **blocks, **image).save_pretrained(tmp_path / "unet")
-    with pytest.raises(ValueError, match=r"addition_embed_type='image': it can be told sizes of images"):
+    with pytest.raises(ValueError, match=r"addition_embed_type='image', which is not supported"):
         load_denoiser(folder)

@@ -150,7 +150,7 @@ def test_a_start_in_closed_form_spares_evaluations() -> None:
     assert network.evaluations < 0.6 * evaluations
     with pytest.raises(ValueError, match=r"sigma=2.0 is below all levels of 1 steps: take more steps"):
         module.sample(5, steps=1, shape=(3, 1, 1))
-    with pytest.raises(ValueError, match=r"images are \[1, 3, 1, 1\], but must be two or more"):
+    with pytest.raises(ValueError, match=r"images are \[1, 3, 1, 1\], but must be .* with N >= 2"):
         GaussianStart(whole[:1])
 
 
@@ -174,7 +174,7 @@ def test_lengths_of_heavy_tailed_noise(numbers: int, dimensions: int, quantiles:
 def test_what_knows_heavy_tails_teaches_nobody_and_is_not_exported() -> None:
     module = DiffusionTraining(unet_config(), augmented_dimensions=8, ema_decay=None)
     assert module.sample(2, seed=0).isfinite().all()
-    with pytest.raises(ValueError, match="augmented_dimensions=8: pipelines begin with normal noise"):
+    with pytest.raises(ValueError, match="augmented_dimensions=8: pipelines start from Gaussian noise"):
         module.to_pipeline()
     with pytest.raises(ValueError, match="the teacher was trained with augmented_dimensions=8"):
         FDistill(module)

@@ -128,7 +128,9 @@ def test_a_pipeline_that_counts_its_steps_takes_no_others(tmp_path: Path) -> Non
 
 
 def test_edms_parametrisation_has_no_pipeline_of_several_steps() -> None:
-    with pytest.raises(ValueError, match="with parametrisation='edm': diffusers knows students of several steps with"):
+    with pytest.raises(
+        ValueError, match="with parametrisation='edm': diffusers supports multi-step students only with"
+    ):
         FDistill(load_denoiser(unet_config()), sampling_sigmas=SIGMAS)
 
 

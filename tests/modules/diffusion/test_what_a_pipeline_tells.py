@@ -72,11 +72,13 @@ def test_what_would_draw_other_images_is_refused(tmp_path: Path) -> None:
     small_pipelines.stable_diffusion().save_pretrained(tmp_path)
     with pytest.raises(ValueError, match=r"teacher is the bare UNet2DConditionModel .* name its whole pipeline"):
         FDistill(tmp_path / "unet")
-    with pytest.raises(ValueError, match=r"base=StableDiffusionXLPipeline is for networks that read .*time_ids"):
+    with pytest.raises(
+        ValueError, match=r"base=StableDiffusionXLPipeline is for networks with the text embeddings .*time_ids"
+    ):
         DiffusionTraining(tmp_path).to_pipeline(base=small_pipelines.stable_diffusion_xl())
     module = DiffusionTraining(unet_config())
     module.start = GaussianStart(torch.randn(100, 1, 8, 8), sigma=2.0)
-    with pytest.raises(ValueError, match=r"module\.start is no part of a pipeline"):
+    with pytest.raises(ValueError, match=r"module\.start cannot be exported"):
         module.to_pipeline()
 
 

@@ -32,8 +32,8 @@ def adapted_network(module: nn.Module) -> nn.Module:
     """
     if isinstance(module, OptimizedModule):
         raise ValueError(
-            f"the {type(module._orig_mod).__name__} is wrapped by torch.compile(network), under which diffusers does "
-            "not know it: call network.compile() instead, which compiles it in place."
+            f"the {type(module._orig_mod).__name__} is wrapped by torch.compile(network), which diffusers does not "
+            "recognize: call network.compile() instead, which compiles it in place."
         )
     return module.get_base_model() if hasattr(module, "get_base_model") else module  # type: ignore[operator]
 
@@ -48,12 +48,13 @@ def adapter_setting(network: nn.Module) -> dict[str, Any]:
     adapters: Mapping[str, Any] = getattr(network, "peft_config", {})
     if adapters and any(layer.disable_adapters for layer in adapter_layers(network)):
         raise ValueError(
-            f"the network's adapter {min(adapters)!r} is switched off: switch it on by enable_adapters(), or take a "
-            "network without it."
+            f"the network's adapter {min(adapters)!r} is switched off. Call enable_adapters(), or use a network "
+            "without it."
         )
     if len(adapters) > 1:
         raise ValueError(
-            f"the network has the adapters {sorted(adapters)}: one can be trained and kept. Merge the others first."
+            f"the network has the adapters {sorted(adapters)}, but only one can be trained and saved. Merge the "
+            "others first."
         )
     # Sets and enumerations, of which checkpoints that load safely know nothing.
     return {name: json.loads(json.dumps(config.to_dict(), default=sorted)) for name, config in adapters.items()}
@@ -98,7 +99,7 @@ def save_adapter(network: nn.Module, folder: str | Path) -> None:
     )
     if unknown := kinds - LOADED_BY_DIFFUSERS:
         raise ValueError(
-            f"the adapter is of peft's kind {min(unknown)}, of which diffusers loads no file: save_pretrained merges "
+            f"the adapter has the peft type {min(unknown)}, which diffusers cannot load. Use save_pretrained to merge "
             "it into the weights."
         )
     if Path(folder).is_file():

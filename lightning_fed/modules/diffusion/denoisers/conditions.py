@@ -86,8 +86,8 @@ def check_text(text: Any, shapes: Mapping[str, tuple[int | None, ...]], num: int
     if not isinstance(found, Mapping) or found.keys() != shapes.keys():
         got = sorted(found) if isinstance(found, Mapping) else "none" if text is None else type(text).__name__
         raise ValueError(
-            f"the network reads text, {wanted}, and {given_by} have {got}: embed the texts with the encoders that it "
-            "was trained with, as a pipeline's encode_prompt does."
+            f"the network expects the text embeddings {wanted}, but {given_by} have {got}. Use the text encoders that "
+            "it was trained with, for example through a pipeline's encode_prompt."
         )
     for name, shape in shapes.items():
         value, expected = found[name], (num, *shape)

@@ -58,22 +58,23 @@ class EDMDenoiser(nn.Module):
         sigma_data: standard deviation of the data, 0.5 for photographs in [-1, 1].
         sigma_min: the smallest noise level, 0.002 in the papers.
         sigma_max: the largest, 80 in the papers.
-        parametrisation: what F sees, is told and predicts, one of :mod:`.parametrisations`: ``"edm"`` as EDM's
-            checkpoints, ``"consistency"`` as diffusers' pipeline of consistency models, ``"flow"`` (rectified flow),
-            ``"trigflow"``, ``"epsilon"``, ``"v_prediction"`` or ``"sample"`` (the image).
-        boundary: let the denoiser be the identity at ``sigma_min``, exactly, as consistency models are.
+        parametrisation: input scaling, time input and prediction type of F, one of :mod:`.parametrisations`: ``"edm"``
+            as EDM's checkpoints, ``"consistency"`` as diffusers' pipeline of consistency models, ``"flow"`` (rectified
+            flow), ``"trigflow"``, ``"epsilon"``, ``"v_prediction"`` or ``"sample"`` (the image).
+        boundary: whether the denoiser is the identity at ``sigma_min``, exactly, as consistency models are.
 
     Attributes:
-        text_shapes: of the embeddings that the network reads, by name, see :func:`.conditions.text_shapes`.
+        text_shapes: shapes of the text embeddings that the network expects, by name, see
+            :func:`.conditions.text_shapes`.
 
     Shapes:
         x ``[B, C, H, W]``, sigma ``[B]`` or a number; the condition is class labels int64 ``[B]``, embeddings of texts
-        by name, or None. The estimate is like x, in float32 at least. A DiT that is given no labels is told its class
-        of no class.
+        by name, or None. The estimate is like x, in float32 at least. A DiT that is given no labels uses its null
+        class.
 
     Raises:
-        ValueError: if a setting is out of range, or the network needs something else than images, a time and these,
-            embeds time in a way that cannot work, or is for images that do not fit its own levels.
+        ValueError: if an argument is out of range, or the network needs other inputs, has an unsupported time
+            embedding, or has a sample size that does not fit its downsampling.
     """
 
     def __init__(
@@ -117,7 +118,7 @@ class EDMDenoiser(nn.Module):
 
     @property
     def class_embed_type(self) -> str | None:
-        """That of U-Nets; another one where a second time is told."""
+        """The ``class_embed_type`` required of U-Nets, which differs if there is a second time input."""
         return None
 
     @property
@@ -137,13 +138,13 @@ class EDMDenoiser(nn.Module):
 
     @property
     def num_classes(self) -> int | None:
-        """Classes that the network can be told, without that of no class; None if it knows none."""
+        """The number of classes, excluding the null class; None if the network is not class-conditional."""
         config = network_config(self.network)
         return config.get(NO_CLASS_KEY) or config.get("num_class_embeds") or config.get("num_embeds_ada_norm") or None
 
     @property
     def no_class(self) -> int | None:
-        """The label that means no class, after those of the classes; None if there is none.
+        """The label of the null class, which follows the other labels; None if there is none.
 
         A DiT has one. A U-Net has one if it was trained with dropped labels, see :meth:`learn_no_class`.
         """
@@ -164,8 +165,8 @@ class EDMDenoiser(nn.Module):
             return
         if (embeddings := config.get("num_class_embeds") or 0) < 2:
             raise ValueError(
-                f"label_dropout: the network has num_class_embeds={config.get('num_class_embeds')}: it must be one "
-                "more than there are classes, for images without a label."
+                f"label_dropout: the network has num_class_embeds={config.get('num_class_embeds')}. Set it to the "
+                "number of classes plus one, for the null class."
             )
         self.network.register_to_config(**{NO_CLASS_KEY: embeddings - 1})  # type: ignore[operator]
 
@@ -179,7 +180,9 @@ class EDMDenoiser(nn.Module):
         if dimensions == self.augmented_dimensions:
             return
         if not network_config(self.network):
-            raise ValueError(f"augmented_dimensions={dimensions} needs a network of diffusers, which remembers it.")
+            raise ValueError(
+                f"augmented_dimensions={dimensions} is stored in the network's configuration. Use a diffusers network."
+            )
         self.network.register_to_config(**{AUGMENTED_KEY: dimensions})  # type: ignore[operator]
 
     @property
@@ -193,7 +196,7 @@ class EDMDenoiser(nn.Module):
         return int(channels), int(height), int(width)
 
     def check_images(self, shape: tuple[int, ...]) -> None:
-        """Refuse images ``(C, H, W)`` that the network cannot take, as far as it tells.
+        """Check an image shape ``(C, H, W)`` against the network's configuration.
 
         Raises:
             ValueError: naming both sizes and the setting.
@@ -206,7 +209,7 @@ class EDMDenoiser(nn.Module):
             )
         channels, packed = config.get("in_channels"), SIDE if self.is_flux else 1
         if channels is not None and shape[0] * packed**2 != channels:
-            of_squares = ", for squares of 2 x 2" if self.is_flux else ""
+            of_squares = ", for patches of 2 x 2" if self.is_flux else ""
             raise ValueError(f"images have {shape[0]} channels, the network has in_channels={channels}{of_squares}.")
         # Each level but the last halves the image, and each patch is a square of it.
         patch = config.get("patch_size")
@@ -214,8 +217,8 @@ class EDMDenoiser(nn.Module):
         divisor = 2 ** (len(config.get("block_out_channels", [0])) - 1) * patch * packed
         if any(side % divisor for side in shape[1:]):
             raise ValueError(
-                f"images of {' x '.join(map(str, shape[1:]))} do not fit the network, which halves and doubles them: "
-                f"height and width must be multiples of {divisor}. Resize or pad them, or take fewer levels."
+                f"images of {' x '.join(map(str, shape[1:]))} do not fit the network's downsampling: height and width "
+                f"must be multiples of {divisor}. Resize or pad them, or use fewer levels."
             )
 
     def copy(self, boundary: bool) -> EDMDenoiser:
@@ -248,8 +251,9 @@ class EDMDenoiser(nn.Module):
             output = output[:, : x.shape[1]]
         if output.shape != x.shape:
             raise ValueError(
-                f"the network makes {list(output.shape[1:])} of images {list(x.shape[1:])}: it must have "
-                "out_channels equal to in_channels (no learned variance) and a size that its levels divide."
+                f"the network returns shape {list(output.shape[1:])} for images of shape {list(x.shape[1:])}. Set "
+                "out_channels equal to in_channels (no learned variance), and use an image size divisible by its "
+                "downsampling factor."
             )
         return output.to(x.dtype)
 
@@ -258,7 +262,7 @@ class EDMDenoiser(nn.Module):
         return scalings(self.parametrisation, sigma, self.sigma_data, self.sigma_min if self.boundary else 0.0)
 
     def time(self, sigma: Tensor) -> Tensor:
-        """What the network is told of the noise levels, ``[B]``.
+        """The network's time input for the noise levels, ``[B]``.
 
         In float64 where there is one: a rounding of ``250 log(sigma)`` is a phase in the sine embedding.
         """
@@ -290,8 +294,8 @@ class EDMDenoiser(nn.Module):
             raise ValueError(f"{as_we_do} {error}.") from error
         if config and "encoder_hidden_states" in signature.parameters and not text_arguments(self.network):
             raise ValueError(
-                f"the network, {name}, reads text in another way than those that can be used: "
-                f"{', '.join(TEXT_ARGUMENTS)}, and modules of yours with text_shapes."
+                f"the network, {name}, has an unsupported form of text conditioning. Use one of "
+                f"{', '.join(TEXT_ARGUMENTS)}, or a custom module with text_shapes."
             )
         taken = list(call.arguments)
         if config and len(taken) >= 2 and not self._names_time and "time" not in taken[1]:
@@ -299,13 +303,14 @@ class EDMDenoiser(nn.Module):
         embedding = config.get("time_embedding_type", "positional")
         if embedding != "positional":
             raise ValueError(
-                f"the network has time_embedding_type={embedding!r}: its time is a number here that may be "
-                "negative and is not whole, which only 'positional' can embed."
+                f"the network has time_embedding_type={embedding!r}, which cannot embed negative or fractional times. "
+                "Use 'positional'."
             )
         if config and (kind := config.get("class_embed_type")) != self.class_embed_type:
             raise ValueError(
-                f"the network has class_embed_type={kind!r}: here it must be {self.class_embed_type!r}. Classes are "
-                "told by num_class_embeds alone, and mean flows set it themselves in a configuration."
+                f"the network has class_embed_type={kind!r}: here it must be {self.class_embed_type!r}. Use only "
+                "num_class_embeds for class conditioning. MeanFlow sets class_embed_type itself when given a "
+                "configuration."
             )
         channels, out_channels = config.get("in_channels"), config.get("out_channels")
         if None not in (channels, out_channels) and channels != out_channels and not self._learns_variance:
@@ -315,18 +320,18 @@ class EDMDenoiser(nn.Module):
             )
         if self.num_classes is not None and self.text_shapes:
             raise ValueError(
-                f"the network knows {self.num_classes} classes and reads text: it can be told one of them. Make it "
-                "without num_class_embeds."
+                f"the network is conditioned on both {self.num_classes} classes and text, but only one condition is "
+                "supported. Remove num_class_embeds."
             )
         if config.get("time_cond_proj_dim") is not None:
             raise ValueError(
-                f"the network has time_cond_proj_dim={config['time_cond_proj_dim']}: it wants to be told a scale of "
-                "guidance, as latent consistency models are, and nobody tells it here. Make it without."
+                f"the network has time_cond_proj_dim={config['time_cond_proj_dim']}: guidance scale embeddings, as in "
+                "latent consistency models, are not supported. Remove time_cond_proj_dim."
             )
         if config.get("addition_embed_type") not in (None, "text_time"):
             raise ValueError(
-                f"the network has addition_embed_type={config['addition_embed_type']!r}: it can be told sizes of "
-                "images beside a text, 'text_time', as SDXL's, and nothing else."
+                f"the network has addition_embed_type={config['addition_embed_type']!r}, which is not supported. Use "
+                "None, or SDXL's 'text_time' with text conditioning."
             )
         if self.sample_shape is not None:
             self.check_images(self.sample_shape)

@@ -21,12 +21,12 @@ class GaussianStart:
 
         m + sum_i sqrt((sigma^2 + v_i) / (s^2 + v_i)) u_i <u_i, x - m>
 
-    For models that know neither classes nor texts. It takes the eigenvectors of ``[P, P]`` numbers.
+    It supports only unconditional models, and decomposes the ``[P, P]`` covariance of the P elements of an image.
 
     Args:
-        images: of the training, float ``[N, C, H, W]``.
-        sigma: the network is asked about levels up to this one. The smaller it is, the more steps are spared, and the
-            more the data differ from a normal distribution: at 2, 8x8 digits do by half a percent of the score.
+        images: training images, float ``[N, C, H, W]``.
+        sigma: largest noise level at which the network is evaluated. Smaller values save more steps, but make the
+            Gaussian approximation less accurate: at 2, its score error on 8x8 digits is half a percent.
 
     Raises:
         ValueError: if ``sigma`` is not positive, or there are fewer than two images.
@@ -35,7 +35,7 @@ class GaussianStart:
     def __init__(self, images: Tensor, sigma: float = 2.0) -> None:
         check_numbers("(0, inf)", sigma=sigma)
         if images.ndim != 4 or len(images) < 2:
-            raise ValueError(f"images are {list(images.shape)}, but must be two or more, [N, C, H, W].")
+            raise ValueError(f"images are {list(images.shape)}, but must be [N, C, H, W] with N >= 2.")
         flat = images.flatten(1).double()
         self.sigma, self.mean = sigma, flat.mean(dim=0)
         self.variances, self.directions = torch.linalg.eigh(torch.cov(flat.T, correction=0))

@@ -20,15 +20,15 @@ from lightning_fed.modules.diffusion.named import Named
 
 @dataclass(frozen=True)
 class Guidance(Named):
-    """A rule that mixes the estimates c of a class and u of no class.
+    """A rule that combines the conditional estimate c and the unconditional estimate u.
 
     Args:
-        scale: w, at least 0; 1 is no guidance.
-        interval: the smallest and the largest noise level with guidance (Kynkaanniemi et al. 2024, arXiv 2404.07724);
-            None: all.
-        no_class: the label that means no class; None: the one that the network tells.
-        no_text: for networks that read text, a file that ``torch.save`` has made of the embeddings of the empty text,
-            as a batch of one has them.
+        scale: guidance scale w, at least 0; 1 is no guidance.
+        interval: the smallest and the largest noise level with guidance (Kynkaanniemi et al. 2024, arXiv 2404.07724).
+            None uses all.
+        no_class: label of the null class. None uses the one that the network declares.
+        no_text: for text-conditional networks, a ``torch.save`` file with the embeddings of the empty prompt, as a
+            batch of one.
     """
 
     scale: float
@@ -49,8 +49,8 @@ class Guidance(Named):
         """The guided estimate ``[B, C, H, W]``.
 
         Args:
-            c: the estimate of the class.
-            u: that of no class.
+            c: the conditional estimate.
+            u: the unconditional estimate.
             memory: what :meth:`new_memory` has made for these images.
         """
 
@@ -73,15 +73,15 @@ class ClassifierFreeGuidance(Guidance):
 class ProjectedGuidance(Guidance):
     """Adaptive projected guidance (Sadat et al. 2024, arXiv 2410.02416): less saturated at large scales.
 
-    Of ``c - u`` the part that is parallel to c is scaled by ``eta``, its norm is bounded, and steps before count by
-    ``momentum``. The arithmetic is that of diffusers' ``AdaptiveProjectedGuidance``, with the settings that make it the
-    paper's: ``use_original_formulation=True`` and a scale of w - 1.
+    The component of ``c - u`` that is parallel to c is scaled by ``eta``, the norm of ``c - u`` is bounded, and earlier
+    steps contribute through ``momentum``. The arithmetic is that of diffusers' ``AdaptiveProjectedGuidance``, with the
+    settings that make it the paper's: ``use_original_formulation=True`` and a scale of w - 1.
 
     Args:
-        eta: 0 in the paper; 1 is no projection.
+        eta: weight of the parallel component. The paper uses 0; 1 disables the projection.
         norm: the largest norm of ``c - u`` over an image, 15 in the paper for SDXL; None for no bound. It grows with
-            the root of the numbers of an image.
-        momentum: -0.5 in the paper for SDXL; only for sampling by Euler's method, one evaluation a step.
+            the square root of the number of elements per image.
+        momentum: weight of earlier steps, -0.5 in the paper for SDXL. Requires the Euler sampler.
     """
 
     name = "apg"
@@ -140,18 +140,23 @@ class GuidedDenoiser(EDMDenoiser):
         self._no_text: dict[str, Tensor] = {}
         if self.text_shapes:
             if guidance.no_text is None:
-                raise ValueError("guidance of a network that reads text needs the embeddings of none, no_text=...")
+                raise ValueError(
+                    "guidance of a text-conditional network needs the embeddings of the empty prompt. Pass no_text=..."
+                )
             return
         if denoiser.num_classes is None:
-            raise ValueError("guidance needs a network that knows classes, and this one knows none.")
+            raise ValueError(
+                "guidance needs a conditional network, but this one is unconditional. Remove guidance, or train with "
+                "class labels."
+            )
         if (label := denoiser.no_class if guidance.no_class is None else guidance.no_class) is None:
             raise ValueError(
-                "guidance needs a class of no class, and the network tells none: train it with label_dropout=0.1, or "
-                "name the label that it was trained with, no_class=..."
+                "guidance needs a null class, but the network declares none: train it with label_dropout=0.1, or "
+                "pass the null label that it was trained with as no_class=..."
             )
         last = denoiser.num_classes - (denoiser.no_class is None)
         if network_config(denoiser.network) and label > last:
-            raise ValueError(f"no_class={label}, but the labels that the network can be told are 0 .. {last}.")
+            raise ValueError(f"no_class={label} is out of range: the network's labels are 0 .. {last}.")
         self.label = label
 
     @property
@@ -222,11 +227,11 @@ def guided_teacher(teacher: EDMDenoiser, guidance: Guidance | None) -> EDMDenois
     """
     if (dimensions := teacher.augmented_dimensions) is not None:
         raise ValueError(
-            f"the teacher was trained with augmented_dimensions={dimensions}, and distillation shows it normal noise: "
-            "train one without."
+            f"the teacher was trained with augmented_dimensions={dimensions}, but distillation uses Gaussian noise. "
+            "Train a teacher without augmented_dimensions."
         )
     if guidance is None:
         return teacher
     if guidance.new_memory() is not None:
-        raise ValueError("guidance: a teacher is asked about unrelated images, so momentum must be 0.")
+        raise ValueError("guidance: successive teacher calls evaluate unrelated images, so momentum must be 0.")
     return GuidedDenoiser(teacher, guidance)

@@ -68,8 +68,8 @@ class LogNormal(NoiseDistribution):
     The time ``sigma / (1 + sigma)`` of a rectified flow is then logit-normal (Esser et al. 2024, arXiv 2403.03206).
 
     Args:
-        mean: of the logarithm.
-        std: of the logarithm.
+        mean: mean of ``log sigma``.
+        std: standard deviation of ``log sigma``.
     """
 
     name = "lognormal"
@@ -91,7 +91,7 @@ class KarrasUniform(NoiseDistribution):
     Args:
         low: smallest position on the spacing, in [0, 1].
         high: largest position.
-        steps: levels from ``sigma_min`` to ``sigma_max``; 1,000 in the papers.
+        steps: number of noise levels from ``sigma_min`` to ``sigma_max``; 1,000 in the papers.
     """
 
     name = "karras"
@@ -114,7 +114,7 @@ class KarrasUniform(NoiseDistribution):
 
 
 class Weighting(Named):
-    """How much a squared error of the denoiser counts at a noise level."""
+    """The weight of the denoiser's squared error at each noise level."""
 
     @abstractmethod
     def __call__(self, sigma: Tensor, sigma_data: float, parametrisation: Parametrisation) -> Tensor:
@@ -123,7 +123,7 @@ class Weighting(Named):
 
 @dataclass(frozen=True)
 class EDMWeighting(Weighting):
-    """``1 / c_out^2``: the error of what the network predicts counts alike at all levels (Karras et al. 2022, eq. 8).
+    """``1 / c_out^2``: weights the network's prediction error equally at all levels (Karras et al. 2022, eq. 8).
 
     With ``parametrisation="flow"`` this is the loss of flow matching, with ``"epsilon"`` that of DDPM.
     """
@@ -136,7 +136,7 @@ class EDMWeighting(Weighting):
 
 @dataclass(frozen=True)
 class UniformWeighting(Weighting):
-    """1: the error of the image."""
+    """A constant weight of 1 on the squared error of the image."""
 
     name = "uniform"
 

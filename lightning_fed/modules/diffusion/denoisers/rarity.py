@@ -18,23 +18,23 @@ from lightning_fed.second_pass import restored_modes
 def rarity(
     denoiser: EDMDenoiser, images: Tensor, sigma: float, condition: Condition | None = None, draws: int = 5
 ) -> Tensor:
-    """The minority score (Um et al., "Don't Play Favorites"): noised and denoised, a rare image becomes a usual one.
+    """The minority score (Um et al., "Don't Play Favorites"): reconstruction error after noising and denoising.
 
     ``mean (x - D(x + sigma z; sigma))^2`` over pixels and draws of z, from the default generator. The authors measure
     the distance by LPIPS instead.
 
     Args:
-        denoiser: D, of a diffusion model, such as ``module.generator``.
-        images: x, ``[B, C, H, W]``.
+        denoiser: the denoiser D of a diffusion model, such as ``module.generator``.
+        images: the images x, ``[B, C, H, W]``.
         sigma: a noise level that hides details, but not the whole image.
-        condition: what the network is told of each image.
-        draws: of noise, an evaluation each; 5 in the authors' code.
+        condition: class labels or text embeddings of the images.
+        draws: number of noise draws, each costing one network evaluation; 5 in the authors' code.
 
     Returns:
         ``[B]``, larger for rarer images.
 
     Raises:
-        ValueError: if a setting is out of range.
+        ValueError: if an argument is out of range.
     """
     check_kinds(EDMDenoiser, denoiser=denoiser)
     check_numbers("(0, inf)", sigma=sigma)

@@ -28,27 +28,26 @@ def restore(
     weight: float = 0.25,
     lr: float = 0.1,
 ) -> Tensor:
-    """RED-diff (Mardani et al. 2023, arXiv 2305.04391, algorithm 1): images that were measured, and that are likely.
+    """RED-diff (Mardani et al. 2023, arXiv 2305.04391, algorithm 1): reconstruct images from measurements.
 
-    From large noise levels sigma to small ones, with new noise z at each, Adam takes a step down the slope of::
+    From large noise levels sigma to small ones, with new noise z at each, Adam takes a gradient step on::
 
         mean (measured - measure(x))^2 / 2 + weight sigma mean x (e - z),    e = (x + sigma z - D(x + sigma z)) / sigma
 
     with e as a constant: no gradient goes through the network. Noise comes from the default generator.
 
     Args:
-        denoiser: D, of a diffusion model, such as ``module.generator``.
-        measured: what is known, in the shape that ``measure`` returns; real or complex.
-        measure: from images to what would be measured of them, differentiable; ``lambda x: x * mask`` for missing
-            pixels.
-        start: images to begin with ``[B, C, H, W]``, such as the measurement, scaled up, or grey where it is missing.
-        condition: what the network is told of each image.
-        steps: evaluations of the network, at most 1,000, on DDPM's schedule.
-        weight: of the diffusion model against the measurement.
-        lr: of Adam, in units of pixels.
+        denoiser: the denoiser D of a diffusion model, such as ``module.generator``.
+        measured: the measurements, in the shape that ``measure`` returns; real or complex.
+        measure: differentiable function from images to measurements, such as ``lambda x: x * mask`` for missing pixels.
+        start: initial images ``[B, C, H, W]``, such as the measurement, scaled up, or grey where it is missing.
+        condition: class labels or text embeddings of the images.
+        steps: number of network evaluations, at most 1,000, on DDPM's schedule.
+        weight: weight of the diffusion prior relative to the measurement error.
+        lr: learning rate of Adam, in units of pixels.
 
     Raises:
-        ValueError: if a setting is out of range, or what is measured of ``start`` has another shape.
+        ValueError: if an argument is out of range, or ``measure(start)`` and ``measured`` differ in shape.
     """
     check_kinds(EDMDenoiser, denoiser=denoiser)
     check_counts(steps=steps)
@@ -78,8 +77,8 @@ def squared_error(found: Tensor, measured: Tensor) -> Tensor:
     """
     if found.shape != measured.shape or found.is_complex() != measured.is_complex():
         raise ValueError(
-            f"measured is {measured.dtype} of shape {list(measured.shape)}, but measure(images) gives {found.dtype} of "
-            f"shape {list(found.shape)}: they must be alike."
+            f"measured is {measured.dtype} of shape {list(measured.shape)}, but measure(images) gives {found.dtype} "
+            f"of shape {list(found.shape)}: they must match."
         )
     difference = found - measured
     return (torch.view_as_real(difference) if difference.is_complex() else difference).square().mean()

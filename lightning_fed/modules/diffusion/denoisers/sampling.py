@@ -65,7 +65,9 @@ def ddpm_sigmas(betas: Betas, steps: int) -> list[float]:
         ValueError: if the schedule has fewer steps.
     """
     if steps > 1000:
-        raise ValueError(f"steps={steps} of a sampler: the schedule that this network was trained with has 1,000.")
+        raise ValueError(
+            f"steps={steps} exceeds the length of the network's training schedule. Use at most 1,000 steps."
+        )
     rising = np.linspace(0, 999, steps + 1).round().astype(int)
     return [*betas.sigmas()[rising[:0:-1].copy()].tolist(), 0.0]
 
@@ -155,7 +157,7 @@ def flow_step(
         x: ``[B, C, H, W]`` at sigma.
         sigma: a number, or ``[B]``.
         following: a smaller noise level, of the same form; not 0 with ``second_order``.
-        condition: what the network is told of each image, or None.
+        condition: class labels or text embeddings of the images, or None.
         second_order: Heun's correction.
     """
     level, smaller = (_like(value, x) for value in (sigma, following))
@@ -189,7 +191,7 @@ def consistency_steps(
     Args:
         denoiser: D.
         noise: the first z, ``[B, C, H, W]``.
-        condition: what the network is told of each image, or None.
+        condition: class labels or text embeddings of the images, or None.
         sigmas: the further noise levels, decreasing.
         source: of their noise, on the CPU; None for the default generator.
     """

@@ -67,8 +67,8 @@ class AlternatingTraining(DiffusionModule):
         check_numbers("(0, inf)", **given(gradient_clip=gradient_clip))
         if student_every < 2:
             raise ValueError(
-                f"student_every={student_every} must be at least 2: one batch for the student, the others for the "
-                "networks that tell it where to go."
+                f"student_every={student_every} must be at least 2: one batch trains the student, and the others "
+                "train the auxiliary networks."
             )
         self.automatic_optimization = False
         self.student_every, self.accumulate, self.gradient_clip = student_every, accumulate, gradient_clip
@@ -117,7 +117,7 @@ class AlternatingTraining(DiffusionModule):
         super().on_fit_start()
         if not getattr(self.trainer.strategy.model, "find_unused_parameters", True):
             raise ValueError(
-                f"{type(self).__name__} trains its networks in turns, which DDP must know: use "
+                f"{type(self).__name__} alternates between its networks, so each step leaves parameters unused: use "
                 'strategy="ddp_find_unused_parameters_true".'
             )
         if self.seed < 0:

@@ -29,18 +29,18 @@ class DensityRatio(nn.Module):
     sigma would put most samples into the first.
 
     Args:
-        bounds: of r before it is normalised, 0.1 and 20 in the authors' implementation; None for no bounds but those of
-            logits in [-10, 10].
-        bins: of noise levels, 10 in the paper; 0 for no normalisation by noise level.
-        rate: of an exponential moving average of the means, in [0, 1): 0 takes the batch alone (CIFAR-10 in the paper),
-            0.5 (ImageNet-64).
+        bounds: clipping bounds of r before it is normalised, 0.1 and 20 in the authors' implementation; None for no
+            bounds but those of logits in [-10, 10].
+        bins: number of noise level bins, 10 in the paper; 0 for no normalisation by noise level.
+        rate: decay of an exponential moving average of the means, in [0, 1): 0 takes the batch alone (CIFAR-10 in the
+            paper), 0.5 (ImageNet-64).
 
     Attributes:
         bin_means: the means, ``[bins]``; a buffer.
-        clipped_fraction: of the last samples, how many were out of bounds; a number.
+        clipped_fraction: fraction of the latest samples that were out of bounds.
 
     Raises:
-        ValueError: if a setting is out of range.
+        ValueError: if an argument is out of range.
     """
 
     bin_means: Tensor
@@ -51,9 +51,7 @@ class DensityRatio(nn.Module):
         check_counts(0, bins=bins)
         check_numbers("[0, 1)", rate=rate)
         if bounds is not None and not 0 <= bounds[0] < 1 < bounds[1]:
-            raise ValueError(
-                f"bounds={tuple(bounds)} must have 0 <= low < 1 < high, or be None: 1 is the ratio of equals."
-            )
+            raise ValueError(f"bounds={tuple(bounds)} must have 0 <= low < 1 < high, or be None.")
         self.bounds, self.bins, self.rate = bounds, bins, rate
         self.register_buffer("bin_means", torch.ones(bins))
         self.clipped_fraction = torch.zeros(())
@@ -63,7 +61,7 @@ class DensityRatio(nn.Module):
 
         Args:
             logits: ``log p / q`` as a discriminator sees it, ``[B]``; gradients flow through those in bounds.
-            positions: of the noise levels on their spacing, in [0, 1], ``[B]``.
+            positions: positions of the noise levels on their spacing, in [0, 1], ``[B]``.
             sum_over_ranks: adds up a tensor over the ranks that train one model.
         """
         r = self.clipped(logits)

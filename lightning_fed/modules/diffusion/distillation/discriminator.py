@@ -33,16 +33,16 @@ class FeatureDiscriminator(nn.Module):
     A forward pass ends at the last of the layers that are read. Gradients flow through the denoiser to the images.
 
     Args:
-        denoiser: whose features to read: the teacher in f-distill, the fake score network in DMD2.
+        denoiser: denoiser that provides the features: the teacher in f-distill, the fake score network in DMD2.
         layers: names of submodules of its network, each with one head.
-        shape: of an image, ``(C, H, W)``, for networks that do not tell.
+        shape: image shape ``(C, H, W)``, if the network does not declare it.
 
     Shapes:
         noisy ``[B, C, H, W]``, sigma ``[B]``, condition as the denoiser's, or None; logits ``[B]``, positive where an
         image looks like the teacher's.
 
     Raises:
-        ValueError: if the network has no such layer, or the shape is unknown or another than the network's.
+        ValueError: if the network has no such layer, or the shape is unknown or differs from the network's.
     """
 
     denoiser: nn.Module
@@ -55,13 +55,13 @@ class FeatureDiscriminator(nn.Module):
         check_kinds(nn.Module, denoiser=denoiser)
         check_kinds((list, tuple), feature_layers=layers, **given(shape=shape))
         if not layers:
-            raise ValueError(f"feature_layers={layers!r} must name a layer at least.")
+            raise ValueError(f"feature_layers={layers!r} must name at least one layer.")
         for layer in layers:
             check_names(feature_layers=layer)
         for size in shape or ():
             check_counts(shape=size)
         if shape is not None and len(shape) != 3:
-            raise ValueError(f"shape={shape} must be that of an image, (C, H, W).")
+            raise ValueError(f"shape={shape} must be an image shape, (C, H, W).")
         self.layers = tuple(layers)
         # Past nn.Module.__setattr__, which would register it.
         self.__dict__["denoiser"] = denoiser
@@ -125,8 +125,8 @@ def submodule(denoiser: nn.Module, layer: str) -> nn.Module:
     except AttributeError:
         known = ", ".join(repr(name) for name, _ in network.named_children())
         raise ValueError(
-            f"feature_layers: {type(network).__name__} has no layer {layer!r}; it has {known}, and what is inside of "
-            "them. Or pass a discriminator of your own."
+            f"feature_layers: {type(network).__name__} has no layer {layer!r}; it has {known} and their submodules. "
+            "Name one of these, or pass a custom discriminator."
         ) from None
 
 

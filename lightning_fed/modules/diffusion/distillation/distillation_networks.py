@@ -85,8 +85,8 @@ def networks_of(
     if isinstance(loaded, ModuleDenoiser):
         if student is None or fake_score is None:
             raise ValueError(
-                f"teacher is a module of your own, {type(loaded.network).__name__}, which may be more than a network "
-                "to train: pass student and fake_score too."
+                f"teacher is a custom module, {type(loaded.network).__name__}, which cannot be copied as a trainable "
+                "network: pass student and fake_score too."
             )
         # It says nothing of how others are told the noise level.
         known["parametrisation"] = levels["parametrisation"]
@@ -194,7 +194,9 @@ def remembered_source(teacher: Any) -> str | None:
     if not isinstance(teacher, Mapping):
         return None
     if "source" not in teacher:
-        raise ValueError("teacher is a configuration: a network with random weights teaches nothing, train it first.")
+        raise ValueError(
+            "teacher is a configuration, so its weights would be random. Train it first and pass the checkpoint."
+        )
     return teacher["source"]
 
 
@@ -245,7 +247,9 @@ def check_alike(teacher: EDMDenoiser, **others: EDMDenoiser) -> None:
     for setting, denoiser in others.items():
         check_like_teacher(setting, denoiser, teacher)
         if not any(parameter.requires_grad for parameter in denoiser.parameters()):
-            raise ValueError(f"{setting} has no parameters to train: pass {setting}, a module that has.")
+            raise ValueError(
+                f"{setting} has no parameters to train. Pass a module with trainable parameters as {setting}."
+            )
     first, *others_parameters = [{*denoiser.parameters()} for denoiser in others.values()]
     if any(first & parameters for parameters in others_parameters):
         raise ValueError(f"{' and '.join(others)} have the same parameters: give one of them a copy.")

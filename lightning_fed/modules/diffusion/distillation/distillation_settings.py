@@ -12,15 +12,15 @@ from lightning_fed.modules.diffusion.named import Grouped
 
 @dataclass(frozen=True)
 class OptimizerSettings(Grouped):
-    """AdamW for the student, and another one for the two networks that tell it where to go.
+    """Settings of the two AdamW optimizers: one for the student, one for the fake score and the discriminator.
 
     Args:
-        lr: of the student; 1e-4 for CIFAR-10, 2e-6 for ImageNet-64, 1e-5 for text.
-        fake_lr: of the fake score; None: ``lr``.
-        discriminator_lr: None: ``lr``.
-        betas: of both.
-        weight_decay: of both.
-        accumulate: batches of one turn, whose gradients are averaged before its step.
+        lr: learning rate of the student; 1e-4 for CIFAR-10, 2e-6 for ImageNet-64, 1e-5 for text.
+        fake_lr: learning rate of the fake score. None uses ``lr``.
+        discriminator_lr: learning rate of the discriminator. None uses ``lr``.
+        betas: beta coefficients of both optimizers.
+        weight_decay: weight decay of both optimizers.
+        accumulate: number of batches whose gradients are averaged per optimizer step.
         gradient_clip: largest norm of the gradient of each network; None for no clipping.
     """
 
@@ -46,11 +46,11 @@ class RatioSettings(Grouped):
     """How density ratios are normalised; see :class:`~lightning_fed.modules.diffusion.DensityRatio`.
 
     Args:
-        bounds: see there.
-        bins: see there.
-        rate: see there.
-        warmup: steps of the student, at the start, in which ratios are not used, as with the reverse KL. 200,000 images
-            in Uni-Instruct.
+        bounds: clipping bounds of the ratio before normalisation, or None.
+        bins: number of noise level bins; 0 disables normalisation by noise level.
+        rate: decay of the moving average of the bin means, in [0, 1).
+        warmup: number of initial student steps in which ratios are not used, as with the reverse KL. 200,000 images in
+            Uni-Instruct.
     """
 
     bounds: tuple[float, float] | None = (0.1, 20.0)
@@ -64,13 +64,13 @@ class RatioSettings(Grouped):
 
 @dataclass(frozen=True)
 class DiscriminatorSettings(Grouped):
-    """What a :class:`~lightning_fed.modules.diffusion.FeatureDiscriminator` reads.
+    """Selects the features for a :class:`~lightning_fed.modules.diffusion.FeatureDiscriminator`.
 
     Args:
-        features: whose features: the ``"teacher"``'s, or the ``"fake"`` score's, which then learns from both losses, as
-            in DMD2, SiDA and Uni-Instruct.
+        features: network that provides the features: ``"teacher"``, or ``"fake"`` for the fake score, which then learns
+            from both losses, as in DMD2, SiDA and Uni-Instruct.
         layers: names of submodules of that network.
-        shape: of an image, ``(C, H, W)``, for networks that do not tell.
+        shape: image shape ``(C, H, W)``, if the network does not declare it.
     """
 
     features: Literal["teacher", "fake"] = "teacher"
@@ -86,9 +86,10 @@ class GANSettings(Grouped):
     """The adversarial losses.
 
     Args:
-        weight: of the student's; 1e-3 for CIFAR-10 and text, 3e-3 for ImageNet-64.
-        r1_weight: of ``(D(x) - D(x + r1_scale n))^2`` on real samples, an approximation of R1; 1 in the paper's table.
-        r1_scale: see there.
+        weight: weight of the student's adversarial loss; 1e-3 for CIFAR-10 and text, 3e-3 for ImageNet-64.
+        r1_weight: weight of ``(D(x) - D(x + r1_scale n))^2`` on real samples, an approximation of R1; 1 in the paper's
+            table.
+        r1_scale: standard deviation of the perturbation in the R1 approximation.
     """
 
     weight: float = 1e-3

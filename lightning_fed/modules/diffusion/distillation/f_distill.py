@@ -65,77 +65,79 @@ class Noise:
 class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
     """f-distill (Xu et al. 2025, arXiv 2502.15681), of which DMD2 (arXiv 2405.14867) is the reverse KL.
 
-    The student ``x = G(sigma_max z)`` descends an f-divergence from the teacher's distribution to its own, at all noise
-    levels. Two further networks learn while it does: the *fake score* F, a denoiser of the student's samples, and a
-    discriminator, whose logit is the logarithm of the density ratio ``r`` of teacher (data) over student. With
-    ``h(r) = f''(r) r^2``, the student's gradient at x is
+    The student ``x = G(sigma_max z)`` minimizes an f-divergence from the teacher's distribution to its own, at all
+    noise levels. Two further networks are trained alongside it: the *fake score* F, a denoiser of the student's
+    samples, and a discriminator, whose logit is the logarithm of the density ratio ``r`` of teacher (data) over
+    student. With ``h(r) = f''(r) r^2``, the student's gradient at x is
 
         ``h(r) (F(x_sigma; sigma) - teacher(x_sigma; sigma))``, times a weight of sigma.
 
-    Batches take turns: of every ``student_every`` the first is the student's, the others train F and the discriminator.
+    Updates alternate: the first of every ``student_every`` trains the student, and the others train F and the
+    discriminator.
 
-    Logged, each on its turns: ``train/loss_student``, ``train/loss_fake``, ``train/loss_discriminator``,
+    Logged at the corresponding updates: ``train/loss_student``, ``train/loss_fake``, ``train/loss_discriminator``,
     ``train/discriminator_accuracy``; ``train/h_min``, ``train/h_mean``, ``train/h_max`` of h before it is divided by
-    its mean, ``train/effective_samples`` (the batch, as evenly weighted samples would be worth as much),
-    ``train/ratio_clipped`` (a fraction), ``train/score_gap`` (mean ``|x_T - x_F|``), and ``student_step``.
+    its mean, ``train/effective_samples`` (the effective sample size of the weighted batch), ``train/ratio_clipped`` (a
+    fraction), ``train/score_gap`` (mean ``|x_T - x_F|``), and ``student_step``.
 
-    Manual optimization: ``global_step`` counts turns, ``steps_done`` and the average those of the student. DDP needs
-    ``strategy="ddp_find_unused_parameters_true"``. In a federation every client distils for itself, and all its trained
-    networks are mixed.
+    Manual optimization: ``global_step`` counts all updates, while ``steps_done`` and the moving average count student
+    updates. DDP needs ``strategy="ddp_find_unused_parameters_true"``. In federated training every client distils
+    locally, and all its trained networks are aggregated.
 
     Args:
-        teacher: anything of which a denoiser is loaded (:func:`~lightning_fed.modules.diffusion.load_denoiser`), or
-            any module that is called with (x, sigma, condition) and estimates the clean image; then the student and
-            the fake score must be given. It is not in checkpoints, and not needed to sample; a fit loads it again from
-            where it was.
-        guidance: of the teacher, which must know classes and one for no class, or read text:
-            ``{"name": "cfg", "scale": 1.75}``, or one of
-            :class:`~lightning_fed.modules.diffusion.Guidance` without momentum. The fake score and the
-            discriminator are not guided, so density ratios stay those of the data: under a large scale the weights h
-            lose their meaning, and ``divergence="reverse_kl"`` needs none.
-        student: anything that the teacher may be; None: a copy of the teacher, as a consistency model if its time
-            embedding is that of one.
-        fake_score: likewise; None: a copy of the teacher.
-        discriminator: a module that is called with (noisy images, sigma, condition) and returns logits ``[B]``; or
-            what a :class:`~lightning_fed.modules.diffusion.FeatureDiscriminator` is to read:
+        teacher: any source that :func:`~lightning_fed.modules.diffusion.load_denoiser` accepts, or any module that is
+            called with (x, sigma, condition) and estimates the clean image; then the student and the fake score must be
+            given. It is not saved in checkpoints or needed for sampling; training reloads it from its source.
+        guidance: guidance for the teacher, which must be text-conditional or class-conditional with a null class. For
+            example, ``{"name": "cfg", "scale": 1.75}``, or one of :class:`~lightning_fed.modules.diffusion.Guidance`
+            without momentum. The fake score and the discriminator are not guided, so density ratios stay those of the
+            data: under a large scale the weights h lose their meaning, and ``divergence="reverse_kl"`` needs none.
+        student: initial student, in any form accepted for ``teacher``; None copies the teacher, as a consistency model
+            if its time embedding is that of one.
+        fake_score: initial fake score network, in the same forms; None copies the teacher.
+        discriminator: a module that is called with (noisy images, sigma, condition) and returns logits ``[B]``; or the
+            settings of a :class:`~lightning_fed.modules.diffusion.FeatureDiscriminator`, as
             :class:`DiscriminatorSettings`, or a mapping.
-        sigma_data: standard deviation of the data; None: that of what is loaded, or 0.5.
-        sigma_min: smallest noise level; None likewise, or 0.002.
-        sigma_max: largest; None likewise, or 80.
-        parametrisation: None: that of what is loaded, or ``"edm"``.
-        student_sigma: the noise level at which the student begins; None: ``sigma_max``. 2.5 in SiD and Uni-Instruct.
+        sigma_data: standard deviation of the data. None uses the loaded model's value, or 0.5.
+        sigma_min: smallest noise level. None uses the loaded model's value, or 0.002.
+        sigma_max: largest noise level. None uses the loaded model's value, or 80.
+        parametrisation: prediction type of the networks. None uses the loaded model's value, or ``"edm"``.
+        student_sigma: the noise level at which the student begins. None uses ``sigma_max``. 2.5 in SiD and
+            Uni-Instruct.
         divergence: one of :class:`~lightning_fed.modules.diffusion.Divergence`. The paper's best are ``"forward_kl"``
             for CIFAR-10 and ``"jensen_shannon"`` for ImageNet-64.
         objective: ``"vsd"`` (f-distill, DMD2), ``"sim"``, ``"sid"``, ``"uni"``, or one of
             :class:`~lightning_fed.modules.diffusion.Objective`.
-        noise: the distribution of noise levels on the student's turns.
-        fake_noise: on the others; None: the same.
-        fake_weighting: of the squared error of F. ``"edm"`` is DMD2's, ``"uniform"`` f-distill's.
+        noise: the distribution of noise levels for student updates.
+        fake_noise: the distribution of noise levels for the other updates. None uses ``noise``.
+        fake_weighting: weighting of the squared error of F. ``"edm"`` is DMD2's, ``"uniform"`` f-distill's.
         ratio: how density ratios are normalised: :class:`RatioSettings`, or a mapping of them.
         gan: the adversarial losses: :class:`GANSettings`, or a mapping.
-        optimizers: learning rates and all else of both optimizers: :class:`OptimizerSettings`, or a mapping.
-        student_every: batches for one of the student, at least 2; 5 in the papers, 10 for text.
-        sampling_steps: of the student, evenly spaced in its network's time; DMD2 has 4 for text. None: one, or as
-            ``sampling_sigmas`` say. Several need another parametrisation than ``"edm"`` and ``"trigflow"``.
+        optimizers: learning rates and other settings of both optimizers: :class:`OptimizerSettings`, or a mapping.
+        student_every: total number of updates per student update, at least 2; 5 in the papers, 10 for text.
+        sampling_steps: number of sampling steps of the student, evenly spaced in its network's time; DMD2 has 4 for
+            text. None uses one, or follows ``sampling_sigmas``. Several steps need a parametrisation other than
+            ``"edm"`` and ``"trigflow"``.
         sampling_sigmas: noise levels of the second and further steps, decreasing, if they are not to be evenly spaced.
             The nearest levels of the exported pipeline are taken.
-        ema_decay: see :class:`DiffusionModule`; one update a step of the student. 0.9999 on every batch in the papers.
+        ema_decay: decay of the moving average of the weights; see :class:`DiffusionModule`; updated once per student
+            step. 0.9999 on every batch in the papers.
 
     Attributes:
         teacher: the frozen teacher, not a submodule.
         fake_score: F.
         discriminator: the discriminator.
         ratio: the normalised density ratio, with its buffer.
-        iteration: turns done, int64.
-        student_step: those of the student.
-        last_step: of the last turn of the student: ``sigma``, ``loss``, ``log_ratio`` (the logits) and ``weight``
-            (h with mean 1), ``[B]``.
+        iteration: number of completed updates, int64.
+        student_step: number of completed student updates.
+        last_step: values of the last student update: ``sigma``, ``loss``, ``log_ratio`` (the logits) and ``weight`` (h
+            with mean 1), ``[B]``.
 
     Shapes:
         batches are images ``[B, C, H, W]`` in [-1, 1], or (images, labels int64 ``[B]``).
 
     Raises:
-        ValueError: if a setting is out of range or unknown, or networks do not fit each other.
+        ValueError: if an argument is out of range or unknown, or networks are incompatible.
     """
 
     teacher: EDMDenoiser
@@ -225,7 +227,7 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
     # --------------------------------------------------------------------------------------------------------- turns
 
     def student_loss(self, images: Tensor, condition: Condition | None) -> Tensor:
-        """The loss of as many samples of the student as there are images; a number with gradient in the student."""
+        """The student's scalar loss, on one generated sample per image of the batch."""
         self._modes(student=True)
         noise = self.draw_noise(images, self.noise)
         x = self.generate(noise.start, condition)
@@ -274,7 +276,7 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         return StudentBatch(x, noisy, sigma, x_teacher, x_fake, divergence, ratio, scale)
 
     def others_loss(self, images: Tensor, condition: Condition | None) -> Tensor:
-        """The losses of the fake score and the discriminator, which may read the former's features, added; a number."""
+        """The sum of the fake score loss and the discriminator loss, a scalar."""
         self._modes(student=False)
         with torch.no_grad():
             noise = self.draw_noise(images, self.fake_noise)
@@ -307,7 +309,7 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         return losses
 
     def draw_noise(self, images: Tensor, distribution: NoiseDistribution) -> Noise:
-        """The random numbers of one turn, from the default generator."""
+        """The random numbers of one update, from the default generator."""
         _, deviation = generator_start(self.denoiser)
         sigma = distribution.sample(len(images), self.sigma_min, self.sigma_max, images.device)
         return Noise(deviation * torch.randn_like(images), sigma.to(images.dtype), torch.randn_like(images))

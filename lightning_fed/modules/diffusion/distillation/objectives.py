@@ -91,7 +91,7 @@ class VSD(Objective):
     ``w (x_F - x_T)``.
 
     Args:
-        weight: of noise levels.
+        weight: weighting of the noise levels, ``"dmd"`` or ``"score"``.
     """
 
     name = "vsd"
@@ -108,7 +108,7 @@ class SIM(Objective):
     """Score implicit matching (Luo et al. 2024): ``h <x_T - x_F, x_F - x>``, differentiated through both networks.
 
     Args:
-        weight: of noise levels.
+        weight: weighting of the noise levels, ``"dmd"`` or ``"score"``.
     """
 
     name = "sim"
@@ -126,7 +126,7 @@ class SiD(Objective):
 
     Args:
         alpha: 1.2 in the paper for its best results; 1 is :class:`SIM`.
-        weight: of noise levels.
+        weight: weighting of the noise levels, ``"dmd"`` or ``"score"``.
     """
 
     name = "sid"
@@ -154,9 +154,9 @@ class UniInstruct(Objective):
     ``(h - r h') grad ||D||^2 + r^2 h'' ||D||^2 D``, each times the gradient of x_sigma.
 
     Args:
-        weight: of noise levels.
-        drop_fgm: leave out the middle term, as the paper's experiments do.
-        detach_ratio: no gradient through h, as in the authors' implementation.
+        weight: weighting of the noise levels, ``"dmd"`` or ``"score"``.
+        drop_fgm: whether to omit the middle term, as the paper's experiments do.
+        detach_ratio: whether to stop the gradient through h, as in the authors' implementation.
     """
 
     name = "uni"

@@ -49,35 +49,37 @@ class ConsistencyTraining(TaughtGenerator):
 
     Args:
         network: a diffusers model, its configuration, or a folder, hub name or checkpoint to start from; see
-            :func:`~lightning_fed.modules.diffusion.load_denoiser`. None: a copy of the teacher's.
-        teacher: of consistency distillation (Song et al. 2023, arXiv 2303.01469, algorithm 2), anything of which a
-            denoiser is loaded: the target's point is one step of Heun's method on its probability flow from b to a. It
-            is not in checkpoints, and not needed to sample; a fit loads it again from where it was.
-        sigma_data: standard deviation of the data; None: that of what is loaded, or 0.5.
-        sigma_min: smallest noise level; None likewise, or 0.002.
-        sigma_max: largest; None likewise, or 80.
-        parametrisation: must be that of the network that training starts from. One with ``"edm"`` cannot be exported:
-            diffusers knows consistency models with ``"consistency"`` only.
-        pairs: ``"doubling"``, ``"fixed"``, ``"easy"``, or one of :class:`~lightning_fed.modules.diffusion.NoisePairs`.
-        huber_c: c of the pseudo-Huber distance; None: ``0.00054 sqrt(C H W)``. 0 is the norm.
-        total_steps: K, optimizer steps of the whole training, over which the pairs become finer; None: those that the
-            Trainer is set to do.
-        lr: of RAdam, constant, without weight decay.
-        betas: of RAdam.
-        ema_decay: see :class:`DiffusionModule`. 0.99993 is for CIFAR-10, 0.99997 for ImageNet-64.
+            :func:`~lightning_fed.modules.diffusion.load_denoiser`. None copies the teacher's network.
+        teacher: teacher for consistency distillation (Song et al. 2023, arXiv 2303.01469, algorithm 2), any source that
+            ``load_denoiser`` accepts: the target's point is one step of Heun's method on its probability flow from b to
+            a. It is not saved in checkpoints or needed for sampling; training reloads it from its source.
+        sigma_data: standard deviation of the data. None uses the loaded model's value, or 0.5.
+        sigma_min: smallest noise level. None uses the loaded model's value, or 0.002.
+        sigma_max: largest noise level. None uses the loaded model's value, or 80.
+        parametrisation: prediction type, which must be that of the network that training starts from. One with
+            ``"edm"`` cannot be exported: diffusers supports consistency models with ``"consistency"`` only.
+        pairs: schedule of noise level pairs: ``"doubling"``, ``"fixed"``, ``"easy"``, or one of
+            :class:`~lightning_fed.modules.diffusion.NoisePairs`.
+        huber_c: constant c of the pseudo-Huber distance. None uses ``0.00054 sqrt(C H W)``. 0 is the norm.
+        total_steps: number of optimizer steps K over which the pairs become finer. None uses the Trainer's planned
+            steps.
+        lr: learning rate of RAdam, constant, without weight decay.
+        betas: beta coefficients of RAdam.
+        ema_decay: decay of the moving average of the weights; see :class:`DiffusionModule`. 0.99993 is for CIFAR-10,
+            0.99997 for ImageNet-64.
         sampling_sigmas: noise levels of the second and further steps of sampling, decreasing. 0.821 is the one for
             CIFAR-10, 1.526 for ImageNet-64. The nearest levels of the exported pipeline are taken, 2 % apart or less.
             Samples are drawn in one step unless more are asked for.
-        guidance: of the teacher, which must know classes and one for no class, or read text:
-            ``{"name": "cfg", "scale": 2.0}``; see :class:`~lightning_fed.modules.diffusion.Guidance`.
+        guidance: guidance for the teacher, which must be text-conditional or class-conditional with a null class. For
+            example, ``{"name": "cfg", "scale": 2.0}``; see :class:`~lightning_fed.modules.diffusion.Guidance`.
         time_embedding: deprecated, use ``parametrisation``.
 
     Shapes:
         batches are images ``[B, C, H, W]`` in [-1, 1], or (images, labels int64 ``[B]``).
 
     Raises:
-        ValueError: if a setting is out of range or does not fit what is loaded; when a fit begins, if its teacher
-            cannot be loaded or does not fit, or it has no end and ``total_steps`` is not given.
+        ValueError: if an argument is out of range or conflicts with the loaded model; when a fit begins, if its teacher
+            cannot be loaded or is incompatible, or its length is unknown and ``total_steps`` is not given.
     """
 
     def __init__(
@@ -137,8 +139,8 @@ class ConsistencyTraining(TaughtGenerator):
         planned = self.trainer.estimated_stepping_batches if self.total_steps is None else self.total_steps
         if math.isinf(planned) or planned < 1:
             raise ValueError(
-                "total_steps=None, but this Trainer has neither max_steps nor max_epochs, or the data no length: set "
-                "total_steps to the optimizer steps over which the noise levels of a pair come closer."
+                "total_steps=None, but the Trainer has neither max_steps nor max_epochs, or the data has no length: "
+                "set total_steps to the length of the discretization schedule in optimizer steps."
             )
         return int(planned)
 

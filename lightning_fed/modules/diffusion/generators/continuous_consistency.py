@@ -40,36 +40,37 @@ class ContinuousConsistencyTraining(TaughtGenerator):
         loss = e^w(t) mean (F - F- - g / (rms g + c))^2 - w(t)
 
     ``dx_t/dt`` is ``cos(t) sigma_data noise - sin(t) image``, or the flow of a teacher. w is learned. Logged:
-    ``train/loss``, ``train/tangent`` (the rms of g, which tells how consistent the model is), and ``val/tangent`` with
-    r = 1 and noise that is the same in every epoch.
+    ``train/loss``, ``train/tangent`` (the rms of g, which measures how consistent the model is), and ``val/tangent``
+    with r = 1 and noise that is the same in every epoch.
 
     Args:
-        network: a diffusers model, its configuration, or a folder, hub name or checkpoint to start from, as a rule a
-            diffusion model; see :func:`~lightning_fed.modules.diffusion.load_denoiser`. None: a copy of the teacher's.
-        teacher: of distillation; anything of which a denoiser is loaded. It is not in checkpoints, and not needed to
-            sample; a fit loads it again from where it was.
-        sigma_data: standard deviation of the data; None: that of what is loaded, or 0.5.
-        sigma_min: smallest noise level; None likewise, or 0.002.
-        sigma_max: largest; None likewise, or 80.
+        network: a diffusers model, its configuration, or a folder, hub name or checkpoint to start from, usually a
+            diffusion model; see :func:`~lightning_fed.modules.diffusion.load_denoiser`. None copies the teacher's
+            network.
+        teacher: teacher for distillation: any source that ``load_denoiser`` accepts. It is not saved in checkpoints or
+            needed for sampling; training reloads it from its source.
+        sigma_data: standard deviation of the data. None uses the loaded model's value, or 0.5.
+        sigma_min: smallest noise level. None uses the loaded model's value, or 0.002.
+        sigma_max: largest noise level. None uses the loaded model's value, or 80.
         parametrisation: ``"trigflow"``, ``"edm"`` or ``"consistency"``; that of the network that training starts from.
-            Diffusers' pipelines take the latter two, ``"edm"`` in one step. ``"consistency"`` tells the network a time
+            Diffusers' pipelines take the latter two, ``"edm"`` in one step. ``"consistency"`` gives the network a time
             that changes a thousand times as fast, and so has large derivatives.
-        noise: the distribution of noise levels; None: the paper's for CIFAR-10, ``LogNormal(-1, 1.4)``.
+        noise: the distribution of noise levels. None uses the paper's for CIFAR-10, ``LogNormal(-1, 1.4)``.
         warmup_steps: optimizer steps over which r rises.
-        constant: c.
-        lr: of RAdam.
-        betas: of RAdam.
-        ema_decay: see :class:`DiffusionModule`.
+        constant: constant c in the tangent normalization.
+        lr: learning rate of RAdam.
+        betas: beta coefficients of RAdam.
+        ema_decay: decay of the moving average of the weights; see :class:`DiffusionModule`.
         sampling_sigmas: as in :class:`~lightning_fed.modules.diffusion.ConsistencyTraining`.
-        guidance: of the teacher, which must know classes and one for no class, or read text:
-            ``{"name": "cfg", "scale": 2.0}``; see :class:`~lightning_fed.modules.diffusion.Guidance`.
+        guidance: guidance for the teacher, which must be text-conditional or class-conditional with a null class. For
+            example, ``{"name": "cfg", "scale": 2.0}``; see :class:`~lightning_fed.modules.diffusion.Guidance`.
 
     Shapes:
         batches are images ``[B, C, H, W]`` in [-1, 1], or (images, labels int64 ``[B]``).
 
     Raises:
-        ValueError: if a setting is out of range or does not fit what is loaded; when a fit begins, if its teacher
-            cannot be loaded or does not fit.
+        ValueError: if an argument is out of range or conflicts with the loaded model; when a fit begins, if its teacher
+            cannot be loaded or is incompatible.
     """
 
     parametrisations = SIGNS

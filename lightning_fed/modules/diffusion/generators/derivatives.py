@@ -52,6 +52,6 @@ def check_forward_mode(network: nn.Module) -> None:
     """
     if getattr(network, "is_gradient_checkpointing", False):
         raise ValueError(
-            "the network has gradient checkpointing, and this module needs derivatives along a path, which that does "
-            "not give: call network.disable_gradient_checkpointing()."
+            "the network has gradient checkpointing, which does not support the forward-mode derivatives that this "
+            "module needs: call network.disable_gradient_checkpointing()."
         )

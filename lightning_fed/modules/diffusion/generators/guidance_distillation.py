@@ -29,36 +29,37 @@ from lightning_fed.modules.diffusion.pipelines import PipelineCalls
 class GuidanceDistillation(TaughtGenerator):
     """AGD (Jensen, Sadat 2025, arXiv 2503.07274): a copy of the teacher, or an adapter on it, learns to be guided.
 
-    The teacher draws samples with guidance, and the student learns its noise estimates at all points on the way, since
-    these are what it will see: ``mean |e_student(x; sigma) - e_guided(x; sigma)|^2``. A rectified flow learns its
-    velocities instead: at its time 1 all is noise, and an estimate of that says nothing. Training images are not used,
-    but for their classes or texts and their number.
+    The student learns the teacher's noise estimates along its guided sampling trajectories:
+    ``mean |e_student(x; sigma) - e_guided(x; sigma)|^2``. A rectified flow learns its velocities instead, because the
+    noise estimate is uninformative at time 1. Only the labels or texts and the batch size of the training data are
+    used.
 
-    The scale is fixed. The authors' adapter is told it, and learns scales of 1 to 6 at once; here an adapter is LoRA's,
-    ``network=`` a model with one, and can be merged for export. Afterwards the model can teach a one-step student, at
-    half the price of a guided teacher.
+    The guidance scale is fixed, whereas the authors' adapter takes it as an input and learns scales from 1 to 6. To
+    train a LoRA adapter, pass a ``network`` that has one; it can be merged for export. The result can teach a one-step
+    student at half the cost of a guided teacher.
 
     Logged: ``train/loss``, and ``val/loss`` with noise that is the same in every epoch.
 
     Args:
-        teacher: anything of which a denoiser is loaded. It is not in checkpoints, and not needed to sample.
-        guidance: ``{"name": "cfg", "scale": 4.0}``; see :class:`~lightning_fed.modules.diffusion.Guidance`.
-        network: what training starts from; None: a copy of the teacher's.
-        sigma_data: standard deviation of the data; None: that of what is loaded, or 0.5.
-        sigma_min: smallest noise level; None likewise, or 0.002.
-        sigma_max: largest; None likewise, or 80.
-        parametrisation: of the network; None: that of what is loaded, or ``"edm"``.
-        sampling_steps: S, of Euler's method, in training and by default for samples. A step of training evaluates the
-            student on ``S B`` images at once.
-        lr: of AdamW without weight decay, 1e-4 in the paper.
-        betas: of AdamW.
-        ema_decay: see :class:`DiffusionModule`.
+        teacher: any source that ``load_denoiser`` accepts. It is not saved in checkpoints or needed for sampling.
+        guidance: guidance to distil, such as ``{"name": "cfg", "scale": 4.0}``; see
+            :class:`~lightning_fed.modules.diffusion.Guidance`.
+        network: initial network; None copies the teacher's network.
+        sigma_data: standard deviation of the data. None uses the loaded model's value, or 0.5.
+        sigma_min: smallest noise level. None uses the loaded model's value, or 0.002.
+        sigma_max: largest noise level. None uses the loaded model's value, or 80.
+        parametrisation: prediction type of the network. None uses the loaded model's value, or ``"edm"``.
+        sampling_steps: number of Euler steps S, in training and by default for samples. A step of training evaluates
+            the student on ``S B`` images at once.
+        lr: learning rate of AdamW without weight decay, 1e-4 in the paper.
+        betas: beta coefficients of AdamW.
+        ema_decay: decay of the moving average of the weights; see :class:`DiffusionModule`.
 
     Shapes:
         batches are (images ``[B, C, H, W]`` in [-1, 1], labels int64 ``[B]``), or with embeddings of texts.
 
     Raises:
-        ValueError: if a setting is out of range, or the teacher cannot be guided.
+        ValueError: if an argument is out of range, or the teacher cannot be guided.
     """
 
     is_one_step_generator = False
@@ -102,7 +103,7 @@ class GuidanceDistillation(TaughtGenerator):
     def loss(
         self, noise: Tensor, condition: Condition | None, denoiser: EDMDenoiser | None = None
     ) -> tuple[Tensor, Tensor]:
-        """The squared error at each point of the teacher's ways, and their noise levels, ``[S B]``."""
+        """The squared error at each point of the teacher's trajectories, and their noise levels, ``[S B]``."""
         assert self.teacher is not None
         x, sigmas = euler_start(self.teacher, noise, self.sampling_steps)
         points, estimates = [], []

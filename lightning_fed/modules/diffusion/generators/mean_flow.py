@@ -89,8 +89,8 @@ def check_kind(network: nn.Module | Mapping[str, Any]) -> None:
     name = network.get("_class_name") if isinstance(network, Mapping) else type(network).__name__
     if name != "UNet2DModel" and isinstance(name, str) and isinstance(getattr(diffusers, name, None), type):
         raise ValueError(
-            f"the network is a {name}, which cannot be told two times, as a mean flow is: take a UNet2DModel, or a "
-            "module of your own with forward(x, time, class_labels)."
+            f"the network is a {name}, which does not accept the two time inputs of a mean flow. Use a UNet2DModel, "
+            "or a custom module with forward(x, time, class_labels)."
         )
 
 
@@ -102,8 +102,8 @@ def trained_flow(path: str | Path) -> MeanFlow:
     """
     if Path(path).suffix != ".ckpt" or read_checkpoint(path, "network").get(CLASS_KEY) != MeanFlow.__name__:
         raise ValueError(
-            f"network={str(path)!r} is no checkpoint of a mean flow: its network is told two times, so another one "
-            "cannot be the start. Pass a configuration."
+            f"network={str(path)!r} is not a MeanFlow checkpoint, so its network lacks the second time input. Pass a "
+            "configuration."
         )
     return MeanFlow.load_from_checkpoint(path, map_location="cpu", weights_only=True)
 
@@ -117,34 +117,36 @@ class MeanFlow(DiffusionModule):
         e = ||u - stop_gradient target||^2,    loss = e / stop_gradient (e + c)^p
 
     The derivative is that along the path, by forward-mode differentiation. Where ``r = t`` this is flow matching. An
-    image is ``noise - u(noise, 1, 0)``. Guidance replaces v by ``v + (w - 1) (v - u(x_t, t, t))``, with u of no class:
-    the flow that is learned is guided, and sampling costs no second evaluation. Logged: ``train/loss``,
-    ``train/error`` (the mean of e over pixels), and ``val/error`` with noise that is the same in every epoch.
+    image is ``noise - u(noise, 1, 0)``. Guidance replaces v by ``v + (w - 1) (v - u(x_t, t, t))``, with the
+    unconditional u: the flow that is learned is guided, and sampling costs no second evaluation. Logged:
+    ``train/loss``, ``train/error`` (the mean of e over pixels), and ``val/error`` with noise that is the same in every
+    epoch.
 
     Args:
         network: the configuration of a diffusers ``UNet2DModel``, with or without classes: the time between r and t is
             embedded like a class, and added to it. Or such a network with ``class_embed_type="timestep"``, without
-            classes; or another mean flow, or its checkpoint, to go on from. Or any module with ``forward(x, time,
-            class_labels)``, which is told that time as a class.
-        noise: the distribution of the noise level ``t / (1 - t)``; None: that of the authors for CIFAR-10,
+            classes; or another mean flow, or its checkpoint, to continue from. Or any module with
+            ``forward(x, time, class_labels)``, which receives that time as ``class_labels``.
+        noise: the distribution of the noise level ``t / (1 - t)``. None uses that of the authors for CIFAR-10,
             ``LogNormal(-0.6, 1.6)``.
-        earlier_noise: the same of r; None: ``LogNormal(-4, 1.6)``. The larger of both times is t.
-        flow_share: of samples with ``r = t``.
-        power: p. 0.75 for CIFAR-10, 1 for ImageNet; 0 is the squared error.
-        constant: c.
-        label_dropout: how often an image is shown without its label, 0.1 as a rule, so that the flow can be guided. The
-            last of ``num_class_embeds`` then means no class.
-        guidance_scale: w, of the flow that is learned; 1 is no guidance.
-        lr: of Adam.
-        betas: of Adam.
-        ema_decay: see :class:`DiffusionModule`.
+        earlier_noise: the corresponding distribution for r. None uses ``LogNormal(-4, 1.6)``. The larger of both times
+            is t.
+        flow_share: fraction of samples with ``r = t``.
+        power: exponent p of the adaptive loss weight: 0.75 for CIFAR-10, 1 for ImageNet; 0 is the squared error.
+        constant: constant c of the adaptive loss weight.
+        label_dropout: probability of dropping an image's label, typically 0.1, so that the flow can be guided. The last
+            of ``num_class_embeds`` is then the null class.
+        guidance_scale: guidance scale w of the learned flow; 1 is no guidance.
+        lr: learning rate of Adam.
+        betas: beta coefficients of Adam.
+        ema_decay: decay of the moving average of the weights; see :class:`DiffusionModule`.
 
     Shapes:
         batches are images ``[B, C, H, W]`` in [-1, 1], or (images, labels int64 ``[B]``).
 
     Raises:
-        ValueError: if a setting is out of range, or the network cannot be told a second time; when a fit begins, if a
-            U-Net is not in float32.
+        ValueError: if an argument is out of range, or the network does not accept a second time input; when a fit
+            begins, if a U-Net is not in float32.
     """
 
     is_one_step_generator = True
@@ -177,8 +179,8 @@ class MeanFlow(DiffusionModule):
             flow_map.learn_no_class()
         if guidance_scale != 1 and flow_map.no_class is None:
             raise ValueError(
-                f"guidance_scale={guidance_scale} needs a class of no class: set label_dropout=0.1, and the network's "
-                "num_class_embeds to one more than there are classes."
+                f"guidance_scale={guidance_scale} needs a null class: set label_dropout=0.1, and set the network's "
+                "num_class_embeds to the number of classes plus one."
             )
         super().__init__(flow_map, ema_decay)
         check_numbers("[0, 1]", flow_share=flow_share, power=power)
@@ -231,7 +233,7 @@ class MeanFlow(DiffusionModule):
         labels: Condition | None = None,
         denoiser: FlowMap | None = None,
     ) -> Tensor:
-        """The squared distance e of each sample from its target, over all its numbers, ``[B]``."""
+        """The squared distance e of each sample from its target, over all its elements, ``[B]``."""
         flow_map = denoiser or self.denoiser
         time, duration = like_images(t, images), like_images(t - r, images)
         x_t, v = (1 - time) * images + time * noise, noise - images
@@ -272,7 +274,7 @@ class MeanFlow(DiffusionModule):
         steps: int | None,
         source: torch.Generator,
     ) -> Tensor:
-        """In equal steps of time, one unless more are asked for."""
+        """Sample in equal time steps, by default in one."""
         if (count := 1 if steps is None else steps) < 1:
             raise ValueError(f"steps={steps} of a sampler must be at least 1.")
         x = noise
@@ -281,7 +283,7 @@ class MeanFlow(DiffusionModule):
         return x
 
     def to_export(self, average: bool) -> EDMDenoiser:
-        """The flow in one step, whose times are always 1: the network is told them by a constant."""
+        """The one-step flow, with its time inputs fixed at 1."""
         flow_map = super().to_export(average)
         network: Any = merged_copy(flow_map.network)
         if not isinstance(network, diffusers.UNet2DModel) or flow_map.num_classes is not None:

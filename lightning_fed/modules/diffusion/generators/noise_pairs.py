@@ -33,9 +33,9 @@ class NoisePair(NamedTuple):
 
 
 class NoisePairs(Named):
-    """How pairs are drawn for training, finer as it proceeds.
+    """A schedule of noise level pairs, which become closer as training proceeds.
 
-    How fine is told by a number, the ``resolution``: of a grid, its levels N.
+    ``resolution`` measures how close they are. For a grid it is the number of levels N.
     """
 
     @abstractmethod
@@ -61,10 +61,10 @@ class DoublingPairs(NoisePairs):
     ``1 / (b - a)``.
 
     Args:
-        smallest: s0, intervals at the start.
-        largest: s1, intervals at the end.
-        mean: P_mean, of the logarithm.
-        std: P_std, of the logarithm.
+        smallest: initial number of intervals, s0.
+        largest: final number of intervals, s1.
+        mean: mean of ``log sigma`` (P_mean).
+        std: standard deviation of ``log sigma`` (P_std).
     """
 
     name = "doubling"
@@ -111,7 +111,7 @@ class FixedPairs(NoisePairs):
     ImageNet-64.
 
     Args:
-        levels: N.
+        levels: number of noise levels N.
     """
 
     name = "fixed"
@@ -142,10 +142,11 @@ class EasyPairs(NoisePairs):
     always is. The network should start from a diffusion model. The resolution is ``q^(s + 1)``.
 
     Args:
-        q: by how much pairs come closer from one stage to the next.
-        stages: of equal length; 8 for CIFAR-10. ``q=256, stages=1`` is the paper's recipe for one GPU hour.
-        mean: P_mean, of the logarithm.
-        std: P_std, of the logarithm.
+        q: factor by which pairs come closer from one stage to the next.
+        stages: number of stages of equal length; 8 for CIFAR-10. ``q=256, stages=1`` is the paper's recipe for one GPU
+            hour.
+        mean: mean of ``log sigma`` (P_mean).
+        std: standard deviation of ``log sigma`` (P_std).
     """
 
     name = "easy"

@@ -59,7 +59,7 @@ class TaughtGenerator(HoldsFrozen, FewStepGenerator):
     ) -> None:
         rule = None if guidance is None else Guidance.of(guidance, "guidance")
         if rule is not None and teacher is None:
-            raise ValueError("guidance is that of a teacher, and there is none: pass teacher=..., or leave it out.")
+            raise ValueError("guidance requires a teacher: pass teacher=..., or remove guidance.")
         loaded: EDMDenoiser | None = None
         # A module from a checkpoint has its network and levels, and samples without the teacher.
         if isinstance(teacher, nn.Module) or (teacher is not None and (network is None or None in levels.values())):
@@ -67,14 +67,14 @@ class TaughtGenerator(HoldsFrozen, FewStepGenerator):
             levels = {name: loaded.settings[name] for name in levels}
         if network is None and loaded is not None and loaded.parametrisation not in self.parametrisations:
             raise ValueError(
-                f"the teacher was trained with parametrisation={loaded.parametrisation!r}, so a copy of it cannot be "
-                "the start here: pass a network too, such as the configuration of a new one."
+                f"the teacher was trained with parametrisation={loaded.parametrisation!r}, so it cannot initialize "
+                "this model: pass a network too, such as the configuration of a new one."
             )
         if loaded is not None and isinstance(network, nn.Module) and has_weights_of(loaded, network):
             if parametrisation not in (None, loaded.parametrisation):
                 raise ValueError(
                     f"parametrisation={parametrisation!r}, but the network has the weights of the teacher, which was "
-                    f"trained with {loaded.parametrisation!r}: set it so, or start from another network."
+                    f"trained with {loaded.parametrisation!r}. Use that value, or start from another network."
                 )
             parametrisation = loaded.parametrisation
         start = loaded.copy(boundary) if network is None and loaded is not None else network
@@ -148,7 +148,9 @@ def load_teacher(source: Source, levels: Mapping[str, float | None]) -> EDMDenoi
         ValueError: if it is none, was trained with other levels, or is a one-step generator.
     """
     if isinstance(source, Mapping):
-        raise ValueError("teacher is a configuration: a network with random weights teaches nothing, train it first.")
+        raise ValueError(
+            "teacher is a configuration, so its weights would be random. Train it first and pass the checkpoint."
+        )
     teacher = load_denoiser(source, **levels, boundary=False, setting="teacher")  # type: ignore[arg-type]
     if is_one_step_generator(source, teacher):
         raise ValueError(
