@@ -282,7 +282,7 @@ def test_labels_of_a_network_without_classes(place: Path, tmp_path: Path, capsys
     checkpoint(tmp_path / "run.ckpt").save_pretrained(tmp_path / "folder")
     for source in ("run.ckpt", "folder"):
         assert run("--checkpoint", tmp_path / source, "--labels", 0, "--out", tmp_path / "grid.png") == 2
-        assert "the network knows no classes" in capsys.readouterr().err
+        assert "the network is not class-conditional" in capsys.readouterr().err
 
 
 def test_a_pipeline_of_another_kind(place: Path, tmp_path: Path, capsys: Any) -> None:

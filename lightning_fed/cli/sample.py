@@ -197,7 +197,7 @@ def from_folder(
     call = _call(pipeline, calls, steps)
     classes = pipeline.unet.config.num_class_embeds
     if classes is None and class_labels is not None:
-        raise ValueError("class_labels were given, but the network knows no classes.")
+        raise ValueError("class_labels were given, but the network is not class-conditional. Remove them.")
     if classes is not None:
         told = pipeline.unet.config.get(NO_CLASS_KEY, classes)  # the last label may mean no class
         labels = _turns(range(told), num) if class_labels is None else list(class_labels)
