@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from torchvision.utils import make_grid
 
 from lightning_fed.cli import main
-from lightning_fed.cli.sample import diffusion_modules, from_folder, load_module, save_grid
+from lightning_fed.cli.sample import diffusion_modules, from_folder, load_module, pipeline_images, save_grid
 from lightning_fed.modules.diffusion import DiffusionModule, DiffusionTraining
 
 pytestmark = pytest.mark.integration
@@ -157,7 +157,7 @@ def test_classes_of_latents_with_a_base(latents: Path, tmp_path: Path) -> None:
     assert run(*base, "--labels", 2, 0, "--out", out, "--export", tmp_path / "exported") == 0
     pipeline: Any = diffusers.DiffusionPipeline.from_pretrained(str(tmp_path / "exported"))
     call = {"guidance_scale": 1.0, "num_inference_steps": 2, "generator": torch.Generator().manual_seed(0)}
-    images = pipeline(class_labels=[2, 0, 2], output_type="pt", **call).images
+    images = pipeline_images(pipeline, class_labels=[2, 0, 2], **call)
     large = images.repeat_interleave(3, dim=2).repeat_interleave(3, dim=3)
     assert np.abs(pixels(out) - (make_grid(large, nrow=2, pad_value=0.5) * 255).permute(1, 2, 0).numpy()).max() <= 1
 

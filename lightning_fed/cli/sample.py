@@ -163,6 +163,13 @@ def diffusion_modules() -> dict[str, type[DiffusionModule]]:
     return found
 
 
+def pipeline_images(pipeline: Any, **call: Any) -> Tensor:
+    """Call a diffusers pipeline and return its images as ``[B, C, H, W]`` in [0, 1]."""
+    images = pipeline(output_type="pt", **call).images
+    # In older diffusers releases, the DDPM and DiT pipelines return channels-last arrays for this output type.
+    return images if isinstance(images, Tensor) else torch.from_numpy(images).permute(0, 3, 1, 2)
+
+
 def from_folder(
     folder: str | Path,
     num: int,
@@ -205,7 +212,7 @@ def from_folder(
             raise ValueError(f"class_labels={labels} must be {num} integers in 0 .. {classes - 1}.")
         call["class_labels"] = torch.tensor(labels)
     source = torch.Generator().manual_seed(seed)
-    return pipeline(batch_size=num, generator=source, output_type="pt", **call).images.float().cpu() * 2 - 1
+    return pipeline_images(pipeline, batch_size=num, generator=source, **call).float().cpu() * 2 - 1
 
 
 def with_base(
@@ -248,7 +255,7 @@ def with_base(
         call["class_labels"] = class_labels or _turns(range(denoiser.num_classes or 1), num)
     # Some pipelines draw the noise of further steps from the default generator, whichever they are given.
     with torch.random.fork_rng([module.device] if module.device.type == "cuda" else []):
-        return pipeline(generator=torch.manual_seed(seed), output_type="pt", **call).images.float().cpu() * 2 - 1
+        return pipeline_images(pipeline, generator=torch.manual_seed(seed), **call).float().cpu() * 2 - 1
 
 
 def _call(pipeline: Any, calls: PipelineCalls, steps: int) -> dict[str, Any]:

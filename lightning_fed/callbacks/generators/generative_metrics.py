@@ -134,7 +134,7 @@ class GenerativeMetrics(Callback):
         max_batches: int | None = None,
         batch_size: int = 250,
         measures: Sequence[Measure] | None = None,
-        extractor: nn.Module | Literal["pixels", "digits"] = "pixels",
+        extractor: Literal["pixels", "digits"] | nn.Module = "pixels",  # names first: the CLI tries types in order
         classifier: nn.Module | None = None,
         scales: Sequence[float] = (),
         prefix: str = "gen",

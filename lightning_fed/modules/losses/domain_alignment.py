@@ -134,7 +134,7 @@ def hessian_diagonal(head: Head) -> Tensor:
 
 def mean_product(gradients: Tensor, present: Tensor) -> Tensor:
     """Of the gradients of two different domains, over all such pairs; those of absent domains are 0."""
-    products = gradients.sum(dim=0).square().sum() - gradients.square().sum()
+    products = (gradients.sum(dim=0).square() - gradients.square().sum(dim=0)).sum()
     return products / (present.sum() * (present.sum() - 1)).clamp(min=1)
 
 

@@ -13,6 +13,7 @@ from federations import silent_trainer
 from small_denoisers import CLASSES, LinearNetwork, Zero, batches, unet_config
 from torch import Tensor, nn
 
+from lightning_fed.cli.sample import pipeline_images
 from lightning_fed.modules.diffusion import DiffusionTraining, EDMDenoiser, LogNormal
 from lightning_fed.modules.diffusion.denoisers.contrastive_flow import CorrectedGuidedDenoiser
 from lightning_fed.modules.diffusion.denoisers.guidance import ClassifierFreeGuidance
@@ -101,7 +102,7 @@ def test_a_flow_is_drawn_by_diffusers(tmp_path: Path) -> None:
     pipeline.set_progress_bar_config(disable=True)
     for steps in (1, 6):
         source = torch.Generator().manual_seed(0)
-        theirs = pipeline(batch_size=4, generator=source, output_type="pt", num_inference_steps=steps).images
+        theirs = pipeline_images(pipeline, batch_size=4, generator=source, num_inference_steps=steps)
         ours = (module.sample(4, steps=steps, seed=0) / 2 + 0.5).clamp(0, 1)
         assert (theirs - ours).abs().max() <= 1e-5 and ours.std() > 0.05
     labelled = DiffusionTraining(unet_config(num_class_embeds=CLASSES), parametrisation="flow")

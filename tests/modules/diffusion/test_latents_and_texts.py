@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from lightning_fed.callbacks import GenerativeMetrics, SampleGrid
+from lightning_fed.cli.sample import pipeline_images
 from lightning_fed.modules.diffusion import (
     DiffusionTraining,
     FDistill,
@@ -67,7 +68,7 @@ def trained(module: Any, data: Dataset[Any], steps: int = 2) -> Any:
 def drawn(pipeline: Any, **call: Any) -> Tensor:
     pipeline.set_progress_bar_config(disable=True)
     source = torch.manual_seed(SEED)  # as the model card says
-    return pipeline(generator=source, output_type="pt", **{"guidance_scale": 1.0, **call}).images
+    return pipeline_images(pipeline, generator=source, **{"guidance_scale": 1.0, **call})
 
 
 def shown(pipeline: Any, latents: Tensor) -> Tensor:

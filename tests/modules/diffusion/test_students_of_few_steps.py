@@ -13,7 +13,7 @@ import torch
 from small_denoisers import unet_config
 from small_distillations import fit, images, teacher
 
-from lightning_fed.cli.sample import from_folder
+from lightning_fed.cli.sample import from_folder, pipeline_images
 from lightning_fed.modules.diffusion import DiffusionTraining, FDistill, load_denoiser
 
 SIGMAS = (5.0, 0.8)
@@ -74,7 +74,7 @@ def test_a_folder_draws_the_same_images_in_each_number_of_steps(tmp_path: Path) 
     assert list(module.pipeline_calls()) == [3, 1, 2]
     for steps, call in module.pipeline_calls().items():
         source = torch.Generator().manual_seed(1)
-        theirs = pipeline(batch_size=3, generator=source, output_type="pt", **call).images
+        theirs = pipeline_images(pipeline, batch_size=3, generator=source, **call)
         assert (theirs - (module.sample(3, steps=steps, seed=1) / 2 + 0.5).clamp(0, 1)).abs().max() <= 1e-5
     assert torch.equal(module.sample(3, seed=1), module.sample(3, steps=3, seed=1))
     assert not torch.equal(module.sample(3, seed=1), module.sample(3, steps=1, seed=1))
@@ -155,5 +155,5 @@ def test_a_student_may_begin_at_less_noise(parametrisation: Any, tmp_path: Path)
     made.save_pretrained(tmp_path / "exported")
     assert load_denoiser(tmp_path / "exported").sigma_max == 2.5
     pipeline = diffusers.DiffusionPipeline.from_pretrained(tmp_path / "exported")
-    drawn = pipeline(4, num_inference_steps=1, generator=torch.Generator().manual_seed(0), output_type="pt").images
+    drawn = pipeline_images(pipeline, batch_size=4, num_inference_steps=1, generator=torch.Generator().manual_seed(0))
     torch.testing.assert_close(drawn, (samples / 2 + 0.5).clamp(0, 1), rtol=0, atol=1e-5)

@@ -85,7 +85,7 @@ class ConsistencyTraining(TaughtGenerator):
     def __init__(
         self,
         network: nn.Module | dict[str, Any] | str | Path | None = None,
-        teacher: nn.Module | str | Path | None = None,
+        teacher: str | Path | nn.Module | None = None,
         sigma_data: float | None = None,
         sigma_min: float | None = None,
         sigma_max: float | None = None,

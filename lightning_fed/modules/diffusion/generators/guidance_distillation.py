@@ -66,7 +66,7 @@ class GuidanceDistillation(TaughtGenerator):
 
     def __init__(
         self,
-        teacher: nn.Module | str | Path,
+        teacher: str | Path | nn.Module,
         guidance: Guidance | Mapping[str, Any],
         network: nn.Module | dict[str, Any] | str | Path | None = None,
         sigma_data: float | None = None,
