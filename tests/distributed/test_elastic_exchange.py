@@ -195,7 +195,7 @@ def test_both_sides_agree_which_rounds_a_stopped_rank_has_missed() -> None:
     with ElasticRanks(4, mix_rounds, rounds, "ring", 0.08) as ranks:
         await_round(ranks, sleeper, 3)
         ranks.stop(sleeper)
-        time.sleep(5 * PING_TIMEOUT)
+        await_round(ranks, 3, 15)  # the others have gone on without it
         ranks.resume(sleeper)
         results = ranks.results()
     missed = 0
@@ -279,7 +279,7 @@ def test_a_stopped_rank_gets_the_newest_average_and_takes_part_again(sleeper: in
     with ElasticRanks(4, upload_rounds, rounds, 0.08) as ranks:
         await_round(ranks, sleeper, 3)
         ranks.stop(sleeper)
-        time.sleep(5 * PING_TIMEOUT)
+        await_round(ranks, 3, 15)  # the others have gone on without it
         ranks.resume(sleeper)
         results = ranks.results()
     awake = [results[rank] for rank in range(4) if rank != sleeper]

@@ -180,7 +180,7 @@ def test_a_stopped_rank_takes_part_again(name: str) -> None:
     with ElasticRanks(WORLD_SIZE, fit_on_this_rank, name, epochs, 0.12, PING_TIMEOUT) as ranks:
         await_epoch(ranks, sleeper, 2)
         ranks.stop(sleeper)
-        time.sleep(4 * PING_TIMEOUT)
+        await_epoch(ranks, 0, 10)  # the others have gone on without it
         ranks.resume(sleeper)
         results = ranks.results()
     assert sorted(results) == list(range(WORLD_SIZE))
