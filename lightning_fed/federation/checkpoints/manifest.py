@@ -110,7 +110,7 @@ def peek(path: Path) -> dict[str, Any]:
         NewerFormatError: if a later release wrote it.
     """
     try:
-        content = read_mapped(path)
+        content: object = read_mapped(path)
     except (FileNotFoundError, ValueError):
         return {}
     if not isinstance(content, dict):

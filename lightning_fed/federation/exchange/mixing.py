@@ -100,7 +100,7 @@ def plan_mixing(weights_NN: np.ndarray, layout: Layout, host: int, matrix: Tenso
 
 def count_remote(support_NN: np.ndarray, clients: range) -> int:
     """Number of rows that the host of ``clients`` receives from other hosts."""
-    needed = support_NN[clients.start : clients.stop].any(axis=0)
+    needed = np.asarray(support_NN[clients.start : clients.stop].any(axis=0))
     return int(needed.sum() - needed[clients.start : clients.stop].sum())
 
 

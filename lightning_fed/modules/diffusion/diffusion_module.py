@@ -386,7 +386,7 @@ class DiffusionModule(LightningModule):
         self.average.update_parameters(self.denoiser)
 
     @classmethod
-    def load_from_checkpoint(  # type: ignore[override]
+    def load_from_checkpoint(
         cls,
         checkpoint_path: str | Path | IO[bytes],
         map_location: Any = None,
