@@ -55,8 +55,9 @@ class FBetaLoss(nn.Module):
         loss = 1 - self._score(soft_decisions(logits, self.amplification), target)
         if self.exact_gradient:
             return loss
-        # |dF / dp| up to a common factor. Thresholded decisions would give negatives no weight whenever TP is 0.
-        score = self._score(logits.detach().sigmoid(), target)
+        # |dF / dp| up to a common factor. Near F = 0 negatives would have no weight and training would overshoot, so F
+        # is at least that of always predicting the positive class.
+        score = self._score(logits.detach().sigmoid(), target).maximum(self._score(torch.ones_like(target), target))
         weights = target * (1 + self.beta**2 - score) + (1 - target) * score
         return with_surrogate_gradient(loss, logits, target, weights)
 

@@ -26,11 +26,18 @@ def balanced_accuracy(p, target):
 
 @pytest.mark.parametrize(("loss", "metric"), [(FBetaLoss(2.0), f2), (BalancedAccuracyLoss(), balanced_accuracy)])
 def test_gradient_is_cross_entropy_weighted_by_the_effect_on_the_metric(loss, metric):
-    logits = torch.tensor([2.0, -30.0, 30.0, -2.0, -3.0], requires_grad=True)
+    logits = torch.tensor([2.0, 3.0, 30.0, -2.0, -3.0], requires_grad=True)
     target, p = torch.tensor([1, 1, 0, 0, 0]), logits.sigmoid()
     effect = torch.autograd.grad(metric(p, target), p)[0].abs()
     loss(logits, target).backward()
     torch.testing.assert_close(logits.grad, effect / effect.sum() * (p - target))
+
+
+def test_negatives_keep_their_weight_when_every_prediction_is_wrong():
+    logits = torch.tensor([-30.0, 30.0, 30.0, 30.0], requires_grad=True)
+    FBetaLoss()(logits, torch.tensor([1, 0, 0, 0])).backward()
+    # Always predicting the positive class has F1 = 0.4, which gives the weights 1.6 and 0.4.
+    torch.testing.assert_close(logits.grad, torch.tensor([-4.0, 1.0, 1.0, 1.0]) / 7)
 
 
 @both_losses
