@@ -15,10 +15,9 @@ from collections.abc import Iterable, Sequence
 from types import ModuleType
 
 import numpy as np
-from lightning.pytorch.utilities.rank_zero import rank_zero_info
-from lightning.pytorch.utilities.types import LRSchedulerConfig
 from torch import nn
 
+from lightning_fed._lightning import LRSchedulerConfig, rank_zero_info
 from lightning_fed.checks import check_choice, check_counts, check_numbers, given
 from lightning_fed.company import Member
 from lightning_fed.federation.exchange.update_clipping import Clipping

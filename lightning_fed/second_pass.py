@@ -7,13 +7,17 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 import torch
-from lightning.fabric.utilities.seed import _collect_rng_states, _set_rng_states
-from lightning.pytorch import LightningModule
-from lightning.pytorch.loops.optimization.automatic import ClosureResult
-from lightning.pytorch.utilities.seed import isolate_rng
-from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch import Tensor, nn
 from torchmetrics import Metric
+
+from lightning_fed._lightning import (
+    ClosureResult,
+    LightningModule,
+    _collect_rng_states,
+    _set_rng_states,
+    is_param_in_hook_signature,
+    isolate_rng,
+)
 
 
 @contextmanager

@@ -6,10 +6,9 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
 
-from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.callbacks import GradientAccumulationScheduler
 from torch import Tensor
 
+from lightning_fed._lightning import GradientAccumulationScheduler, LightningModule, Trainer
 from lightning_fed.callbacks.figures import plot_line, style
 from lightning_fed.callbacks.geometry.feature_pass import federation_in, training_loader
 from lightning_fed.callbacks.geometry.gradient_coherence import GradientCoherence

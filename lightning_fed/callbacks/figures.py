@@ -5,9 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from lightning.pytorch import Trainer
-from lightning.pytorch.loggers import TensorBoardLogger, WandbLogger
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
+from lightning_fed._lightning import TensorBoardLogger, Trainer, WandbLogger, rank_zero_warn
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

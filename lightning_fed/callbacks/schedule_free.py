@@ -8,12 +8,17 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lightning_fed._lightning import (
+    Callback,
+    DDPStrategy,
+    LightningModule,
+    ModelCheckpoint,
+    SingleDeviceStrategy,
+    Trainer,
+)
 from lightning_fed.federation.clients.optimizer_state import has_evaluation_point
 
 

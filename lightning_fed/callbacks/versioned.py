@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from lightning.pytorch import Callback, LightningModule, Trainer
-
+from lightning_fed._lightning import Callback, LightningModule, Trainer
 from lightning_fed.compat.storage import upgrade_checkpoint, versioned
 
 

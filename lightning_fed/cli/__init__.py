@@ -7,8 +7,7 @@ import warnings
 from contextlib import nullcontext
 from importlib import import_module
 
-from lightning.pytorch.cli import ArgsType
-
+from lightning_fed._lightning import ArgsType
 from lightning_fed.cli.errors import concise_errors
 from lightning_fed.configuration.federated_cli import OWN_SUBCOMMANDS, FederatedCLI
 

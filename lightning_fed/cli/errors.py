@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import TracebackType
 
-from lightning.pytorch.utilities.exceptions import MisconfigurationException
+from lightning_fed._lightning import MisconfigurationException
 
 # The exceptions with which each package rejects input.
 INPUT_ERRORS: dict[str, tuple[type[Exception], ...]] = {

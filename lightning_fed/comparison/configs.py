@@ -10,9 +10,8 @@ from typing import Any
 
 import yaml
 from jsonargparse import ArgumentError
-from lightning.pytorch.callbacks import ProgressBar
-from lightning.pytorch.cli import LightningArgumentParser
 
+from lightning_fed._lightning import LightningArgumentParser, ProgressBar
 from lightning_fed.comparison.record import Record
 from lightning_fed.configuration.federated_cli import ReadyToFit
 

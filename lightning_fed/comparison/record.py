@@ -8,9 +8,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.trainer.states import TrainerFn
-
+from lightning_fed._lightning import Callback, LightningModule, Trainer, TrainerFn
 from lightning_fed.checks import check_numbers, check_paths, given
 from lightning_fed.compat.storage.records import check_folder, mark_folder
 from lightning_fed.federation.strategy import FederatedStrategy

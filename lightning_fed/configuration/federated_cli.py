@@ -17,22 +17,25 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any, NoReturn
 
-import lightning
 import torch
-from lightning.pytorch import LightningDataModule, LightningModule, Trainer, strategies
-from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.cli import (
-    ArgsType,
-    LightningArgumentParser,
-    LightningCLI,
-    Namespace,
-    SaveConfigCallback,
-)
-from lightning.pytorch.strategies import StrategyRegistry
-from lightning.pytorch.utilities.exceptions import MisconfigurationException
 
 import lightning_fed
 from lightning_fed import FederatedStrategy
+from lightning_fed._lightning import (
+    ArgsType,
+    LightningArgumentParser,
+    LightningCLI,
+    LightningDataModule,
+    LightningModule,
+    MisconfigurationException,
+    ModelCheckpoint,
+    Namespace,
+    SaveConfigCallback,
+    StrategyRegistry,
+    Trainer,
+    lightning,
+    strategies,
+)
 from lightning_fed.compat.api.deprecation import without_deprecated_defaults
 from lightning_fed.compat.storage import upgrade_checkpoint
 from lightning_fed.configuration.num_clients import share_num_clients

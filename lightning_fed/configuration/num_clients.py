@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pkgutil
 
-from lightning.pytorch.cli import Namespace
-
+from lightning_fed._lightning import Namespace
 from lightning_fed.data import ClientDataModule
 from lightning_fed.federation.strategy import FederatedStrategy
 

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from lightning.pytorch import LightningDataModule
 from torch.utils.data import DataLoader, Dataset
 
+from lightning_fed._lightning import LightningDataModule
 from lightning_fed.checks import (
     check_callables,
     check_counts,

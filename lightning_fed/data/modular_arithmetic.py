@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any, Literal
 
 import torch
-from lightning.pytorch import LightningDataModule
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
+from lightning_fed._lightning import LightningDataModule
 from lightning_fed.checks import check_choice, check_counts, check_numbers, given
 
 Operation = Literal["add", "subtract", "multiply", "divide"]

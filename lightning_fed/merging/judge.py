@@ -9,12 +9,10 @@ from contextlib import contextmanager
 from typing import Any, Literal
 
 import torch
-from lightning.pytorch import Callback, LightningDataModule, LightningModule, Trainer
-from lightning.pytorch.utilities.model_helpers import is_overridden
-from lightning.pytorch.utilities.seed import isolate_rng
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from lightning_fed._lightning import Callback, LightningDataModule, LightningModule, Trainer, is_overridden, isolate_rng
 from lightning_fed.checks import check_choice, check_kinds, check_names
 from lightning_fed.federation.plan.randomness import seed_generators
 from lightning_fed.merging.average import State

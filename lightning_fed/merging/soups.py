@@ -14,11 +14,11 @@ from typing import Any, TypeVar
 
 import numpy as np
 import torch
-from lightning.pytorch import LightningModule
 from numpy.typing import ArrayLike
 from scipy.optimize import minimize
 from torch import Tensor
 
+from lightning_fed._lightning import LightningModule
 from lightning_fed.checks import check_counts
 from lightning_fed.merging.average import (
     Model,

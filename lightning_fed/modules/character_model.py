@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import torch
 import torch.nn.functional as F
-from lightning.pytorch import LightningModule
 from torch import Tensor, nn
 
+from lightning_fed._lightning import LightningModule
 from lightning_fed.checks import check_counts, check_numbers
 
 Batch = tuple[Tensor, Tensor]

@@ -6,13 +6,12 @@ from typing import Any, Literal
 
 import timm
 import torch.nn.functional as F
-from lightning.pytorch import LightningModule
-from lightning.pytorch.utilities.types import OptimizerLRScheduler
 from torch import Tensor, nn
 from torch.optim import SGD, AdamW, Optimizer
 from torch.optim.lr_scheduler import ExponentialLR
 from torchmetrics.classification import MulticlassAccuracy
 
+from lightning_fed._lightning import LightningModule, OptimizerLRScheduler
 from lightning_fed.checks import check_choice, check_counts, check_flags, check_kinds, check_numbers, given
 from lightning_fed.modules.networks import MLP, SmallConvNet, resnet18_cifar
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any, Literal
 
 import torch
-from lightning.pytorch import LightningModule
 from torch import Tensor, nn
 
+from lightning_fed._lightning import LightningModule
 from lightning_fed.checks import check_choice, check_counts, check_flags, check_numbers
 from lightning_fed.modules.losses import StableMaxCrossEntropy
 

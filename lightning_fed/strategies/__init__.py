@@ -2,8 +2,7 @@
 
 from typing import Any
 
-from lightning.pytorch.strategies import StrategyRegistry
-
+from lightning_fed._lightning import StrategyRegistry
 from lightning_fed.federation.plan.virtual_clock import LogNormal, VirtualClock
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.strategies.asynchronous.asynchronous import AsynchronousStrategy

@@ -11,11 +11,10 @@ from typing import Any
 
 import numpy as np
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.plugins.environments import LightningEnvironment
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from lightning_fed._lightning import Callback, LightningEnvironment, LightningModule, Trainer
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.testing.problem import BATCH, CLASSES, FEATURES, HIDDEN, LAYERS, ROUNDS, Problem, heterogeneous_data
 

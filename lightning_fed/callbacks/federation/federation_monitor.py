@@ -11,11 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.trainer.states import TrainerFn
-from lightning.pytorch.utilities.rank_zero import rank_zero_info
 from torch import Tensor
 
+from lightning_fed._lightning import Callback, LightningModule, Trainer, TrainerFn, rank_zero_info
 from lightning_fed.callbacks.federation.federation_plots import (
     AGGREGATED,
     JOINED,

@@ -10,10 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from lightning.pytorch import Trainer
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch.utils.data import TensorDataset
 
+from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed.compat.storage.records import read_record, write_record
 from lightning_fed.data import ClientDataModule, FederatedDataset, labels_of
 from lightning_fed.federation.strategy import FederatedStrategy

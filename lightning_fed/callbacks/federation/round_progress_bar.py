@@ -7,10 +7,7 @@ import sys
 import time
 from typing import Any
 
-from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.callbacks import TQDMProgressBar
-from lightning.pytorch.callbacks.progress.tqdm_progress import Tqdm
-
+from lightning_fed._lightning import LightningModule, Tqdm, TQDMProgressBar, Trainer
 from lightning_fed.callbacks.federation.federation_monitor import accuracies_in, federation_of
 from lightning_fed.checks import check_counts, check_flags
 

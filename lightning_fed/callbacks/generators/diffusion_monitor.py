@@ -12,10 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.utilities.rank_zero import rank_zero_info
 from torch import Tensor
 
+from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_info
 from lightning_fed.callbacks.figures import figure_directory, new_figure, plot_line, save_figure
 from lightning_fed.callbacks.generators.drawn_samples import diffusion_module, speaks
 from lightning_fed.callbacks.geometry.feature_pass import is_elastic

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, cast
 
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor
 
+from lightning_fed._lightning import Callback, LightningModule, Trainer
 from lightning_fed.callbacks.geometry.feature_pass import is_elastic
 
 if TYPE_CHECKING:

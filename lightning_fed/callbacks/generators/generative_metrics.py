@@ -12,13 +12,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.utilities.model_helpers import is_overridden
-from lightning.pytorch.utilities.rank_zero import rank_zero_info
 from torch import Tensor, nn
 from torchmetrics import MeanMetric, Metric
 from torchmetrics.image.fid import FrechetInceptionDistance
 
+from lightning_fed._lightning import Callback, LightningModule, Trainer, is_overridden, rank_zero_info
 from lightning_fed.callbacks.figures import figure_directory, new_figure, save_figure
 from lightning_fed.callbacks.generators.drawn_samples import (
     diffusion_module,

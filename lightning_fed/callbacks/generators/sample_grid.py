@@ -11,11 +11,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.loggers import TensorBoardLogger, WandbLogger
-from lightning.pytorch.utilities.rank_zero import rank_zero_info
 from torch import Tensor
 
+from lightning_fed._lightning import Callback, LightningModule, TensorBoardLogger, Trainer, WandbLogger, rank_zero_info
 from lightning_fed.callbacks.figures import figure_directory, new_figure
 from lightning_fed.callbacks.generators.drawn_samples import diffusion_module, drawable_module, labels_in_turn, speaks
 from lightning_fed.callbacks.geometry.feature_pass import undisturbed

@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor, nn
 
+from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.callbacks.geometry.feature_pass import is_classifier, layer_named
 from lightning_fed.callbacks.geometry.loss_monitor import LossMonitor
 from lightning_fed.checks import check_names, given

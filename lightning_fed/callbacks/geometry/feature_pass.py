@@ -13,12 +13,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
-from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.utilities.seed import isolate_rng
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
+from lightning_fed._lightning import DistributedSamplerWrapper, LightningModule, Trainer, isolate_rng
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.second_pass import restored_modes, unlogged

@@ -8,9 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.utilities.rank_zero import rank_zero_info
-
+from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_info
 from lightning_fed.callbacks.figures import figure_directory, new_figure, plot_line, save_figure, style
 from lightning_fed.callbacks.geometry.loss_monitor import LossMonitor
 from lightning_fed.callbacks.geometry.neural_collapse import NeuralCollapseMonitor

@@ -7,10 +7,9 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.utilities.data import extract_batch_size
 from torch import Tensor
 
+from lightning_fed._lightning import LightningModule, Trainer, extract_batch_size
 from lightning_fed.callbacks.figures import plot_line, style
 from lightning_fed.callbacks.geometry.loss_monitor import LossMonitor, Measured
 from lightning_fed.checks import check_counts

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
+from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.callbacks.figures import plot_line, style
 from lightning_fed.callbacks.geometry.classifier_in_loss import ClassifierMonitor, pulled_by
 from lightning_fed.callbacks.geometry.loss_monitor import Measured

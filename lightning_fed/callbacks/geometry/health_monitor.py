@@ -8,11 +8,11 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.callbacks.figures import plot_line, style
 from lightning_fed.callbacks.geometry.classifier_in_loss import ClassifierMonitor, pulled_by
 from lightning_fed.callbacks.geometry.feature_pass import federation_in

@@ -6,10 +6,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.utilities.rank_zero import rank_zero_info
 from torch import Tensor, nn
 
+from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info
 from lightning_fed.callbacks.figures import plot_line, style
 from lightning_fed.callbacks.geometry.feature_pass import layer_named
 from lightning_fed.callbacks.geometry.lipschitz import interval_bound, sampled_bound

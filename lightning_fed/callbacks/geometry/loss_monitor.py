@@ -10,14 +10,19 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.plugins import MixedPrecision
-from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
-from lightning.pytorch.utilities.seed import isolate_rng
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, Subset
 from torchmetrics import Metric
 
+from lightning_fed._lightning import (
+    Callback,
+    DDPStrategy,
+    LightningModule,
+    MixedPrecision,
+    SingleDeviceStrategy,
+    Trainer,
+    isolate_rng,
+)
 from lightning_fed.callbacks.geometry.feature_pass import (
     as_consensus,
     described,

@@ -11,10 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.utilities.rank_zero import rank_zero_info, rank_zero_warn
 from torch import Tensor, nn
 
+from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_fed.callbacks.figures import figure_directory, save_figure
 from lightning_fed.callbacks.geometry.feature_pass import (
     FeatureTap,

@@ -6,10 +6,10 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
 
-from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.optim import SGD
 
+from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.callbacks.figures import plot_line, style
 from lightning_fed.callbacks.geometry.loss_monitor import SEED, LossMonitor, Measured
 from lightning_fed.checks import check_counts, check_numbers

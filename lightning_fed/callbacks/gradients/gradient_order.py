@@ -5,12 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from lightning.fabric.plugins.precision.amp import _optimizer_handles_unscaling
-from lightning.pytorch import Callback, Trainer
-from lightning.pytorch.strategies import DDPStrategy, SingleDeviceStrategy
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
+from lightning_fed._lightning import Callback, DDPStrategy, SingleDeviceStrategy, Trainer, _optimizer_handles_unscaling
 from lightning_fed.federation.steps.dense_gradients import make_dense
 from lightning_fed.federation.strategy import FederatedStrategy
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import Any, Literal, TypedDict
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.callbacks.gradients.gradient_order import GradientCallback, global_norm, gradients, has_overflowed
 from lightning_fed.callbacks.versioned import VersionedCallback
 from lightning_fed.checks import check_choice, check_counts, check_names, check_numbers, given

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.callbacks.gradients.gradient_order import GradientCallback, gradients
 from lightning_fed.checks import check_flags
 

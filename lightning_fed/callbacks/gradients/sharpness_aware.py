@@ -12,13 +12,11 @@ from functools import partial
 from typing import Any, Literal
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.strategies import ParallelStrategy, Strategy
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 
+from lightning_fed._lightning import LightningModule, ParallelStrategy, Strategy, Trainer, rank_zero_warn
 from lightning_fed.callbacks.gradients.gradient_order import (
     GradientCallback,
     global_norm,

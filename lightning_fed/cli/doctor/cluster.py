@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 
-from lightning.fabric.plugins.environments import (
+from lightning_fed._lightning import (
     ClusterEnvironment,
     LightningEnvironment,
     SLURMEnvironment,

@@ -13,14 +13,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
-import lightning
 import torch
 import torch.distributed as dist
-from lightning.fabric.plugins.environments import LightningEnvironment
 from torch.multiprocessing import ProcessExitedException
 from torch.multiprocessing.spawn import spawn
 
 import lightning_fed
+from lightning_fed._lightning import LightningEnvironment, lightning
 from lightning_fed.checks import check_counts, check_seconds, given
 from lightning_fed.cli.doctor.bandwidth import measure_bandwidth
 from lightning_fed.cli.doctor.cluster import Cluster, SingleProcess, launched_cluster

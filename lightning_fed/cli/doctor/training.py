@@ -9,11 +9,11 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import DFedSAMStrategy, EControlStrategy, FedAvgStrategy, FederatedStrategy, MoDeSTStrategy
+from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.cli.doctor.cluster import Cluster
 
 STRATEGIES: dict[str, Callable[..., FederatedStrategy]] = {

@@ -5,9 +5,9 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.compat.api.deprecation import attach, on_subclass, rename_keyword, warn
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.strategy import FederatedStrategy

@@ -11,7 +11,7 @@ from inspect import Parameter
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from lightning.pytorch.utilities.rank_zero import rank_zero_deprecation
+from lightning_fed._lightning import rank_zero_deprecation
 
 Function = Callable[..., Any]
 

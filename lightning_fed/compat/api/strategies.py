@@ -5,8 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any, Literal
 
-from lightning.pytorch.cli import OptimizerCallable
-
+from lightning_fed._lightning import OptimizerCallable
 from lightning_fed.checks import check_choice, given
 from lightning_fed.compat.api.deprecation import Keyword, translate_constructor, warn
 from lightning_fed.compression import Compressor

@@ -11,9 +11,8 @@ from typing import IO, Any, NamedTuple
 
 import torch
 from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-untyped]
-from lightning.fabric.plugins.io.torch_io import TorchCheckpointIO
-from lightning.fabric.utilities.cloud_io import get_filesystem
 
+from lightning_fed._lightning import TorchCheckpointIO, get_filesystem
 from lightning_fed.federation.checkpoints.plain_values import plain_values
 
 CHUNK_BYTES = 2**18  # hashed while they are in the processor's cache

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from filelock import FileLock, Timeout
 from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-untyped]
-from lightning.fabric.utilities.cloud_io import get_filesystem
 
+from lightning_fed._lightning import get_filesystem
 from lightning_fed.compat.storage import NewerFormatError
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.manifest import tidy

@@ -15,9 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lightning.fabric.utilities.cloud_io import get_filesystem
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
-
+from lightning_fed._lightning import get_filesystem, rank_zero_warn
 from lightning_fed.compat.storage import NewerFormatError, migrations_for, versioned
 from lightning_fed.federation.checkpoints.durable_files import (
     TEMPORARY,

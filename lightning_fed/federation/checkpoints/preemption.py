@@ -17,10 +17,8 @@ from types import FrameType
 from typing import Any
 
 import torch.distributed as dist
-from lightning.pytorch import Callback, Trainer
-from lightning.pytorch.callbacks import Checkpoint
-from lightning.pytorch.utilities.rank_zero import rank_zero_info
 
+from lightning_fed._lightning import Callback, Checkpoint, Trainer, rank_zero_info
 from lightning_fed.federation.federation import Federation
 
 # How long a rank that has failed waits for the others to fail at the same place.

@@ -5,9 +5,7 @@ from __future__ import annotations
 import uuid
 from pathlib import Path
 
-from lightning.fabric.utilities.cloud_io import get_filesystem
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
-
+from lightning_fed._lightning import get_filesystem, rank_zero_warn
 from lightning_fed.federation.checkpoints.durable_files import move, was_written_here
 from lightning_fed.federation.checkpoints.manifest import Manifest, damage, directories_for, files_of, peek
 

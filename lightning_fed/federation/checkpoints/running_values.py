@@ -5,10 +5,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Any
 
-from lightning.pytorch import Callback, LightningModule
 from torch import Tensor
 from torchmetrics import Metric
 
+from lightning_fed._lightning import Callback, LightningModule
 from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
 
 

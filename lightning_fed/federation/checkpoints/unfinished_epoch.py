@@ -12,9 +12,7 @@ are kept.
 
 from __future__ import annotations
 
-from lightning.pytorch.loops.fit_loop import _FitLoop
-from lightning.pytorch.loops.progress import _ProcessedTracker
-
+from lightning_fed._lightning import _FitLoop, _ProcessedTracker
 from lightning_fed.federation.checkpoints.running_values import RunningValues
 
 # Of an ordinary checkpoint: ``trainer.callback_metrics`` when it was saved.

@@ -14,11 +14,10 @@ from operator import attrgetter
 from typing import Any
 
 import torch
-from lightning.pytorch import LightningModule
-from lightning.pytorch.utilities.data import extract_batch_size
 from torch import Tensor
 from torchmetrics import Metric
 
+from lightning_fed._lightning import LightningModule, extract_batch_size
 from lightning_fed.second_pass import ignore_log
 
 REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {

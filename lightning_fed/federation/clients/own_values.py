@@ -14,11 +14,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from lightning.pytorch import LightningModule
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torchmetrics import Metric
 
+from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.clients.placement import host_mask, moved, placed
 from lightning_fed.federation.clients.seal import INTEGERS
 from lightning_fed.federation.clients.values import (

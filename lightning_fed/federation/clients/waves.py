@@ -16,9 +16,9 @@ from operator import attrgetter, itemgetter
 from typing import Any
 
 import torch
-from lightning.fabric.utilities.apply_func import apply_to_collection
 from torch import Tensor
 
+from lightning_fed._lightning import apply_to_collection
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.optimizer_state import ADDED, OptimizerState
 from lightning_fed.federation.clients.training_states import COUNTS

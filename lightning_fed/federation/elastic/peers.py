@@ -8,9 +8,9 @@ import warnings
 from typing import Any, NoReturn
 
 import torch
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import nn
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.logs import LogEntry, Logs
 from lightning_fed.federation.clients.values import strided_parts
 from lightning_fed.federation.elastic.events import PeerEvents

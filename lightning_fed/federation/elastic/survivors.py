@@ -7,8 +7,7 @@ import threading
 from functools import partial
 from typing import Any
 
-from lightning.pytorch.utilities.rank_zero import rank_zero_only
-
+from lightning_fed._lightning import rank_zero_only
 from lightning_fed.federation.elastic.network import PeerNetwork
 
 logger = logging.getLogger(__name__)

@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
-from lightning.pytorch import LightningModule
 from torch import Tensor
 
+from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.federation import Federation
 from lightning_fed.second_pass import restored_modes, untraced
 

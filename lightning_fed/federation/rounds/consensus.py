@@ -12,11 +12,11 @@ from typing import Any
 
 import numpy as np
 import torch
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import Tensor, nn
 from torch.nn.utils import parametrize
 from torch.nn.utils.spectral_norm import SpectralNorm
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.clients.placement import moved
 from lightning_fed.federation.federation import Federation

@@ -10,11 +10,11 @@ from typing import Any
 
 import numpy as np
 import torch
-from lightning.pytorch import LightningModule
 from torch import Tensor
 from torch.utils.data import DataLoader, DistributedSampler, Sampler, SequentialSampler
 from torchmetrics import Metric
 
+from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.federation import Federation

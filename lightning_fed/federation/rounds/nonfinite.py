@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 import torch
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.federation import Federation
 
 

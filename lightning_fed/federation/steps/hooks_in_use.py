@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from lightning.pytorch import Callback, LightningModule
-from lightning.pytorch.plugins.precision import MixedPrecision, Precision
-from lightning.pytorch.utilities.model_helpers import is_overridden
+from lightning_fed._lightning import Callback, LightningModule, MixedPrecision, Precision, is_overridden
 
 IN_A_STEP = ("on_before_zero_grad", "on_before_backward", "on_after_backward", "on_before_optimizer_step")
 OF_BATCHES = ("on_train_batch_start", "on_train_batch_end")

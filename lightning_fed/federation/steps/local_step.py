@@ -11,14 +11,12 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from lightning.pytorch import LightningModule
-from lightning.pytorch.loops.optimization.automatic import ClosureResult
-from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 from torch import Tensor, nn
 from torch._utils import _unflatten_dense_tensors
 from torch.optim import Optimizer
 from torchmetrics import Metric
 
+from lightning_fed._lightning import ClosureResult, LightningModule, is_param_in_hook_signature
 from lightning_fed.federation.algorithm import Algorithm, Local
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.federation import Federation

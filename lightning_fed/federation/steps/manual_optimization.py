@@ -8,9 +8,9 @@ from functools import partial, update_wrapper
 from typing import Any
 
 import torch
-from lightning.pytorch import LightningModule
 from torch.optim import Optimizer
 
+from lightning_fed._lightning import LightningModule
 from lightning_fed.second_pass import random_state, restore_random_state
 
 

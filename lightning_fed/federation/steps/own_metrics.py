@@ -7,10 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from lightning.fabric.utilities.apply_func import convert_tensors_to_scalars
-from lightning.pytorch import Trainer
-from lightning.pytorch.trainer.connectors.logger_connector.logger_connector import _LoggerConnector
-
+from lightning_fed._lightning import Trainer, _LoggerConnector, convert_tensors_to_scalars
 from lightning_fed.federation.clients.logs import ClientLogs, forked
 from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize
 

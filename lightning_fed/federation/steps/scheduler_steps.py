@@ -10,8 +10,9 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
-from lightning.pytorch import LightningModule
 from torch.optim.lr_scheduler import LRScheduler
+
+from lightning_fed._lightning import LightningModule
 
 
 class SchedulerSteps:

@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from lightning.pytorch import LightningModule
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
+from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.clients.own_values import MOST
 from lightning_fed.federation.clients.seal import DeviceSeal, Seal, seal_of
 from lightning_fed.federation.clients.values import mark

@@ -6,11 +6,9 @@ import warnings
 from collections import OrderedDict
 from typing import Any
 
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch.optim import Optimizer
 
+from lightning_fed._lightning import Callback, LightningModule, ModelCheckpoint, Trainer, rank_zero_warn
 from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.rounds.consensus import warn_of_last_model

@@ -7,11 +7,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
-from lightning.fabric.plugins import CheckpointIO, ClusterEnvironment
-from lightning.pytorch.accelerators import Accelerator
-from lightning.pytorch.plugins import Precision
 from torch.nn.parallel import DistributedDataParallel
 
+from lightning_fed._lightning import Accelerator, CheckpointIO, ClusterEnvironment, Precision
 from lightning_fed.checks import check_kinds, given
 
 COMPONENTS: dict[str, type | tuple[type, ...]] = {

@@ -10,14 +10,13 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from lightning.fabric.strategies.launchers.subprocess_script import (
+from lightning_fed._lightning import (
     _HYDRA_AVAILABLE,
     _basic_subprocess_cmd,
     _hydra_subprocess_cmd,
+    _set_num_threads_if_needed,
+    _SubprocessScriptLauncher,
 )
-from lightning.fabric.utilities.distributed import _set_num_threads_if_needed
-from lightning.pytorch.strategies.launchers.subprocess_script import _SubprocessScriptLauncher
-
 from lightning_fed.federation.elastic import store_host
 from lightning_fed.federation.elastic.secret import drawn_secret
 from lightning_fed.federation.elastic.store import STORE_VARIABLE

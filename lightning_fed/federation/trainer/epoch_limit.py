@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from lightning.pytorch import Trainer
-
+from lightning_fed._lightning import Trainer
 from lightning_fed.federation.plan.local_work import LocalWork
 
 

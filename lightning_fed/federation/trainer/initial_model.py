@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import torch
-from lightning.pytorch.overrides.distributed import _sync_module_states
 from torch import nn
 
+from lightning_fed._lightning import _sync_module_states
 from lightning_fed.federation.exchange.ranks import Ranks
 
 IGNORED = "_ddp_params_and_buffers_to_ignore"

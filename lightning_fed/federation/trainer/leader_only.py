@@ -6,9 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from lightning.pytorch import Callback, Trainer
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
-
+from lightning_fed._lightning import Callback, EarlyStopping, ModelCheckpoint, Trainer
 from lightning_fed.federation.federation import Federation
 
 

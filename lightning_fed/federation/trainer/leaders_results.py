@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from lightning.pytorch import Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
+
+from lightning_fed._lightning import ModelCheckpoint, Trainer
 
 METRIC = "metric "  # before a metric's name
 PATHS = ("best_model_path", "last_model_path")

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from typing import Any
 
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import (
-    BaseFinetuning,
-    BatchSizeFinder,
-    GradientAccumulationScheduler,
-    LearningRateFinder,
-    StochasticWeightAveraging,
-    ThroughputMonitor,
-    WeightAveraging,
-)
 from torch import nn
 
+from lightning_fed._lightning import (
+    BaseFinetuning,
+    BatchSizeFinder,
+    Callback,
+    GradientAccumulationScheduler,
+    LearningRateFinder,
+    LightningModule,
+    StochasticWeightAveraging,
+    ThroughputMonitor,
+    Trainer,
+    WeightAveraging,
+)
 from lightning_fed.federation.federation import Federation
 
 

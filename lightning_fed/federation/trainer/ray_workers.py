@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from lightning.pytorch.strategies import DDPStrategy
+from lightning_fed._lightning import DDPStrategy
 
 # Of Ray Train V2. That of V1 answers in any process, as if it were an only worker.
 TRAINING_FUNCTION = "ray.train.v2.api.train_fn_utils"

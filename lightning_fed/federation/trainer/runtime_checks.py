@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from torch.utils.data import DataLoader
 
+from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer
 from lightning_fed.federation.federation import Federation
 
 

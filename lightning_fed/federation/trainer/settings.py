@@ -7,13 +7,16 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch.distributed as dist
-from lightning.fabric.utilities.data import sized_len
-from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.core.optimizer import _MockOptimizer
-from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
-from lightning.pytorch.utilities.types import LRSchedulerConfig
 from torch.optim import Optimizer
 
+from lightning_fed._lightning import (
+    LightningModule,
+    LRSchedulerConfig,
+    Trainer,
+    _MockOptimizer,
+    is_param_in_hook_signature,
+    sized_len,
+)
 from lightning_fed.checks import check_counts, check_kinds, check_names, given
 from lightning_fed.federation.clients.optimizer_state import has_evaluation_point, with_inner
 from lightning_fed.federation.federation import Federation

@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from lightning.pytorch import LightningModule
 from torch import Tensor, nn
 
+from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.clients.own_values import NOT_OWN
 from lightning_fed.federation.clients.seal import fingerprint
 from lightning_fed.federation.clients.values import CONSTANTS, is_mutable

@@ -12,12 +12,11 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, ClassVar
 
 import torch
-from lightning.pytorch import LightningModule
-from lightning.pytorch.utilities.rank_zero import rank_zero_info, rank_zero_warn
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
 from typing_extensions import Self
 
+from lightning_fed._lightning import LightningModule, rank_zero_info, rank_zero_warn
 from lightning_fed.checks import check_kinds, check_numbers, given
 from lightning_fed.compat.storage import upgrade_checkpoint, versioned
 from lightning_fed.compat.storage.modules import with_current_hyperparameters

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import Any, Literal
 
 import torch
-from lightning.pytorch.utilities.types import OptimizerLRScheduler
 from torch import Tensor, nn
 from torch.optim import Adam
 from torch.optim.lr_scheduler import LambdaLR
 
+from lightning_fed._lightning import OptimizerLRScheduler
 from lightning_fed.checks import check_choice, check_counts, check_flags, check_numbers, check_pairs, given
 from lightning_fed.compat.api.deprecation import renamed
 from lightning_fed.federation.strategy import FederatedStrategy

@@ -11,9 +11,9 @@ from typing import Any
 
 import diffusers
 import torch
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import nn
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import first_line
 from lightning_fed.compat.storage import upgrade_checkpoint
 from lightning_fed.modules.diffusion.denoisers.adapters import (

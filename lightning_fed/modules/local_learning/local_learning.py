@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from typing import Any, cast
 
 import torch
-from lightning.pytorch.core.optimizer import LightningOptimizer
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from lightning_fed._lightning import LightningOptimizer
 from lightning_fed.checks import check_choice, check_counts, check_flags, check_kinds, check_numbers, given
 from lightning_fed.modules.image_classifier import Batch, ImageClassifier
 from lightning_fed.modules.local_learning.auxiliary import Kind, MomentumAuxiliary, auxiliary_networks

@@ -10,9 +10,9 @@ from typing import Any, ClassVar
 
 import numpy as np
 import torch
-from lightning.pytorch.utilities.rank_zero import rank_zero_info, rank_zero_warn
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_info, rank_zero_warn
 from lightning_fed.checks import check_choice, check_kinds, check_numbers, given
 from lightning_fed.company import Member, check_company, members_of
 from lightning_fed.compression import Compressor, TopK

@@ -9,9 +9,9 @@ from typing import Any, Literal
 
 import numpy as np
 import torch
-from lightning.pytorch.utilities.rank_zero import rank_zero_info
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_info
 from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_numbers, given
 from lightning_fed.company import Member, check_company, members_of

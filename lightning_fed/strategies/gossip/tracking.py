@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from typing import Any, ClassVar, Literal
 
 import torch
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_kinds, given
 from lightning_fed.company import Member, members_of
 from lightning_fed.federation.algorithm import RoundFacts

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from lightning.pytorch import Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning_fed._lightning import ModelCheckpoint, Trainer
 
 
 def last_checkpoint(trainer: Trainer) -> str:

@@ -19,13 +19,11 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 import torch
-from lightning.pytorch import Trainer
-from lightning.pytorch.cli import LRSchedulerCallable, OptimizerCallable
-from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 from typing_extensions import override
 
+from lightning_fed._lightning import LRSchedulerCallable, OptimizerCallable, Trainer, TrainerFn
 from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_callables, check_counts, check_kinds, check_numbers, given
 from lightning_fed.company import Member, check_company, members_of, shown, without_own_row

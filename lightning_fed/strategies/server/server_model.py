@@ -10,10 +10,10 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from lightning.pytorch.cli import LRSchedulerCallable, OptimizerCallable
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from lightning_fed._lightning import LRSchedulerCallable, OptimizerCallable
 from lightning_fed.federation.checkpoints.settings import plain
 from lightning_fed.federation.clients.values import mark
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from lightning.pytorch.utilities import rank_zero_warn
-
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.strategies.server.server_model import ServerModel
 
 PATIENCE = 10  # rounds without any update before a running fit warns

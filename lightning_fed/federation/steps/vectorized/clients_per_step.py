@@ -7,7 +7,8 @@ from statistics import median
 from typing import Literal
 
 import torch
-from lightning.pytorch.utilities.rank_zero import rank_zero_info
+
+from lightning_fed._lightning import rank_zero_info
 
 CANDIDATES = (1, 8, 32, 128)
 # Joint steps for each candidate, the first of which warms up and is not counted.

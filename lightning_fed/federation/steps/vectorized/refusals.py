@@ -11,15 +11,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-import lightning
 import numpy as np
 import torch
-from lightning.pytorch import LightningModule
-from lightning.pytorch.plugins.precision import DoublePrecision, HalfPrecision
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_fed import checks
+from lightning_fed._lightning import DoublePrecision, HalfPrecision, LightningModule, lightning
 from lightning_fed.checks import first_line
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.steps.local_step import LocalStep

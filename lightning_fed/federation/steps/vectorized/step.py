@@ -11,11 +11,11 @@ from functools import partial
 from typing import Any
 
 import torch
-from lightning.pytorch.loops.optimization.automatic import ClosureResult
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
+from lightning_fed._lightning import ClosureResult
 from lightning_fed.federation.clients.waves import Waves
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.steps.direct_calls import backpropagate

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from lightning.pytorch.utilities.types import OptimizerLRScheduler
 from torch import Tensor, nn
 from torch.optim import AdamW
 
+from lightning_fed._lightning import OptimizerLRScheduler
 from lightning_fed.checks import check_choice
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition, joined

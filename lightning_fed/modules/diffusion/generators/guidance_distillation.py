@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from lightning.pytorch.utilities.types import OptimizerLRScheduler
 from torch import Tensor, nn
 from torch.optim import AdamW
 
+from lightning_fed._lightning import OptimizerLRScheduler
 from lightning_fed.checks import check_counts, check_numbers, check_pairs
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition, joined
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser, like_images

@@ -13,10 +13,10 @@ from typing import Any
 import diffusers
 import torch
 from diffusers.models.embeddings import TimestepEmbedding
-from lightning.pytorch.utilities.types import OptimizerLRScheduler
 from torch import Tensor, nn
 from torch.optim import Adam
 
+from lightning_fed._lightning import OptimizerLRScheduler
 from lightning_fed.checks import check_numbers, check_pairs
 from lightning_fed.modules.diffusion.denoisers.adapters import merged_copy
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition, drop_labels, network_config
