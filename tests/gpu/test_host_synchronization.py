@@ -10,7 +10,7 @@ from gpu.emulation import device
 from gpu.processes import run_emulated, run_gpu_ranks
 from lightning.fabric.accelerators.cuda import _check_cuda_matmul_precision
 from lightning.pytorch import LightningModule, Trainer, seed_everything
-from lightning.pytorch.callbacks import LambdaCallback
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from lightning.pytorch.strategies import StrategyRegistry
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -220,3 +220,17 @@ def test_econtrol_reports_a_diverged_model_at_most_one_step_late(steps):
 
     with pytest.raises(RuntimeError, match=r"not finite.*round [01]"):
         fit("econtrol", Diverging, steps)
+
+
+@pytest.mark.parametrize("weights_only", [False, True])
+def test_econtrol_keeps_the_last_finite_checkpoint(weights_only, tmp_path):
+    class Diverging(Classifier):
+        def on_train_batch_start(self, batch, batch_idx):
+            if batch_idx == 1:
+                self.trainer.optimizers[0].param_groups[0]["lr"] = torch.inf
+
+    saving = ModelCheckpoint(tmp_path, every_n_train_steps=1, save_weights_only=weights_only)
+    with pytest.raises(RuntimeError, match="not finite"):
+        fit("econtrol", Diverging, callbacks=[saving])
+    (saved,) = map(torch.load, tmp_path.glob("*.ckpt"))
+    assert saved["global_step"] == 1 and all(value.isfinite().all() for value in saved["state_dict"].values())

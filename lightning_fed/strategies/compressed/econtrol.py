@@ -72,6 +72,11 @@ class EControlStrategy(ErrorFeedbackStrategy):
     def finish(self, rows: Tensor, exchange: Exchange) -> None:
         self.require_finite(rows[0])
 
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        if self.federation.has_bank:  # a checkpoint must not be replaced by a model that `mix` has not checked
+            self.require_finite(self.federation.rows[0])
+        return super().lightning_module_state_dict()
+
     def consensus(self, rows: Tensor, exchange: Exchange) -> Tensor:
         return rows[0].clone()
 
