@@ -101,6 +101,11 @@ def points(shuffle=False):
     return DataLoader(dataset, batch_size=6, shuffle=shuffle)
 
 
+def unpartitioned():
+    x = torch.arange(216.0).square().sin().view(72, 3)
+    return DataLoader(TensorDataset(x, (x.sum(1) > 0).long()), batch_size=6, shuffle=True)
+
+
 def images():
     return DataLoader(TensorDataset(torch.arange(128.0).sin().view(8, 1, 4, 4)), batch_size=4)
 
@@ -165,6 +170,7 @@ FED_ECONTROL = fed.EControlStrategy if IS_FORMAT_1 else fed.FedEControlStrategy
 RUNS = {
     "fedavg": Run(partial(fed.FedAvgStrategy, cohort_size=2, server_optimizer=SERVER), step=None),
     "rounds_per_epoch": Run(partial(fed.FedAvgStrategy, cohort_size=3, rounds_per_epoch=3), step=22),
+    "unpartitioned": Run(partial(fed.FedAvgStrategy, cohort_size=2, rounds_per_epoch=3), step=19, data=unpartitioned),
     "privacy": Run(
         partial(fed.FedAvgStrategy, cohort_size=2, weighting="uniform", privacy=PRIVACY), module=partial(Model, False)
     ),

@@ -11,7 +11,7 @@ import yaml
 from ranks import run_ranks
 from stored_runs import CHECKPOINT, RUNS, Model, compare, fit, unpack
 
-from lightning_fed import UserLevelPrivacy, client_models, newest_complete_checkpoint
+from lightning_fed import GossipStrategy, UserLevelPrivacy, client_models, newest_complete_checkpoint
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
 from lightning_fed.compat.storage import FORMAT, FORMAT_KEY, NewerFormatError
 from lightning_fed.compression import TopK
@@ -77,10 +77,10 @@ def test_resumes_on_two_ranks(enter, monkeypatch):
         assert_resumed(*result)
 
 
-@pytest.mark.parametrize("name", ["modest", "plugin"])
-def test_a_migrated_run_saves_and_resumes_again(name, enter):
+@pytest.mark.parametrize(("name", "step"), [("modest", 10), ("plugin", 10), ("unpartitioned", 26)])
+def test_a_migrated_run_saves_and_resumes_again(name, step, enter):
     folder = enter(1, name)
-    _, first = fit(name, folder, CHECKPOINT, step=10)
+    _, first = fit(name, folder, CHECKPOINT, step=step)
     outcome, second = fit(name, folder, CHECKPOINT)
     assert second < first
     assert_resumed(outcome, second)
@@ -95,6 +95,7 @@ def test_a_migrated_run_saves_and_resumes_again(name, enter):
         ("privacy", {"cohort_size": 3}),
         ("privacy", {"privacy": None}),
         ("privacy", {"privacy": UserLevelPrivacy(clip=0.3, noise_multiplier=2.0, delta=1e-2)}),
+        ("fedavg", {"own_parameters": "*bias"}),
         ("modest", {"num_aggregators": 1}),
     ],
 )
@@ -205,6 +206,25 @@ def test_cleanup_keeps_a_directory_with_an_unreadable_manifest(enter):
     before = contents("checkpoints")
     tidy(Path("checkpoints"))
     assert contents("checkpoints") == before
+
+
+@pytest.mark.parametrize("version", FORMATS[1:])
+def test_an_added_strategy_argument_must_have_its_default(version, enter, monkeypatch):
+    class Base(GossipStrategy):
+        def __init__(self, *, inherited=None, internal=False, **settings):
+            super().__init__(**settings)
+
+    class Later(Base):
+        def __init__(self, *, added=(1, 2), **settings):
+            super().__init__(internal=True, optimizer_state="keep", **settings)
+
+    Later.__name__ = "GossipStrategy"
+    monkeypatch.setattr(RUNS["accumulation"], "strategy", Later)
+    folder = enter(version, "accumulation")
+    for name in ("added", "inherited"):
+        with pytest.raises(ValueError, match=f"has {name}=.*but this run has 3"):
+            fit("accumulation", folder, CHECKPOINT, **{name: 3})
+    assert_resumed(*fit("accumulation", folder, CHECKPOINT, added=[1, 2], inherited=None))
 
 
 def test_a_new_argument_with_a_default_keeps_checkpoints_valid():

@@ -82,6 +82,8 @@ class Federation:
         epoch_start: rounds that were over when the present epoch began.
         most_steps: local steps after which the present round has ended early; None: it has not.
         dropped: int64, clients that were left out of the present round, because they were not finite.
+        legacy_data_order: the run began in checkpoint format 1 and keeps its minibatches: the automatic IID split is
+            unsorted, and idle clients also count a turn.
         turns: int64 ``[N]``, that each client has taken before the present round: one in each phase in which it took
             part, unless the rule of the cohort says otherwise.
         shards: of all clients, the numbers of their samples.
@@ -113,6 +115,7 @@ class Federation:
         self.round = self.joint_index = self.epoch_start = 0
         self.most_steps: int | None = None
         self.dropped: np.ndarray = np.array([], dtype=np.int64)
+        self.legacy_data_order = False
         self.turns: np.ndarray = np.array([], dtype=np.int64)
         self.shards: list[np.ndarray] = []
         self.buffers_before = torch.empty(0)

@@ -19,12 +19,13 @@ from lightning.pytorch.accelerators import Accelerator
 from lightning.pytorch.plugins import Precision
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.rank_zero import rank_zero_warn
+from torch.distributed.constants import default_pg_timeout
 from typing_extensions import override
 
 from lightning_fed.checks import check_choice, check_counts, check_counts_or, check_flags, check_known, given
 from lightning_fed.company import Member, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
-from lightning_fed.federation.checkpoints.settings import constructor_settings
+from lightning_fed.federation.checkpoints.settings import constructor_settings, overridden_defaults
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.state import DeclaredState, declared
 from lightning_fed.federation.federation import Federation, Policy
@@ -75,7 +76,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         seed: random seed for client sampling, shuffling, dropout and augmentation; by default that of
             ``seed_everything``, else 0.
         process_group_backend: the ``torch.distributed`` backend; by default NCCL on GPUs and gloo on CPUs.
-        timeout: how long a rank waits for another one, in seconds or as a ``timedelta``.
+        timeout: how long a rank waits for another one, in seconds or as a ``timedelta``; None is the default.
         start_method: how Lightning starts ranks without a launcher such as torchrun or SLURM; ``"popen"`` reruns the
             script, and is replaced by ``"fork"`` in a notebook.
         on_peer_loss: ``"raise"`` stops the run when a rank fails; ``"drop"`` enables fault tolerance, so the other
@@ -133,7 +134,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         on_nonfinite: Literal["raise", "drop"] = "raise",
         seed: int | None = None,
         process_group_backend: str | None = None,
-        timeout: float | timedelta = 1800.0,
+        timeout: float | timedelta | None = 1800.0,
         start_method: Literal["popen", "spawn", "fork", "forkserver"] = "popen",
         on_peer_loss: Literal["raise", "drop"] = "raise",
         ping_timeout: float = 5.0,
@@ -165,6 +166,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             raise ValueError(f"{type(self).__name__}.phases={self.phases!r} must name one phase of a round or more.")
         free = declared(self, "free_settings")
         self._settings = {name: value for name, value in constructor_settings(self).items() if name not in free}
+        self._overridden_defaults = overridden_defaults(self, self._settings)
         policy = Policy(
             local_epochs=local_epochs,
             local_steps=local_steps,
@@ -185,7 +187,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             num_clients,
             ranks_per_client,
             process_group_backend,
-            timeout,
+            default_pg_timeout if timeout is None else timeout,
             start_method,
             on_peer_loss,
             ping_timeout,
@@ -276,7 +278,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         resume, self._resume = self._resume, None
         wanted = fitting or self.evaluate != "consensus"
         if resume is not None and wanted:
-            resume.check(self.fixed_settings)
+            resume.check(self.fixed_settings, self._overridden_defaults)
             self.seed = resume.header["seed"]  # before the algorithm is set up, whose messages may be random
         elif federation.has_bank and self._bank_of == (module, trainer) and self.bank.is_exported_unchanged(module):
             self.bank.to(self.root_device)
@@ -317,6 +319,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         federation.round = federation.joint_index = federation.epoch_start = 0
         federation.consensus_is_shown = True
         federation.turns = np.zeros(self.num_clients, dtype=np.int64)
+        federation.legacy_data_order = False
         exchange.reset_counts()
         exchange.riders = bank.buffers if policy.float_buffers == "mix" else None
         if self.clock is not None:

@@ -37,3 +37,7 @@ def test_inapplicable_arguments_are_explained():
         FedAvgStrategy(timeout=timedelta(0))
     with pytest.raises(ValueError, match="parallel_devices=0 must be a device"):
         FedAvgStrategy(parallel_devices=[0, 1])
+
+
+def test_timeout_none_is_the_default():
+    assert FedAvgStrategy(timeout=None)._timeout == FedAvgStrategy()._timeout

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -12,6 +13,14 @@ from torch import Tensor
 from lightning_fed.compat.storage.format_1_algorithms import migrate_algorithm
 from lightning_fed.compat.storage.format_1_diffusion import migrate_diffusion
 from lightning_fed.compat.storage.migration import Migration, StoredFederation
+
+# The arguments that strategies had in format 1, without those that may change on resume.
+ARGUMENTS = """
+    activity_window aggregation_timeout attack availability cohort_fraction cohort_size compressor error_feedback eta
+    float_buffers gamma gossip_steps h0 local_epochs local_rule local_steps max_update_norm message_dtype min_models mu
+    num_aggregators optimizer_state participation privacy proximal restart_timeout rho robust rounds_per_epoch
+    sample_size server_optimizer start success_fraction success_rounding topology weighting
+"""
 
 
 class FromFormat1(Migration):
@@ -37,6 +46,8 @@ class FromFormat1(Migration):
         header.update(
             settings=identity | header["settings"],
             turns=[header["round"]] * identity["num_clients"],  # minibatches advanced in every round, sampled or not
+            unrecorded=existing_arguments(stored.strategy),
+            legacy_data_order=True,
             epoch_start=None,
             participation={},
             cohorts=None,
@@ -53,6 +64,15 @@ class FromFormat1(Migration):
                 ([client], {"own": {}, **with_client_axis(state)}) for client, state in block["clients"].items()
             ]
         migrate_algorithm(stored)
+
+
+def existing_arguments(strategy: Any) -> list[str]:
+    """The arguments that a run may have set without format 1 recording them, also those of a user's subclass."""
+    names = set(ARGUMENTS.split())
+    for kind in type(strategy).__mro__:
+        if not kind.__module__.startswith("lightning_fed.") and "__init__" in vars(kind):
+            names.update(inspect.signature(vars(kind)["__init__"]).parameters)
+    return sorted(names)
 
 
 def dicts_with(keys: set[str], value: Any) -> Iterator[dict[Any, Any]]:

@@ -14,3 +14,16 @@ class FromFormat2(Migration):
         models = state.get("models")
         if isinstance(models, dict) and {"models", "newest"} <= models.keys():
             models.setdefault("queues_uploads", True)
+        stored.header["track_running_stats"] = dict.fromkeys(unfrozen_norms(stored), True)
+
+
+def unfrozen_norms(stored: StoredFederation) -> list[str]:
+    """Normalization layers that start frozen and were trainable when saved; their statistics were unfrozen too."""
+    trainable = {name for name, _ in stored.header["layers"]["rows"]} - set(stored.header["frozen"])
+    return [
+        name
+        for name, part in (stored.module.named_modules() if stored.module is not None else ())
+        if f"{name}.weight" in trainable
+        and getattr(part, "running_mean", None) is not None
+        and not any(parameter.requires_grad for parameter in part.parameters())
+    ]

@@ -33,7 +33,7 @@ from lightning_fed.federation.checkpoints.manifest import (
     find_newest_complete,
     has_manifest,
 )
-from lightning_fed.federation.checkpoints.saving import KEY, block_name
+from lightning_fed.federation.checkpoints.saving import KEY, block_name, norm_layers
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.placement import is_device_error
@@ -202,13 +202,14 @@ class FederationCheckpoint:
         return int(round - round % rounds_per_epoch if start is None else start)
 
     @refusing_by_name
-    def check(self, settings: Mapping[str, Any]) -> None:
-        """Refuse to resume another federation.
+    def check(self, settings: Mapping[str, Any], defaults: Mapping[str, Any]) -> None:
+        """Refuse to resume another federation. An argument that was added since it was saved must have its default.
 
         Raises:
             ValueError: naming what differs.
         """
-        require_equal(self.header["settings"], settings, str(self.path))
+        implied = {name: value for name, value in defaults.items() if name not in self.header.get("unrecorded", ())}
+        require_equal(implied | self.header["settings"], settings, str(self.path))
         if self.directory is not None:
             require_directory(self.directory, self.path)
 
@@ -220,12 +221,15 @@ class FederationCheckpoint:
         federation.round, federation.joint_index = self.header["round"], self.header["joint_index"]
         federation.epoch_start = self.epoch_start(rounds_per_epoch=1)  # until the training data are known
         federation.turns[:] = self.header["turns"]
+        federation.legacy_data_order = self.header.get("legacy_data_order", False)
         exchange.sent_bytes[:] = np.array(self.header["sent_bytes"], dtype=np.int64)
         exchange.server_bytes = self.header["server_bytes"]
         if federation.clock is not None:
             self._restore_clock(federation.clock)
         for (name, _), parameter in zip(self.header["layers"]["rows"], bank.parameters):  # names may have changed
             parameter.requires_grad_(name not in self.header["frozen"])  # a callback does not unfreeze some again
+        for name, norm in norm_layers(bank.module).items():  # fine-tuning callbacks freeze their statistics too
+            norm.track_running_stats = self.header.get("track_running_stats", {}).get(name, norm.track_running_stats)
         federation.state.load_of_all(copy.deepcopy(self._load("algorithm.pt")))  # first: a secret names the cohort
         federation.participation.load_state(self.header["participation"])
         chosen = self.header["cohorts"]

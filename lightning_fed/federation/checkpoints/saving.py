@@ -21,6 +21,7 @@ import torch
 from lightning.fabric.plugins import CheckpointIO
 from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import nn
+from torch.nn.modules.batchnorm import _NormBase
 
 from lightning_fed.compat.storage import NewerFormatError, versioned
 from lightning_fed.federation.checkpoints.durable_files import (
@@ -189,6 +190,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any]) -> dict[str, 
         "joint_index": federation.joint_index,
         "epoch_start": federation.epoch_start,
         "turns": federation.turns.tolist(),
+        "legacy_data_order": federation.legacy_data_order,
         "participation": federation.participation.state(),
         "cohorts": list(map(np.ndarray.tolist, federation.cohorts_of(federation.round))) if is_chosen else None,
         "seed": federation.seed,
@@ -196,11 +198,17 @@ def header_of(federation: Federation, settings: Mapping[str, Any]) -> dict[str, 
         "server_bytes": federation.exchange.server_bytes,
         "clock": clock.state() if clock is not None else None,
         "frozen": [name for name, tensor in bank.named_parameters() if not tensor.requires_grad],
+        "track_running_stats": {name: norm.track_running_stats for name, norm in norm_layers(bank.module).items()},
         "layers": {name: [(layer.name, list(layer.shape)) for layer in layers] for name, layers in all_layers.items()},
         "written": [vector.to("cpu", copy=True) for vector in bank.consensus] if is_written else [],
         "tied": further_names(bank.module),
         "blocks": [(block.start, block.stop) for block in blocks],
     }
+
+
+def norm_layers(module: nn.Module) -> dict[str, _NormBase]:
+    """The batch and instance normalization layers, by name."""
+    return {name: part for name, part in module.named_modules() if isinstance(part, _NormBase)}
 
 
 def further_names(module: nn.Module) -> dict[str, str]:

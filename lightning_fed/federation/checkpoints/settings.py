@@ -19,14 +19,12 @@ from lightning_fed.federation.plan.local_work import LocalWork
 NUMBERS = ("LOAD_CONST", "LOAD_SMALL_INT", "RETURN_CONST")
 
 
-def constructor_settings(instance: object) -> dict[str, Any]:
-    """The arguments of the constructors that are running for an object, from that of its class to the caller's.
-
-    What a class passes on to its base under the same name counts as the class was given it.
-    """
-    levels: list[dict[str, Any]] = []  # the innermost first
-    here = inspect.currentframe()
-    frame = here.f_back if here is not None else None
+def running_constructors(instance: object) -> list[dict[str, Any]]:
+    """The arguments of each constructor that is running for an object, the innermost first."""
+    levels: list[dict[str, Any]] = []
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals is globals():
+        frame = frame.f_back
     while frame is not None and frame.f_code.co_name == "__init__":
         names, _, keywords, values = inspect.getargvalues(frame)
         if not names or values[names[0]] is not instance:
@@ -34,8 +32,29 @@ def constructor_settings(instance: object) -> dict[str, Any]:
         passed_on = values[keywords] if keywords is not None else {}
         levels.append({**{name: values[name] for name in names[1:]}, **passed_on})
         frame = frame.f_back
+    return levels
+
+
+def overridden_defaults(instance: object, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """The defaults of the settings that the user changed, as opposed to those that a class passes to its base."""
+    signatures = [inspect.signature(kind.__init__).parameters for kind in type(instance).__mro__]  # type: ignore[misc]
+    chosen = {*signatures[0], *running_constructors(instance)[-1]} & settings.keys()
+    defaults = {
+        name: plain(parameter.default)
+        for parameters in reversed(signatures)
+        for name, parameter in parameters.items()
+        if name in chosen and parameter.default is not parameter.empty
+    }
+    return {name: default for name, default in defaults.items() if settings.get(name, default) != default}
+
+
+def constructor_settings(instance: object) -> dict[str, Any]:
+    """The arguments of the constructors that are running for an object, from that of its class to the caller's.
+
+    What a class passes on to its base under the same name counts as the class was given it.
+    """
     settings: dict[str, Any] = {}
-    for level in reversed(levels):  # what the user has said comes first, and counts
+    for level in reversed(running_constructors(instance)):  # what the user has said comes first, and counts
         settings = {**settings, **{name: value for name, value in level.items() if name not in settings}}
     return {name: plain(value) for name, value in settings.items()}
 
@@ -113,7 +132,7 @@ def is_default(kind: str, name: str, text: str) -> bool:
 def require_equal(theirs: Mapping[str, Any], mine: Mapping[str, Any], checkpoint: str) -> None:
     """Refuse to go on with other settings than those of the run that was saved.
 
-    Arguments that were added after the checkpoint was written do not invalidate it.
+    Settings that ``theirs`` lacks are not compared.
 
     Raises:
         ValueError: naming the first setting that differs, both values and the way out.

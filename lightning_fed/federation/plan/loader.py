@@ -109,7 +109,7 @@ def as_loaded(batch: Any) -> Any:
     return batch
 
 
-def client_shards(dataset: Dataset[Any], num_clients: int, seed: int) -> list[np.ndarray]:
+def client_shards(dataset: Dataset[Any], num_clients: int, seed: int, *, sort: bool = True) -> list[np.ndarray]:
     """The samples of each client: the dataset's own ``client_indices``, or an IID split.
 
     Raises:
@@ -122,8 +122,9 @@ def client_shards(dataset: Dataset[Any], num_clients: int, seed: int) -> list[np
             f"{type(dataset).__name__} is not partitioned (no `client_indices`): its {size} samples are split IID "
             f"over {num_clients} clients. Use a ClientDataModule with a partitioner for another split."
         )
+        parts = permutation(size, Stream.SPLIT, seed).tensor_split(num_clients)
         # Sorted, so that one client alone, or a loader that does not shuffle, keeps the order of the data.
-        return [part.sort().values.numpy() for part in permutation(size, Stream.SPLIT, seed).tensor_split(num_clients)]
+        return [(part.sort().values if sort else part).numpy() for part in parts]
     if len(indices) != num_clients:
         raise ValueError(
             f"the strategy has num_clients={num_clients}, but the training data is partitioned for {len(indices)} "

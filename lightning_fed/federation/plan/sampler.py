@@ -77,6 +77,7 @@ class ClientBatchSampler(Sampler[JointBatch]):
         self._epoch_start = epoch_start or (lambda: next_position()[0] // rounds_per_epoch * rounds_per_epoch)
         self._turns_before = turns or (lambda: np.full(len(shards), next_position()[0] * work.phases))
         self._turns_in = turns_in
+        self.advances_idle_clients = False  # they skip the minibatches of the rounds that they miss
         self._order_shard = order
         self.share_of = share_of or (lambda cohort: cohort[np.isin(cohort, clients)])
 
@@ -140,7 +141,7 @@ class ClientBatchSampler(Sampler[JointBatch]):
             for index in range(first, stop):
                 is_last = index == stops[-1] - 1
                 yield JointBatch(round, index, is_last, *next(plan, ([], None)), phase, begins_phase=index == first)
-            turns += now
+            turns += 1 if self.advances_idle_clients else now
 
     def minibatches(
         self, clients: Sequence[int], turns: np.ndarray, first: int = 0, now: np.ndarray | None = None

@@ -100,7 +100,7 @@ def finish_round(federation: Federation, is_last: bool) -> None:
     federation.state.store()
     if federation.policy.optimizer_state == "reset":
         bank.training.reset()
-    federation.turns += federation.turns_in(federation.round).sum(axis=0)
+    federation.turns += 1 if federation.legacy_data_order else federation.turns_in(federation.round).sum(axis=0)
     federation.round += 1
     federation.joint_index, federation.most_steps = 0, None
     if is_last:

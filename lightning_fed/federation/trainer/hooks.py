@@ -94,7 +94,8 @@ class FederationHooks(FederationFacts):
             replica=self.layout.replica_of_rank(self.global_rank),
             phases=len(self.federation.algorithm.phases),
         )
-        self.shards = client_shards(dataloader.dataset, self.num_clients, self.seed)
+        legacy_order = self.federation.legacy_data_order
+        self.shards = client_shards(dataloader.dataset, self.num_clients, self.seed, sort=not legacy_order)
         check_shards(self.shards, work)
         rounds = self.rounds_per_epoch if isinstance(self.rounds_per_epoch, int) else work.rounds_per_pass(self.shards)
         work, rounds = self.fit.epoch_limit.apply(trainer, work, rounds, max(map(len, self.shards)))
@@ -120,6 +121,7 @@ class FederationHooks(FederationFacts):
             turns_in=None if self.participation.is_even else self.federation.turns_in,
             order=getattr(dataloader.sampler, "order", None),
         )
+        self.sampler.advances_idle_clients = legacy_order
         if not self.optimizers:
             check_estimate(trainer, self.sampler)
         if self.peers is not None:
