@@ -12,16 +12,20 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 import torch
-from lightning.fabric.plugins import CheckpointIO, ClusterEnvironment
-from lightning.fabric.utilities.optimizer import _optimizers_to_device
-from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.accelerators import Accelerator
-from lightning.pytorch.plugins import Precision
-from lightning.pytorch.trainer.states import TrainerFn
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch.distributed.constants import default_pg_timeout
 from typing_extensions import override
 
+from lightning_fed._lightning import (
+    Accelerator,
+    CheckpointIO,
+    ClusterEnvironment,
+    LightningModule,
+    Precision,
+    Trainer,
+    TrainerFn,
+    _optimizers_to_device,
+    rank_zero_warn,
+)
 from lightning_fed.checks import check_choice, check_counts, check_counts_or, check_flags, check_known, given
 from lightning_fed.company import Member, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm

@@ -14,13 +14,9 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import numpy as np
 import torch
-from lightning.fabric.plugins import CheckpointIO
-from lightning.fabric.utilities.cloud_io import get_filesystem
-from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.strategies import Strategy
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import Tensor
 
+from lightning_fed._lightning import CheckpointIO, ModelCheckpoint, Strategy, get_filesystem, rank_zero_warn
 from lightning_fed.compat.storage import NewerFormatError, federation_migrations
 from lightning_fed.compression import Layer
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, path_of, read_mapped

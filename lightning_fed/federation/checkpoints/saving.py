@@ -18,11 +18,10 @@ from typing import Any
 
 import numpy as np
 import torch
-from lightning.fabric.plugins import CheckpointIO
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
+from lightning_fed._lightning import CheckpointIO, rank_zero_warn
 from lightning_fed.compat.storage import NewerFormatError, versioned
 from lightning_fed.federation.checkpoints.durable_files import (
     Digest,

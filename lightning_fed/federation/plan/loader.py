@@ -7,7 +7,6 @@ from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 import torch
-from lightning.pytorch.utilities.rank_zero import rank_zero_info
 from torch.utils.data import (
     DataLoader,
     Dataset,
@@ -19,6 +18,7 @@ from torch.utils.data import (
     default_collate,
 )
 
+from lightning_fed._lightning import rank_zero_info
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation, seed_generators

@@ -9,17 +9,19 @@ from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
-from lightning.fabric.plugins import CheckpointIO
-from lightning.fabric.plugins.environments import LightningEnvironment
-from lightning.fabric.utilities.imports import _IS_INTERACTIVE
-from lightning.fabric.utilities.seed import reset_seed
-from lightning.pytorch.plugins import AsyncCheckpointIO
-from lightning.pytorch.strategies import DDPStrategy
-from lightning.pytorch.strategies.strategy import _ForwardRedirection
-from lightning.pytorch.trainer.states import TrainerFn
-from lightning.pytorch.utilities.rank_zero import rank_zero_warn
 from typing_extensions import override
 
+from lightning_fed._lightning import (
+    _IS_INTERACTIVE,
+    AsyncCheckpointIO,
+    CheckpointIO,
+    DDPStrategy,
+    LightningEnvironment,
+    TrainerFn,
+    _ForwardRedirection,
+    rank_zero_warn,
+    reset_seed,
+)
 from lightning_fed.checks import check_choice, check_counts, check_seconds, given
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
 from lightning_fed.federation.clients.logs import Logs
