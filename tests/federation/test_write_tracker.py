@@ -7,8 +7,7 @@ from lightning_fed.federation.clients import write_tracker
 
 
 @pytest.mark.parametrize("backend", [None, pytest.param("aot_eager", marks=pytest.mark.integration)])
-def test_a_write_through_data_is_noticed_also_in_compiled_code(backend, monkeypatch, request):
-    monkeypatch.setattr(write_tracker, "is_plain_gpu_tensor", lambda tensor: type(tensor) is torch.Tensor)
+def test_a_write_through_data_is_noticed_also_in_compiled_code(backend, request):
     tracker, teacher = write_tracker.WriteTracker(), torch.zeros(3)
     request.addfinalizer(tracker.close)
 
@@ -18,7 +17,7 @@ def test_a_write_through_data_is_noticed_also_in_compiled_code(backend, monkeypa
 
     step = torch.compile(step, backend=backend, fullgraph=True) if backend else step
     for count in (1, 2):
-        tracker.track("teacher", teacher)
+        tracker.track("teacher", teacher, on_host=True)
         assert teacher.sum() == 3 * (count - 1) and tracker.is_clean("teacher", teacher)
         assert step(torch.ones(3)).tolist() == [2 * count] * 3
         assert not tracker.is_clean("teacher", teacher)

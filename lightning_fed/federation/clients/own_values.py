@@ -36,7 +36,7 @@ from lightning_fed.federation.clients.values import (
     number_of,
     to_plain,
 )
-from lightning_fed.federation.clients.write_tracker import WriteTracker
+from lightning_fed.federation.clients.write_tracker import WriteTracker, summary_of
 
 # Attributes of torch and Lightning, and what an algorithm tells the client whose turn it is.
 NOT_OWN = {*vars(LightningModule()), "client_context"}
@@ -205,13 +205,14 @@ class OwnValues:
     def _copy(self, place: Place) -> Any:
         if place.name in self._copies and self._is_clean(place):
             return self._copies[place.name][1]
-        self._tracker.track(place.name, place.stored)
-        if place.is_frozen and not self._copies_frozen:
-            return place.get().double().sum()
+        is_base_model = place.is_frozen and not self._copies_frozen
+        summary = self._tracker.track(place.name, place.stored, on_host=is_base_model)
+        if is_base_model:
+            return summary_of(place.get()) if summary is None else summary
         return copied(place.get())
 
     def _is_clean(self, place: Place) -> bool:
-        """Whether a value on a GPU is known to equal its copy, so that the host need not wait for a comparison."""
+        """Whether a value is known to equal its copy without a comparison; see :class:`WriteTracker`."""
         is_trusted = self._trusts_tracker or (place.is_frozen and not self._copies_frozen)
         return is_trusted and self._tracker.is_clean(place.name, place.stored)
 
@@ -229,7 +230,7 @@ class OwnValues:
         self._tracker.close()
         if missed:
             raise ValueError(
-                f"{missed[0]!r} was modified on the GPU by an operation that torch does not record, such as a custom "
+                f"{missed[0]!r} was modified by an operation that torch does not record, such as a custom "
                 "kernel, so clients have shared it. Call torch.autograd.graph.increment_version(tensor) after the "
                 "write, or register the tensor as a persistent buffer."
             )
@@ -293,7 +294,7 @@ class OwnValues:
             return
         _, old = self._copies.get(name, (place, old))
         if place.is_frozen and not self._copies_frozen:
-            if old != new.double().sum():
+            if old != summary_of(new):
                 raise ValueError(
                     f"{name!r} has requires_grad=False, but a training step has changed it, and there are too many "
                     "frozen parameters to keep a copy per client. Register it as a buffer, or make it trainable."

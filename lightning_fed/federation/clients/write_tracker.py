@@ -1,7 +1,9 @@
-"""Tells on the host that a GPU tensor is unchanged; comparing its values would make the host wait for the GPU.
+"""Tells that a tensor is unchanged without reading it.
+
+Comparing values makes the host wait for a GPU, and for a pretrained base model it takes longer than a training step.
 
 In-place operations increment a tensor's version counter, except through ``tensor.data``, which momentum teachers and
-target networks commonly use. So while GPU tensors are tracked, ``Tensor.data`` also counts the accesses to their
+target networks commonly use. So while tensors are tracked, ``Tensor.data`` also counts the accesses to their
 storage. A tensor with the same version and the same count has not been written by an ordinary torch operation.
 """
 
@@ -19,7 +21,7 @@ from lightning_fed.federation.clients.values import CONSTANTS, MAPPINGS, inner_o
 
 
 class WriteTracker:
-    """Tracks GPU tensors, and containers of them, by name. Other values are cheap to compare and are not tracked."""
+    """Tracks GPU tensors, and containers of them, by name. Host tensors are tracked only on request."""
 
     def __init__(self) -> None:
         self._stamps: dict[str, Any] = {}
@@ -27,19 +29,20 @@ class WriteTracker:
         self._accesses: dict[int, int] = {}  # by storage address
         self._patch: ExitStack | None = None
 
-    def track(self, name: str, value: Any) -> None:
-        """Take the present contents of a value as its baseline."""
-        if not is_trackable(value):
+    def track(self, name: str, value: Any, *, on_host: bool = False) -> Tensor | None:
+        """Take the present contents of a value as its baseline; returns its checksum, or None if it is not tracked."""
+        if not is_trackable(value, on_host):
             self._stamps.pop(name, None)
-            return
+            return None
         self._stamps[name], self._checksums[name] = self._stamp(value), total_checksum(value)
         if self._patch is None:
             self._patch = ExitStack()
             self._patch.enter_context(counting_data_accesses(self._accesses))
+        return self._checksums[name]
 
     def is_clean(self, name: str, value: Any) -> bool:
         """Whether a value is known to equal its baseline. False means that it has to be compared."""
-        return name in self._stamps and is_trackable(value) and self._stamps[name] == self._stamp(value)
+        return name in self._stamps and is_trackable(value, on_host=True) and self._stamps[name] == self._stamp(value)
 
     def missed_writes(self, values: Mapping[str, Any]) -> list[str]:
         """Names of values that count as clean but have changed, as by a custom kernel. Synchronizes once."""
@@ -62,12 +65,12 @@ class WriteTracker:
         return [*value] if type(value) in MAPPINGS else [], [*map(self._stamp, inner_of(value))]
 
 
-def is_trackable(value: Any) -> bool:
-    """Whether a value holds GPU tensors with version counters, and otherwise only constants."""
+def is_trackable(value: Any, on_host: bool) -> bool:
+    """Whether a value holds GPU (or host) tensors with version counters, and otherwise only constants."""
     if isinstance(value, Tensor):
-        return is_plain_gpu_tensor(value) and not value.is_inference()
+        return is_plain(value) and (on_host or value.is_cuda) and not value.is_inference()
     variable = [inner for inner in inner_of(value) if type(inner) not in CONSTANTS] if is_container(value) else []
-    return bool(variable) and all(map(is_trackable, variable))
+    return bool(variable) and all(is_trackable(inner, on_host) for inner in variable)
 
 
 def total_checksum(value: Any) -> Tensor:
@@ -78,8 +81,13 @@ def total_checksum(value: Any) -> Tensor:
     return torch.stack([part.to(parts[0].device) for part in parts]).sum()
 
 
-def is_plain_gpu_tensor(tensor: Tensor) -> bool:
-    return type(tensor) in (Tensor, torch.nn.Parameter) and tensor.is_cuda and tensor.layout == torch.strided
+def summary_of(tensor: Tensor) -> Tensor:
+    """A scalar that changes with a tensor's values. Sparse tensors and subclasses have no bits to checksum."""
+    return checksum(tensor) if is_plain(tensor) else tensor.detach().double().sum()
+
+
+def is_plain(tensor: Tensor) -> bool:
+    return type(tensor) in (Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
 
 
 @contextmanager
@@ -89,7 +97,7 @@ def counting_data_accesses(accesses: dict[int, int]) -> Iterator[None]:
     original, is_inherited = tensor_class.data, "data" not in vars(Tensor)
 
     def data(tensor: Tensor) -> Any:
-        if is_plain_gpu_tensor(tensor):
+        if is_plain(tensor):
             with suppress(RuntimeError):  # tensors under vmap have no storage
                 if (address := tensor.untyped_storage().data_ptr()) in accesses:
                     accesses[address] += 1
