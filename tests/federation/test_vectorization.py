@@ -170,7 +170,7 @@ STEPS = {
     Checkpoints: "Checkpoints.training_step fails for several clients at once",
     LogsWithTensor: "batch_size=...\\) is given a tensor",
     MixesClients: r"the gradient of client 0 differs by .*%.* mixes the vectorized clients",
-    Classifier: "Accuracy",
+    Classifier: r"Accuracy|`self.train_accuracy\(",  # older torchmetrics releases fail inside the update
 }
 
 
