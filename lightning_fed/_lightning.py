@@ -85,6 +85,7 @@ if TYPE_CHECKING or PACKAGE == UNIFIED:
     from lightning.pytorch.strategies.strategy import _ForwardRedirection
     from lightning.pytorch.trainer.connectors.logger_connector.logger_connector import _LoggerConnector
     from lightning.pytorch.trainer.states import TrainerFn
+    from lightning.pytorch.utilities.combined_loader import CombinedLoader
     from lightning.pytorch.utilities.data import extract_batch_size
     from lightning.pytorch.utilities.exceptions import MisconfigurationException, _augment_message
     from lightning.pytorch.utilities.model_helpers import is_overridden
@@ -171,6 +172,7 @@ else:
     from pytorch_lightning.strategies.strategy import _ForwardRedirection
     from pytorch_lightning.trainer.connectors.logger_connector.logger_connector import _LoggerConnector
     from pytorch_lightning.trainer.states import TrainerFn
+    from pytorch_lightning.utilities.combined_loader import CombinedLoader
     from pytorch_lightning.utilities.data import extract_batch_size
     from pytorch_lightning.utilities.exceptions import MisconfigurationException, _augment_message
     from pytorch_lightning.utilities.model_helpers import is_overridden

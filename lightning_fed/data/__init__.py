@@ -1,6 +1,7 @@
 """Datasets and data modules partitioned across clients."""
 
 from lightning_fed.data.client_data_module import ClientDataModule, Splits
+from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.digits import DigitsDataModule
 from lightning_fed.data.federated_dataset import FederatedDataset
 from lightning_fed.data.gaussian_mixture import GaussianMixtureDataModule
@@ -16,6 +17,7 @@ from lightning_fed.data.vision import VisionDataModule
 
 __all__ = [
     "ClientDataModule",
+    "ClientLoaders",
     "DigitsDataModule",
     "FederatedDataset",
     "GaussianMixtureDataModule",

@@ -43,6 +43,7 @@ from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.participation import Participation
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
+from lightning_fed.federation.plan.sources.client_sources import ClientSources
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 
 
@@ -86,7 +87,8 @@ class Federation:
             unsorted, and idle clients also count a turn.
         turns: int64 ``[N]``, that each client has taken before the present round: one in each phase in which it took
             part, unless the rule of the cohort says otherwise.
-        shards: of all clients, the numbers of their samples.
+        shards: of all clients, the numbers of their samples; ranges if there is no common dataset.
+        sources: of the minibatches, if the training data is iterated instead of indexed.
         buffers_before: float buffers as the round has found them, where an algorithm may undo its steps.
         consensus_is_stale: rows have changed since the consensus model was made.
         consensus_is_shown: on all ranks the module is the consensus model, and user code may have written into it.
@@ -118,6 +120,7 @@ class Federation:
         self.legacy_data_order = False
         self.turns: np.ndarray = np.array([], dtype=np.int64)
         self.shards: list[np.ndarray] = []
+        self.sources: ClientSources | None = None
         self.buffers_before = torch.empty(0)
         self.consensus_is_stale = False
         self.consensus_is_shown = True
@@ -286,7 +289,7 @@ class Federation:
         steps_in, turns = self.sampler.work.optimizer_steps_per_phase, self.turns_in(self.round)
         turns[0, ~turns.any(axis=0)] = 1
         each = [
-            sum(steps_in(len(self.shards[client]), of_phase) for of_phase in turns[:, client]) for client in clients
+            sum(steps_in(self.sampler.sizes[client], of_phase) for of_phase in turns[:, client]) for client in clients
         ]
         steps = np.array(each, dtype=np.int64)
         return steps if self.most_steps is None else np.minimum(steps, self.most_steps)

@@ -340,7 +340,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         """Whether a client has no state between rounds, so that any rank can train it."""
         has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
         has_state = self.keeps_rows or bool(declared(self, "own")) or bool(self.bank.counters.width)
-        has_state = has_state or self.bank.own.may_change
+        has_state = has_state or self.bank.own.may_change or self.federation.sources is not None
         return self.optimizer_state_policy == "reset" and not has_state and not has_scaler
 
     def _setup_training(self, trainer: Trainer) -> None:

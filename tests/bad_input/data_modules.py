@@ -26,6 +26,7 @@ from federations import samples
 
 from lightning_fed.data import (
     ClientDataModule,
+    ClientLoaders,
     DigitsDataModule,
     FederatedDataset,
     GaussianMixtureDataModule,
@@ -51,6 +52,10 @@ CLIENTS: dict[str, Any] = {
 }
 INDICES = ("all", 3, ["all"], [np.array([0.5])], [np.array([[1]])], [np.array([-1])], [np.array([10])])
 CATALOGUE: Catalogue = {
+    ClientLoaders: Case(
+        {"clients": ("digits", 3, []), "num_clients": optional(COUNT), "sizes": (3, [0], [0.5], [1, 2])},
+        lambda: {"clients": [[0]]},
+    ),
     ClientDataModule: Case(
         {
             "train": ("digits", 3),

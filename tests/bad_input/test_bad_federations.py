@@ -11,7 +11,7 @@ import pytest
 import torch
 from federations import Classifier, clients, loaders, samples, silent_trainer
 from ranks import run_ranks
-from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
+from torch.utils.data import DataLoader
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy, GossipStrategy
 from lightning_fed.federation.plan.participation import UniformSample
@@ -100,26 +100,9 @@ def test_a_scheduler_that_steps_with_every_batch() -> None:
     assert "StepLR has interval='step'" in message and "interval='epoch'" in message
 
 
-class Stream(IterableDataset[Any]):
-    def __iter__(self) -> Any:
-        return iter(samples(8))
-
-
-def test_iterable_data() -> None:
-    assert "iterable dataset (Stream)" in refusal(GossipStrategy(num_clients=4), data=(DataLoader(Stream(), 4),))
-
-
-def test_a_sampler_of_the_users() -> None:
-    loader = DataLoader(clients(4), 4, sampler=WeightedRandomSampler([1.0] * 10, 10))
-    message = refusal(GossipStrategy(num_clients=4), data=(loader,), use_distributed_sampler=False)
-    assert "sampler=WeightedRandomSampler" in message
-
-
-def test_two_training_loaders() -> None:
-    loader = loaders(clients(4))[0]
-    assert "expected one training DataLoader, got a list of 2. For one dataset per client" in refusal(
-        GossipStrategy(num_clients=4), data=([loader, loader],)
-    )
+def test_a_stream_with_fewer_minibatches_than_clients() -> None:
+    stream = iter(DataLoader(samples(8), 4))
+    assert "client 2 has no training data" in refusal(GossipStrategy(num_clients=4), data=(stream,))
 
 
 def test_a_module_without_trainable_parameters() -> None:

@@ -20,7 +20,7 @@ from torch.utils.data import (
 )
 
 from lightning_fed.federation.plan.joint_batch import JointBatch
-from lightning_fed.federation.plan.loader import batching_of, check_shards, client_shards, federated_loader
+from lightning_fed.federation.plan.loader import batching_of, check_shards, client_shards, federated_loader, is_indexed
 from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
@@ -295,32 +295,19 @@ class Endless(IterableDataset):
 
 
 @pytest.mark.parametrize(
-    ("loader", "message"),
+    "loader",
     [
-        (DataLoader(Endless()), r"iterable dataset \(Endless\).*map-style"),
-        (DataLoader(TensorDataset(torch.zeros(4)), batch_size=None), "batch_size=None.*Set `batch_size`"),
-        (DataLoader(TensorDataset(torch.zeros(4)), batch_sampler=[[0, 1]]), r"custom batch_sampler \(list\)"),
-        (
-            DataLoader(TensorDataset(torch.zeros(4)), sampler=WeightedRandomSampler([1.0] * 4, 4)),
-            "sampler=WeightedRandomSampler, but each client needs an order of its own",
-        ),
-        (
-            DataLoader(TensorDataset(torch.zeros(4)), sampler=RandomSampler(range(4), replacement=True)),
-            r"RandomSampler\(replacement=True, num_samples=4\), but clients go through each of their samples once",
-        ),
-        (
-            DataLoader(TensorDataset(torch.zeros(4)), sampler=RandomSampler(range(4), num_samples=2)),
-            r"RandomSampler\(replacement=False, num_samples=2\)",
-        ),
-        (
-            DataLoader(TensorDataset(torch.zeros(4)), sampler=SequentialSampler(range(2))),
-            "SequentialSampler covers 2 samples, but the dataset has 4. Use torch.utils.data.Subset",
-        ),
+        DataLoader(Endless()),
+        DataLoader(TensorDataset(torch.zeros(4)), batch_size=None),
+        DataLoader(TensorDataset(torch.zeros(4)), batch_sampler=[[0, 1]]),
+        DataLoader(TensorDataset(torch.zeros(4)), sampler=WeightedRandomSampler([1.0] * 4, 4)),
+        DataLoader(TensorDataset(torch.zeros(4)), sampler=RandomSampler(range(4), replacement=True)),
+        DataLoader(TensorDataset(torch.zeros(4)), sampler=RandomSampler(range(4), num_samples=2)),
+        DataLoader(TensorDataset(torch.zeros(4)), sampler=SequentialSampler(range(2))),
     ],
 )
-def test_loaders_that_cannot_be_cut_per_client_are_refused(loader: DataLoader[Any], message: str) -> None:
-    with pytest.raises(ValueError, match=message):
-        batching_of(loader)
+def test_loaders_with_their_own_order_are_not_indexed(loader: DataLoader[Any]) -> None:
+    assert not is_indexed(loader)
 
 
 class Noisy(Dataset[torch.Tensor]):

@@ -88,8 +88,9 @@ class FederationSummary:
 
 def users_dataset(trainer: Trainer) -> Any:
     """The data set whose samples are dealt to clients."""
-    assert trainer.train_dataloader is not None
-    dataset = trainer.train_dataloader.dataset.data_of_user
+    loader: Any = trainer.train_dataloader
+    dataset = loader.dataset if hasattr(loader, "dataset") else loader.original
+    dataset = getattr(dataset, "data_of_user", dataset)
     return dataset.dataset if isinstance(dataset, FederatedDataset) else dataset
 
 
@@ -103,6 +104,8 @@ def data_name(trainer: Trainer, dataset: Any) -> str:
 
 def known_label_counts(trainer: Trainer, strategy: FederatedStrategy, dataset: Any) -> np.ndarray | None:
     """Training samples of each client and class, int64 ``[N, K]``; None if nobody knows the labels without a search."""
+    if isinstance(strategy.shards[0], range):  # the clients have no common dataset
+        return None
     try:
         counts = getattr(trainer.datamodule, "label_counts", None)  # type: ignore[attr-defined]
         if counts is not None:

@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_fed._lightning import DistributedSamplerWrapper, LightningModule, Trainer, isolate_rng
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
+from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.second_pass import restored_modes, unlogged
 
@@ -60,6 +61,8 @@ def samples_of(trainer: Trainer, data: str, batch_size: int | None = None, max_b
         ValueError: if there is no such loader, or several training loaders.
     """
     loader = training_loader(trainer) if data == "train" else validation_loader(trainer)
+    if isinstance(loader, PlanLoader):
+        return Samples(loader.hosted_minibatches(), True, max_batches)
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return Samples(loader, True, max_batches)  # an order of its own, which its author divides among ranks
     dataset: Any = loader.dataset

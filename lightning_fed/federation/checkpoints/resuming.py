@@ -127,6 +127,7 @@ class FederationCheckpoint:
         states: what clients of this rank need to go on training, from :meth:`restore` until it is theirs: each client's
             row in a state that several have together, and that state.
         logged: what ranks had logged in the epoch, as far as it falls to this one.
+        positions: of this rank's data sources, by their first client.
         migrated: the files of a checkpoint of an earlier format, by name, in the current format.
     """
 
@@ -137,6 +138,7 @@ class FederationCheckpoint:
     states: list[tuple[dict[int, int], dict[str, Any]]] = field(default_factory=list)
     logged: list[dict[str, Any]] = field(default_factory=list)
     migrated: dict[str, dict[str, Any]] = field(default_factory=dict)
+    positions: dict[int, dict[str, Any]] = field(default_factory=dict)
 
     @classmethod
     def read(
@@ -219,6 +221,7 @@ class FederationCheckpoint:
         federation.turns[:] = self.header["turns"]
         federation.legacy_data_order = self.header.get("legacy_data_order", False)
         exchange.sent_bytes[:] = np.array(self.header["sent_bytes"], dtype=np.int64)
+        exchange.deals_evenly &= self.header.get("sources") is None
         exchange.server_bytes = self.header["server_bytes"]
         if federation.clock is not None:
             self._restore_clock(federation.clock)
@@ -240,6 +243,7 @@ class FederationCheckpoint:
         for start, stop, content in self._blocks(federation):
             if self.weights and start in exchange.clients and content["running"] is not None:
                 self.logged.append(copy.deepcopy(content["running"]))
+            self.positions |= copy.deepcopy(content.get("positions", {}))
             positions = dict(clients_of_block(federation, start, stop, content))
             for clients, state in content["clients"]:
                 if rows := {client: row for row, client in enumerate(clients) if client in positions}:
@@ -254,6 +258,8 @@ class FederationCheckpoint:
             slots = {bank.slot(client): self._saved_row(client, content["present"]) for client in with_rows}
             for matrix, name in matrices:
                 copy_rows(content[name], matrix, slots)
+        if federation.sources is not None:  # a `setup` hook may have requested the data already
+            federation.sources.restore(self.positions)
         federation.state.hold(stores=False)
         federation.consensus_is_stale = True
 

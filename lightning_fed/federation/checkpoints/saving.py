@@ -190,6 +190,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any]) -> dict[str, 
         "epoch_start": federation.epoch_start,
         "turns": federation.turns.tolist(),
         "legacy_data_order": federation.legacy_data_order,
+        "sources": None if federation.sources is None else federation.sources.description,
         "participation": federation.participation.state(),
         "cohorts": list(map(np.ndarray.tolist, federation.cohorts_of(federation.round))) if is_chosen else None,
         "seed": federation.seed,
@@ -225,7 +226,7 @@ def contents_of(federation: Federation, running: Any) -> dict[str, dict[str, Any
     bank, ranks, contents = federation.bank, federation.ranks, {}
     own_state = federation.state.of_clients()
     if federation.layout.replica_of_rank(ranks.global_rank) == 0:
-        clients = federation.exchange.clients
+        clients, sources = federation.exchange.clients, federation.sources
         kept = sorted({*clients, *bank.present})
         contents[block_name(clients.start, clients.stop)] = {
             "present": list(bank.present),
@@ -236,6 +237,7 @@ def contents_of(federation: Federation, running: Any) -> dict[str, dict[str, Any
             "own": {name: matrix.detach().to("cpu", copy=True) for name, matrix in own_state.items()},
             "clients": stacked({client: bank.state_of(client) for client in kept if bank.has_state(client)}),
             "running": running,
+            "positions": {} if sources is None else sources.positions(federation.round, federation.joint_index),
         }
     if ranks.is_global_zero:
         contents["algorithm.pt"] = federation.state.of_all()

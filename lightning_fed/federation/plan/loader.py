@@ -200,51 +200,29 @@ def order_of(loader: DataLoader[Any]) -> str:
     return type(sampler).__name__ if repr(sampler).startswith("<") else repr(sampler)
 
 
-def batching_of(loader: DataLoader[Any]) -> tuple[int, bool, bool]:
-    """Read ``(batch_size, shuffle, drop_last)`` off the user's training loader.
+def iterates_like_torch(loader: DataLoader[Any]) -> bool:
+    """Whether the loader's class keeps DataLoader's own iteration."""
+    return all(getattr(type(loader), name) is of_torch for name, of_torch in OF_TORCH.items())
 
-    Raises:
-        ValueError: if the loader's samples or order cannot be federated.
-    """
-    own = [name for name, of_torch in OF_TORCH.items() if getattr(type(loader), name) is not of_torch]
-    if own:
-        raise ValueError(
-            f"The training loader is a {type(loader).__name__} that overrides {own[0]}, which would be lost when the "
-            "loader is rebuilt for the clients. Transform samples in the dataset or in collate_fn, and batches in the "
-            "module's on_after_batch_transfer."
-        )
-    if isinstance(loader.dataset, IterableDataset):
-        raise ValueError(
-            f"the training data is an iterable dataset ({type(loader.dataset).__name__}), whose samples cannot be "
-            "assigned to clients: use a map-style dataset (with __getitem__ and __len__)."
-        )
-    if loader.batch_size is None:
-        raise ValueError(
-            "The training DataLoader has batch_size=None or a custom batch_sampler "
-            f"({type(loader.batch_sampler).__name__}), but the strategy builds the minibatches of each client. Set "
-            "`batch_size` instead."
-        )
-    sampler = loader.sampler
-    if isinstance(sampler, ClientSampler):
-        return loader.batch_size, True, loader.drop_last
+
+def is_indexed(loader: Any) -> bool:
+    """Whether the engine can draw a loader's indices itself; any other loader is iterated (see ``sources/``)."""
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+        return False
+    if loader.batch_size is None or not iterates_like_torch(loader):
+        return False
+    sampler: Any = loader.sampler
+    if isinstance(sampler, ClientSampler) and callable(sampler.order):
+        return True
     if isinstance(sampler, DistributedSampler):
-        return loader.batch_size, sampler.shuffle, loader.drop_last
-    if type(sampler) not in (RandomSampler, SequentialSampler):
-        raise ValueError(
-            f"the training DataLoader has sampler={type(sampler).__name__}, but each client needs an order of its own: "
-            "use shuffle=True, shuffle=False or a sampler with a method `order`, such as TemperatureSampler, and "
-            "express other choices in the dataset's `client_indices`."
-        )
-    size, known = len(loader.dataset), len(sampler.data_source)  # type: ignore[arg-type,attr-defined]
-    if known != size:
-        raise ValueError(
-            f"The training DataLoader's {type(sampler).__name__} covers {known} samples, but the dataset has {size}. "
-            "Use torch.utils.data.Subset to train on part of a dataset."
-        )
-    if isinstance(sampler, RandomSampler) and (sampler.replacement or sampler.num_samples != size):
-        raise ValueError(
-            f"the training DataLoader has RandomSampler(replacement={sampler.replacement}, "
-            f"num_samples={sampler.num_samples}), but clients go through each of their samples once: use shuffle=True, "
-            "and local_steps, rounds_per_epoch or limit_train_batches for shorter or longer epochs."
-        )
-    return loader.batch_size, isinstance(sampler, RandomSampler), loader.drop_last
+        return type(sampler).__iter__ is DistributedSampler.__iter__
+    if type(sampler) not in (RandomSampler, SequentialSampler) or getattr(sampler, "replacement", False):
+        return False
+    return len(sampler) == len(sampler.data_source) == len(loader.dataset)  # type: ignore[arg-type]
+
+
+def batching_of(loader: DataLoader[Any]) -> tuple[int, bool, bool]:
+    """The ``(batch_size, shuffle, drop_last)`` of an indexed loader."""
+    sampler = loader.sampler
+    shuffle = isinstance(sampler, (ClientSampler, RandomSampler)) or getattr(sampler, "shuffle", False)
+    return loader.batch_size or 1, shuffle, loader.drop_last

@@ -45,6 +45,7 @@ class ClientBatchSampler(Sampler[JointBatch]):
             one, if it takes part.
         order: what a client trains on in one pass, from its samples, the pass's number and a seed; by default all
             samples in a random order.
+        indexed: whether to draw sample indices; otherwise only the lengths of ``shards`` matter.
     """
 
     def __init__(
@@ -63,8 +64,10 @@ class ClientBatchSampler(Sampler[JointBatch]):
         turns: Callable[[], np.ndarray] | None = None,
         turns_in: Callable[[int], np.ndarray] | None = None,
         order: Callable[[torch.Tensor, int, int], torch.Tensor] | None = None,
+        *,
+        indexed: bool = True,
     ) -> None:
-        self.shards = [torch.as_tensor(np.asarray(shard), dtype=torch.int64) for shard in shards]
+        self.shards = [torch.as_tensor(np.asarray(shard), dtype=torch.int64) for shard in shards] if indexed else []
         self.sizes = [len(shard) for shard in shards]
         self.clients = clients
         self.work = work
@@ -126,7 +129,7 @@ class ClientBatchSampler(Sampler[JointBatch]):
         return self.rounds_per_epoch * self.work.phases * self._whole_steps(max(counts))
 
     def _everybody_trains(self, round: int) -> bool:
-        return all(len(cohort) == len(self.shards) for cohort in self.cohorts_of(round))
+        return all(len(cohort) == len(self.sizes) for cohort in self.cohorts_of(round))
 
     def _round(self, round: int, turns: np.ndarray) -> Iterator[JointBatch]:
         """The joint steps of a round; counts its turns in ``turns``."""
@@ -197,6 +200,11 @@ class ClientBatchSampler(Sampler[JointBatch]):
             work.batches_per_pass(samples),
             work.stride(samples),
         )
+        if not self.shards:  # data sources provide the minibatches
+            nothing = torch.empty(len(clients), 0)
+            for index in range(1, per_phase + 1):
+                yield nothing, 1.0, index == per_phase or index % work.accumulate == 0, index == per_phase
+            return
         passes, begin = [turn * stride // per_pass for turn in turns], turns[0] * stride % per_pass
         index = 0
         for number in range(math.ceil((begin + per_phase) / per_pass)):

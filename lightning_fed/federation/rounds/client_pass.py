@@ -5,7 +5,7 @@ Shapes: C = clients on this rank that have rows, P = numbers in a row that algor
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -24,7 +24,7 @@ def each_client(
     function: Measure,
     rows: Tensor | None,
     clients: Sequence[int],
-    load: Callable[[Tensor], Any],
+    load: Callable[[int], Iterable[tuple[Any, int]]],
     buffers: Tensor | None = None,
 ) -> Tensor:
     """The mean of a function over each client's training samples, ``[clients, ...]``.
@@ -35,7 +35,7 @@ def each_client(
         function: of the module and a minibatch; a number or a tensor, the same shape every time.
         rows: models ``[C, P]`` to put in the place of the clients' own, or one ``[P]`` for all.
         clients: whom to ask; they have rows.
-        load: makes a batch, where the module is, of sample numbers.
+        load: yields a client's minibatches, on the module's device, and their sizes.
         buffers: float buffers ``[B]`` in the place of the clients' own.
     """
     bank, results = federation.bank, []
@@ -50,19 +50,17 @@ def each_client(
             if buffers is not None:
                 bank.buffers.bind(buffers.to(bank.placement.compute))
             with untraced(module):  # while its buffers are this client's
-                results.append(mean_over_shard(federation, module, function, client, load))
+                results.append(mean_over(load(client), len(federation.shards[client]), module, function))
             bank.bind_nothing()
     return (torch.stack(results) if results else torch.empty(0)).to(bank.rows_device)
 
 
-def mean_over_shard(
-    federation: Federation, module: LightningModule, function: Measure, client: int, load: Callable[[Tensor], Any]
-) -> Tensor:
-    """The function's mean over one client's samples, a minibatch at a time."""
-    samples = torch.as_tensor(federation.shards[client], dtype=torch.int64)
+def mean_over(batches: Iterable[tuple[Any, int]], expected: int, module: LightningModule, function: Measure) -> Tensor:
+    """The function's mean over the samples of some minibatches; a loader may yield more or fewer than expected."""
     total: Tensor | None = None
-    for chunk in samples.split(federation.sampler.work.batch_size):
-        value = torch.as_tensor(function(module, load(chunk))).detach() * (len(chunk) / len(samples))
-        total = value if total is None else total + value
+    count = 0
+    for batch, size in batches:
+        value = torch.as_tensor(function(module, batch)).detach() * (size / expected)
+        total, count = value if total is None else total + value, count + size
     assert total is not None
-    return total
+    return total * (expected / count)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, DistributedSampler, Sampler, SequentialSampler
+from torch.utils.data import DataLoader, Sampler
 from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule
@@ -19,6 +19,7 @@ from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
+from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, has_plain_order
 
 
 class RankShard(Sampler[int]):
@@ -40,8 +41,7 @@ def shard_for_evaluation(loader: DataLoader[Any], num_ranks: int, rank: int, eva
     A loader stays whole if every rank needs all of it (its clients are evaluated), if it has an order of its own, or if
     it has fewer samples than there are ranks.
     """
-    plain_order = type(loader.sampler) in (SequentialSampler, DistributedSampler)
-    if num_ranks == 1 or evaluate != "consensus" or not plain_order or loader.batch_size is None:
+    if num_ranks == 1 or evaluate != "consensus" or not has_plain_order(loader):
         return loader
     size = len(loader.dataset)  # type: ignore[arg-type]
     if size < num_ranks:
@@ -94,7 +94,8 @@ class Evaluation:
         if suffix != self._suffix:
             self._end_loader()
             self._suffix = suffix
-        if evaluate != "clients" and self._is_my_turn(args):
+        owner = None if evaluate == "consensus" else self._owner(args)
+        if evaluate != "clients" and (owner is not None or self._is_my_turn(args)):
             # A single client goes on from what evaluation leaves, as without a federation; one that was not fitted here
             # has no bank.
             is_noticed = not self.federation.has_bank or self.federation.num_clients == 1
@@ -105,7 +106,7 @@ class Evaluation:
                 output = step(batch, *args, **kwargs)
             self.logs.publish_step()
         if evaluate != "consensus":
-            for client in self.federation.exchange.clients:
+            for client in (client for client in self.federation.exchange.clients if owner in (None, client)):
                 with self._as_client(client), self._logs_of(client).capture(batch, suffix):
                     step(batch, *args, **kwargs)
         return output
@@ -140,6 +141,13 @@ class Evaluation:
 
     def _logs_of(self, client: int) -> ClientLogs:
         return self._client_logs.setdefault(client, ClientLogs(self.module, on_step=False, on_epoch=True))
+
+    def _owner(self, args: tuple[Any, ...]) -> int | None:
+        """The client whose own loader the current batch comes from; None for common data."""
+        combined = self.module.trainer._evaluation_loop._combined_loader
+        assert combined is not None
+        loader = combined.flattened[args[-1] if args and len(combined.flattened) > 1 else 0]
+        return loader.owners.popleft() if isinstance(loader, HostedLoaders) else None
 
     def _is_my_turn(self, args: tuple[Any, ...]) -> bool:
         """Whether this rank evaluates the consensus model on this batch: of whole loaders, ranks take turns."""

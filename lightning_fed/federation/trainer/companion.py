@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections import OrderedDict
+from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
@@ -18,7 +19,8 @@ from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.leader_only import leave_to_leader, log_apart
 from lightning_fed.federation.trainer.lightning_callbacks import adapt_callbacks
-from lightning_fed.federation.trainer.runtime_checks import check_monitors, check_single_loader, check_unchanged
+from lightning_fed.federation.trainer.runtime_checks import check_monitors, check_unchanged
+from lightning_fed.federation.trainer.training_data import request_whole
 
 
 class Companion(EngineCallback):
@@ -54,6 +56,9 @@ class Companion(EngineCallback):
         def of_each_client(batch: Any, dataloader_idx: int = 0) -> Any:
             if not isinstance(batch, JointBatch):
                 return before_transfer(pl_module, batch, dataloader_idx)
+            if self.federation.sources is not None:
+                self.federation.sources.load(batch, self.federation.sampler)
+                batch.replace(trainer.precision_plugin.convert_input, one_by_one=True)
             if has_hook:
                 batch.replace(lambda minibatch: before_transfer(pl_module, minibatch, dataloader_idx), one_by_one=True)
             return batch
@@ -61,6 +66,10 @@ class Companion(EngineCallback):
         pl_module.__dict__["_on_before_batch_transfer"] = of_each_client
 
         if stage == "fit":
+            source = trainer.fit_loop._data_source
+            vars(source)["dataloader"] = partial(request_whole, partial(type(source).dataloader, source))
+            # The federation restores the data positions itself, and warns if it cannot.
+            warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
             adapt_callbacks(trainer, pl_module, self.federation)
             self._preemption = Preemption(self.federation, trainer)
 
@@ -91,6 +100,7 @@ class Companion(EngineCallback):
             self._preemption.forget()
             self._preemption = None
         pl_module.__dict__.pop("_on_before_batch_transfer", None)
+        vars(trainer.fit_loop._data_source).pop("dataloader", None)
         self.fit.end_hooks()
         OwnMetrics.leave(trainer)
         for replaced in ("_broadcast_sigterm_tensor", "_should_check_val_fx", "_build_kwargs"):
@@ -102,7 +112,6 @@ class Companion(EngineCallback):
         trainer.callbacks = callbacks_of_user(trainer)  # type: ignore[attr-defined]  # another Trainer may get them
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        check_single_loader(trainer)
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs)
         # Lightning would look at the signature of `training_step` again for every batch.
         trainer.fit_loop.epoch_loop._build_kwargs = self._arguments_of_step  # type: ignore[method-assign]

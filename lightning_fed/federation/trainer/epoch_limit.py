@@ -16,6 +16,10 @@ class EpochLimit:
     def __init__(self) -> None:
         self._taken: tuple[Trainer, int | float] | None = None
 
+    def of_user(self, trainer: Trainer) -> int | float:
+        """The limit that the Trainer was given."""
+        return trainer.limit_train_batches if self._taken is None else self._taken[1]
+
     def apply(self, trainer: Trainer, work: LocalWork, rounds: int, samples: int) -> tuple[LocalWork, int]:
         """The work of a round, and the rounds of an epoch, that keep within the limit.
 

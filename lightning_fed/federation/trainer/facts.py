@@ -5,19 +5,21 @@ Shapes: C = clients on this rank that have rows, P = numbers in a row that algor
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Literal
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed.data.labels import labels_of
+from lightning_fed._lightning import isolate_rng
+from lightning_fed.data.labels import as_labels, label_of, labels_of
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.participation import Participation
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
+from lightning_fed.federation.plan.sources.loaders import batch_size_of
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.rounds.client_pass import Measure, each_client
 from lightning_fed.federation.rounds.ends import hold_rows
@@ -98,6 +100,10 @@ class FederationFacts(FederationProcesses):
         Raises:
             ValueError: if the training data has no integer labels.
         """
+        if self._training_data is None and (sources := self.federation.sources) is not None:
+            with isolate_rng(include_cuda=False):
+                batches = sources.preview(client)
+                return np.concatenate([as_labels(label_of(batch), f"client {client}'s labels") for batch in batches])
         if self._labels is None:
             self._labels = labels_of(self._training_data.data_of_user)
         return self._labels[self.shards[client]]
@@ -129,16 +135,24 @@ class FederationFacts(FederationProcesses):
                 "each_client cannot be called during a local step. Call it before or after, for example in "
                 "start_round, mix or server_step."
             )
-        data = self._training_data
         return each_client(
             self.federation,
             self.lightning_module,
             function,
             rows,
             self.bank.present if clients is None else clients,
-            lambda samples: self.batch_to_device(data.collated(samples)),
+            self._minibatches_of,
             buffers,
         )
+
+    def _minibatches_of(self, client: int) -> Iterator[tuple[Any, int]]:
+        """One pass over a client's training data, on the device, with the size of each minibatch."""
+        if self._training_data is None and (sources := self.federation.sources) is not None:
+            for batch in sources.preview(client):
+                yield self.batch_to_device(self.precision_plugin.convert_input(batch)), batch_size_of(batch)
+            return
+        for chunk in torch.as_tensor(self.shards[client], dtype=torch.int64).split(self.sampler.work.batch_size):
+            yield self.batch_to_device(self._training_data.collated(chunk)), len(chunk)
 
     def ask_clients(self, clients: np.ndarray, function: Measure, model: Tensor) -> np.ndarray:
         """A number of each of some clients, float64 ``[clients]``, equal on every rank; a collective call.

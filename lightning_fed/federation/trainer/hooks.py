@@ -13,8 +13,9 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
-from lightning_fed._lightning import TrainerFn, _augment_message, move_data_to_device, rank_zero_warn
+from lightning_fed._lightning import Trainer, TrainerFn, _augment_message, move_data_to_device, rank_zero_warn
 from lightning_fed.compat.storage import upgrade_checkpoint, versioned
+from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
 from lightning_fed.federation.checkpoints.protection import protect
@@ -35,14 +36,18 @@ from lightning_fed.federation.plan.loader import (
 )
 from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
+from lightning_fed.federation.plan.sources.client_sources import PlanLoader
+from lightning_fed.federation.plan.sources.loaders import nominal_size
 from lightning_fed.federation.rounds.consensus import consensus_distance, refresh_consensus, warn_of_last_model
 from lightning_fed.federation.rounds.evaluation import shard_for_evaluation
+from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, divide_minibatches, has_plain_order
 from lightning_fed.federation.rounds.leaders_model import end_as_leader, meet_peers
 from lightning_fed.federation.trainer.facts import FederationFacts
 from lightning_fed.federation.trainer.leaders_results import results_of, take_results
 from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.trainer.out_of_memory import explain_out_of_memory
 from lightning_fed.federation.trainer.settings import check_estimate
+from lightning_fed.federation.trainer.training_data import SourceSetup, unwrap, uses_indices
 
 # A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
 LEFT_OUT = (
@@ -66,20 +71,24 @@ class FederationHooks(FederationFacts):
         """Give a training loader the client-aware sampler, and let ranks share an evaluation loader's samples."""
         assert self.lightning_module is not None
         trainer = self.lightning_module.trainer
-        if not isinstance(dataloader, DataLoader):
-            if trainer.training:
-                raise ValueError(
-                    f"Expected a torch DataLoader for training, got a {type(dataloader).__name__}. Wrap a map-style "
-                    "dataset in a DataLoader."
-                )
-            return dataloader
         if trainer.predicting:
             return dataloader
-        if not trainer.training:
+        if trainer.training:
+            return self._training_loader(unwrap(dataloader, self.num_clients), trainer)
+        if isinstance(dataloader, ClientLoaders):
+            return HostedLoaders(dataloader, self.federation)
+        if isinstance(dataloader, DataLoader) and has_plain_order(dataloader):
             sharers = 1 if self.is_elastic else self.world_size
             return shard_for_evaluation(dataloader, sharers, self.global_rank, self.evaluate)
-        batch_size, shuffle, drop_last = batching_of(dataloader)
-        self._order = order = order_of(dataloader)
+        return divide_minibatches(dataloader, self.federation)
+
+    def _training_loader(self, dataloader: Any, trainer: Trainer) -> object:
+        """Plan the rounds for the user's data, and return the loader of joint steps."""
+        indexed = uses_indices(dataloader, self._resumed)
+        batch_size, shuffle, drop_last = (
+            batching_of(dataloader) if indexed else (nominal_size(dataloader), False, False)
+        )
+        self._order = order_of(dataloader) if indexed else ""
         work = LocalWork(
             batch_size=batch_size,
             local_epochs=self.local_epochs,
@@ -92,18 +101,27 @@ class FederationHooks(FederationFacts):
             phases=len(self.federation.algorithm.phases),
         )
         legacy_order = self.federation.legacy_data_order
-        self.shards = client_shards(dataloader.dataset, self.num_clients, self.seed, sort=not legacy_order)
-        check_shards(self.shards, work)
-        rounds = self.rounds_per_epoch if isinstance(self.rounds_per_epoch, int) else work.rounds_per_pass(self.shards)
-        work, rounds = self.fit.epoch_limit.apply(trainer, work, rounds, max(map(len, self.shards)))
+        planned: list[Any]  # for each client, a sequence of as many samples as its minibatches are planned for
+        if indexed:
+            planned = client_shards(dataloader.dataset, self.num_clients, self.seed, sort=not legacy_order)
+            check_shards(planned, work)
+            sources, self.shards = None, planned
+        else:
+            setup = SourceSetup(self.federation, trainer, work, self.fit.epoch_limit.of_user(trainer), self._resumed)
+            sources, self.shards = setup.open(dataloader)
+            planned = [range(batches * work.client_batch_size) for batches in sources.batches]
+            self.exchange.deals_evenly = False  # a client stays on the rank that has its source
+        self.federation.sources = sources
+        rounds = self.rounds_per_epoch if isinstance(self.rounds_per_epoch, int) else work.rounds_per_pass(planned)
+        work, rounds = self.fit.epoch_limit.apply(trainer, work, rounds, max(map(len, planned)))
         if self._resumed is not None:
-            mine = data_settings(work, rounds, self.shards, order)
+            mine = self._data_settings(work, rounds)
             require_equal(self._resumed.header["settings"], mine, str(self._resumed.path))
             self.federation.epoch_start = self._resumed.epoch_start(rounds)
             self._resumed = None
         self.sampler = self.make_sampler(
             dataloader,
-            shards=self.shards,
+            shards=planned,
             clients=self.exchange.clients,
             work=work,
             cohorts_of=self.federation.cohorts_of,
@@ -116,16 +134,26 @@ class FederationHooks(FederationFacts):
             epoch_start=partial(getattr, self.federation, "epoch_start"),
             turns=partial(getattr, self.federation, "turns"),
             turns_in=None if self.participation.is_even else self.federation.turns_in,
-            order=getattr(dataloader.sampler, "order", None),
+            order=getattr(dataloader.sampler, "order", None) if indexed else None,
+            indexed=indexed,
         )
         self.sampler.advances_idle_clients = legacy_order
         if not self.optimizers:
             check_estimate(trainer, self.sampler)
         if self.peers is not None:
             meet_peers(self.federation, self.peers)
+        if sources is not None:
+            self._training_data, self._labels = sources.dataset, None
+            return PlanLoader(dataloader, sources, self.sampler)
         loader = federated_loader(dataloader, self.sampler, self.seed)
         self._training_data, self._labels = loader.dataset, None
         return loader
+
+    def _data_settings(self, work: LocalWork, rounds: int) -> dict[str, Any]:
+        if (sources := self.federation.sources) is None:
+            return data_settings(work, rounds, self.shards, self._order)
+        counts = {"minibatches per client": sources.batches, "ranks per loader": work.ranks_per_client}
+        return data_settings(work, rounds, [], self._order) | counts
 
     def make_sampler(self, loader: DataLoader[Any], **plan: Any) -> ClientBatchSampler:
         """What draws the clients' minibatches, instead of the sampler of the user's loader."""
@@ -266,6 +294,8 @@ class FederationHooks(FederationFacts):
                 self.refresh_consensus()
             self.bank.export()
             self.bank.to(torch.device("cpu"))
+        if self.federation.sources is not None:
+            self.federation.sources.close(*self.next_position())
         self.fit.epoch_limit.give_back()
         self.fit.folders.release()
         super().teardown()
@@ -313,7 +343,7 @@ class FederationHooks(FederationFacts):
                 "save_checkpoint: this Trainer has trained nothing, so there is no federated state to save. Keep the "
                 "checkpoint that was loaded, or call save_checkpoint(path, weights_only=True)."
             )
-        data = data_settings(self.sampler.work, self.sampler.rounds_per_epoch, self.shards, self._order)
+        data = self._data_settings(self.sampler.work, self.sampler.rounds_per_epoch)
         settings = {**self.fixed_settings, **data, **self._optimizer_names()}
         running, io = self.fit.running.saved(), self.checkpoint_io
         assert self.lightning_module is not None

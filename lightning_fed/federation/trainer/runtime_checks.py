@@ -2,21 +2,8 @@
 
 from __future__ import annotations
 
-from torch.utils.data import DataLoader
-
 from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer
 from lightning_fed.federation.federation import Federation
-
-
-def check_single_loader(trainer: Trainer) -> None:
-    """Raise a ValueError for a collection of training loaders."""
-    loader = trainer.fit_loop._combined_loader
-    if loader is not None and not isinstance(loader.iterables, DataLoader):
-        raise ValueError(
-            f"expected one training DataLoader, got a {type(loader.iterables).__name__} of "
-            f"{len(loader.flattened)}. For one dataset per client, use FederatedDataset(ConcatDataset(datasets), "
-            "client_indices)."
-        )
 
 
 def check_unchanged(federation: Federation, trainer: Trainer, pl_module: LightningModule) -> None:

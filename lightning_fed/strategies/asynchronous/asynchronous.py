@@ -129,7 +129,7 @@ class AsynchronousStrategy(ServerStrategy):
     def seconds_until_it_asks(self, client: int, turns: int = 1) -> float:
         """Like :meth:`seconds_of`, for a client that requests the model without uploading an update."""
         assert self.clock is not None
-        steps = self.sampler.work.optimizer_steps_per_phase(len(self.shards[client]), turns)
+        steps = self.sampler.work.optimizer_steps_per_phase(self.sampler.sizes[client], turns)
         return self.clock.download_seconds(client, self._message_bytes) + self.clock.compute_seconds(client, steps)
 
     @property

@@ -56,7 +56,7 @@ def send_trained(strategy: FederatedStrategy, live: LiveFederation, joint: Joint
     """Send the models of the clients that finished local training in this step."""
     live.give_sign()
     minibatches = strategy.sampler.work.batches_per_round
-    done = [part.client for part in joint.parts if part.index + 1 == minibatches(len(strategy.shards[part.client]))]
+    done = [part.client for part in joint.parts if part.index + 1 == minibatches(strategy.sampler.sizes[part.client])]
     if done:
         strategy.bank.bind_nothing()
     for client in done:

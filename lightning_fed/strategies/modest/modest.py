@@ -154,14 +154,14 @@ class MoDeSTStrategy(FederatedStrategy):
 
     def _new_simulation(self) -> Simulation:
         """A simulation that stands before the first round."""
-        work, shards = self.sampler.work, self.shards
+        work, sizes = self.sampler.work, self.sampler.sizes
         return Simulation(
             num_clients=self.num_clients,
             rules=self.rules,
             availability=self.availability,
             clock=self.clock,
             model_bytes=self.bank.row_bytes if self.float_buffers == "mix" else self.bank.rows.row_bytes,
-            local_steps=lambda client: work.optimizer_steps_per_round(len(shards[client])),
+            local_steps=lambda client: work.optimizer_steps_per_round(sizes[client]),
             seed=self.seed,
             queues_uploads=self.models.queues_uploads,
         )
@@ -324,7 +324,7 @@ class MoDeSTStrategy(FederatedStrategy):
             return super().make_sampler(loader, **plan)
         if not self._is_under_way():
             self._live = live_rounds.start_nodes(self, self.rules)
-        lookahead = 1 + loader.num_workers * (loader.prefetch_factor or 0)
+        lookahead = 1 + (loader.num_workers * (loader.prefetch_factor or 0) if plan["indexed"] else 0)
         return TaskSampler(self._take, lookahead, **plan)
 
     def _is_under_way(self) -> bool:

@@ -1,0 +1,102 @@
+"""One dataset or loader per client."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from torch.utils.data import DataLoader, Dataset
+
+from lightning_fed._lightning import CombinedLoader
+from lightning_fed.checks import check_counts, given
+
+
+class ClientLoaders:
+    """One dataset or loader per client; pass it wherever Lightning takes a loader.
+
+    Without a federated strategy it yields the minibatches of one client after another.
+
+    Args:
+        clients: one loader per client, as a list or as the values of a dict, or a function ``client -> loader`` that
+            is called on the rank that hosts the client. With ``loader_options`` these are datasets instead.
+        num_clients: number of clients of a function; by default that of the strategy.
+        sizes: each client's number of samples, for weighting; by default taken from the loaders.
+        **loader_options: arguments of a ``DataLoader`` around each dataset, such as ``batch_size`` and ``shuffle``.
+
+    Raises:
+        ValueError: if ``clients`` is neither a collection nor a function, or a count is not positive.
+    """
+
+    def __init__(
+        self,
+        clients: Sequence[Any] | Mapping[Any, Any] | Callable[[int], Any],
+        *,
+        num_clients: int | None = None,
+        sizes: Sequence[int] | None = None,
+        **loader_options: Any,
+    ) -> None:
+        check_counts(**given(num_clients=num_clients))
+        if isinstance(clients, Mapping):
+            is_numbered = set(clients) == set(range(len(clients)))
+            clients = [clients[key] for key in (sorted(clients) if is_numbered else clients)]
+        if not callable(clients) and not (isinstance(clients, (list, tuple)) and clients):
+            raise ValueError(f"clients={clients!r} must be a list with one loader per client, or a function.")
+        if sizes is not None and (np.ndim(sizes) != 1 or np.asarray(sizes).dtype.kind not in "iu" or min(sizes) < 1):
+            raise ValueError(f"sizes={sizes!r} must list a positive number of samples for each client.")
+        self.clients: Sequence[Any] | Callable[[int], Any] = clients
+        self.num_clients = num_clients if callable(clients) else len(clients)
+        self.sizes = None if sizes is None else [int(size) for size in sizes]
+        self.loader_options = loader_options
+        if expected := num_clients or self.num_clients:
+            self.check_count(expected)
+
+    def check_count(self, num_clients: int) -> None:
+        """Raise a ValueError unless there is data for exactly this number of clients."""
+        count = self.num_clients or num_clients
+        if count != num_clients:
+            problem = f"client {count} has no data" if count < num_clients else f"client {num_clients} would be unused"
+            raise ValueError(
+                f"ClientLoaders has {count} loaders but num_clients={num_clients}, so {problem}. Set "
+                f"num_clients={count}, or pass {num_clients} loaders."
+            )
+        if self.sizes is not None and len(self.sizes) != count:
+            raise ValueError(f"sizes={self.sizes!r} must have one entry for each of the {count} clients.")
+
+    def loader(self, client: int) -> Any:
+        """The loader of one client.
+
+        Raises:
+            ValueError: if the client has an empty dataset, or a dataset where a loader is expected or vice versa.
+        """
+        data = self.clients(client) if callable(self.clients) else self.clients[client]
+        kind = type(data).__name__
+        if self.loader_options:
+            if isinstance(data, (DataLoader, CombinedLoader)):
+                raise ValueError(f"client {client} already has a {kind}: set {list(self.loader_options)} there.")
+            if hasattr(data, "__getitem__") and hasattr(data, "__len__") and len(data) == 0:
+                raise ValueError(f"client {client} has an empty dataset. Give it data, or remove the client.")
+            return DataLoader(data, **self.loader_options)
+        if isinstance(data, (list, tuple, dict)):
+            combined = CombinedLoader(data, "max_size_cycle")
+            return combined if any(isinstance(part, DataLoader) for part in combined.flattened) else data
+        if not isinstance(data, Iterable) or isinstance(data, Dataset) or hasattr(data, "column_names"):
+            raise ValueError(
+                f"client {client} has a {kind} instead of a loader. For datasets, pass a batch size: "
+                "ClientLoaders(datasets, batch_size=32)."
+            )
+        return data
+
+    def __iter__(self) -> Iterator[Any]:
+        if self.num_clients is None:
+            raise ValueError("Iterating over ClientLoaders(function) needs its num_clients argument.")
+        for client in range(self.num_clients):
+            yield from minibatches(self.loader(client))
+
+
+def minibatches(loader: Any) -> Iterator[Any]:
+    """Start a pass over any loader; it yields what Lightning would pass to a step."""
+    if isinstance(loader, CombinedLoader):
+        return (batch for batch, _, _ in CombinedLoader(loader.iterables, loader._mode))
+    iterator: Iterator[Any] = iter(loader)
+    return iterator

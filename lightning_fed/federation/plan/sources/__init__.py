@@ -1,0 +1,1 @@
+"""Training data that is iterated instead of indexed: streams, custom samplers and one loader per client."""

@@ -1,0 +1,148 @@
+"""The data sources of a rank's clients, and the loader that Lightning iterates in their place."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain, islice
+from typing import Any
+
+import numpy as np
+
+from lightning_fed.data.client_loaders import minibatches
+from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
+from lightning_fed.federation.plan.sampler import ClientBatchSampler
+from lightning_fed.federation.plan.sources.feed import Feed, Position
+from lightning_fed.federation.plan.sources.loaders import LoaderView, Strided, independent
+from lightning_fed.federation.plan.sources.sizes import ENDLESS, Size
+from lightning_fed.federation.plan.sources.source import CPU
+
+PREVIEW = 100  # minibatches that stand for a stream with no known end
+
+
+class ClientSources:
+    """Fills joint steps with minibatches, and saves and restores the positions of the sources.
+
+    Args:
+        kind: ``"own"`` loaders, one ``"shared"`` stream, or a stream ``"sharded"`` by rank.
+        feeds: those of this rank's clients.
+        sizes: of the sources of all ranks, in client order.
+        loader_of: builds a client's own loader; None for a stream.
+
+    Attributes:
+        description: what a checkpoint stores besides the positions.
+        batches: minibatches per local epoch of every client.
+        dataset: that the clients' shards index; None if there is no common one.
+    """
+
+    def __init__(
+        self, kind: str, feeds: Sequence[Feed], sizes: list[Size], loader_of: Callable[[int], Any] | None
+    ) -> None:
+        self.kind, self.sizes, self._loader_of = kind, sizes, loader_of
+        self.description = {"kind": kind, "sizes": sizes}
+        self.feeds = {feed.clients.start: feed for feed in feeds}
+        self.batches = [count for size in sizes for count in size["batches"]]
+        self.dataset: Any = None
+        self._size_of = [size for size in sizes for _ in size["batches"]]
+        for client, feed in self.feeds.items():
+            size = self._size_of[client]
+            feed.length, feed.is_truncated = sum(size["batches"]), size["is_truncated"]
+            feed.source.expected = size["per_pass"] if feed.work.local_steps is None else None
+        self._phase: tuple[tuple[int, int], int, np.ndarray] | None = None
+        self._loaded: tuple[int, int] | None = None  # round and index of the last joint step
+        self._before: dict[int, Position] = {}  # of the feeds that it read
+
+    def load(self, joint: JointBatch, sampler: ClientBatchSampler) -> None:
+        """Read the minibatches of a joint step that is about to run."""
+        self._loaded, self._before = (joint.round, joint.index), {}
+        shares = {}
+        for feed, step, active in self._readers(joint, sampler):
+            self._before[feed.clients.start] = feed.position
+            shares.update(feed.read(step, active))
+        joint.stacked = None
+        for part in joint.parts:
+            part.batch, part.weight = shares[part.client]
+        # What hooks draw must not depend on what this rank has read.
+        seed_generators(derive_seed(Stream.DATA, sampler.seed, joint.round, joint.index), CPU)
+
+    def _readers(self, joint: JointBatch, sampler: ClientBatchSampler) -> Iterator[tuple[Feed, int, list[int]]]:
+        """Each feed that a joint step reads, the step's number in its phase, and the clients that train."""
+        if self.kind == "own":
+            first = self._phase_plan(joint, sampler)[0] if joint.phase else 0
+            yield from ((self.feeds[part.client], part.index - first, [part.client]) for part in joint.parts)
+            return
+        (feed,), (first, counts) = self.feeds.values(), self._phase_plan(joint, sampler)
+        step = joint.index - first
+        if active := [client for client in np.flatnonzero(counts > step).tolist() if client in feed.clients]:
+            yield feed, step, active
+
+    def _phase_plan(self, joint: JointBatch, sampler: ClientBatchSampler) -> tuple[int, np.ndarray]:
+        """The first joint step of the phase, and each client's minibatches in it."""
+        if self._phase is None or self._phase[0] != (joint.round, joint.phase):
+            turns = sampler.turns_in(joint.round)
+            counts = turns[joint.phase] * np.array([sampler.work.batches_per_phase(size) for size in sampler.sizes])
+            self._phase = (joint.round, joint.phase), sum(map(sampler.joint_steps_for, turns[: joint.phase])), counts
+        return self._phase[1:]
+
+    def preview(self, client: int) -> Iterator[Any]:
+        """One pass over a client's minibatches that keeps its training position, but reseeds the global generators.
+
+        Raises:
+            ValueError: if only another rank can read them.
+        """
+        feed = self.feeds.get(client) or next(iter(self.feeds.values()))
+        if client in feed.clients:
+            loader = Strided(independent(feed.source.loader), client - feed.clients.start, len(feed.clients))
+        elif self._loader_of is not None:
+            loader = independent(self._loader_of(client))
+        else:
+            raise ValueError(f"The data of client {client} is needed here, but is on another rank. Use ClientLoaders.")
+        seed_generators(derive_seed(Stream.SHUFFLE, feed.source.key[0]), CPU)
+        return islice(minibatches(loader), self._size_of[client]["per_pass"] or min(self.batches[client], PREVIEW))
+
+    def positions(self, round: int, index: int) -> dict[int, dict[str, Any]]:
+        """The state of each feed before the next joint step, whose minibatches may have been read already."""
+        before = self._before if self._loaded == (round, index) else {}
+        return {client: feed.state_dict(before.get(client)) for client, feed in self.feeds.items()}
+
+    def close(self, round: int, index: int) -> None:
+        """End the iterators and their workers; the positions remain for a checkpoint or another fit."""
+        self.restore(self.positions(round, index))
+
+    def restore(self, positions: Mapping[int, dict[str, Any]]) -> None:
+        """Close the iterators of the given feeds, which continue from these positions."""
+        self._loaded = None
+        for client in self.feeds.keys() & positions.keys():
+            self.feeds[client].load_state_dict(positions[client])
+
+
+class PlanLoader(LoaderView):
+    """Yields joint steps without data; each is filled when it runs, so Lightning's prefetching moves no position."""
+
+    def __init__(self, loader: Any, sources: ClientSources, plan: ClientBatchSampler) -> None:
+        super().__init__(loader)
+        self._sources, self._plan = sources, plan
+        if sources.dataset is not None:
+            self.dataset = sources.dataset
+
+    def __iter__(self) -> Iterator[JointBatch]:
+        return iter(self._plan)
+
+    def __len__(self) -> int:
+        if (length := len(self._plan)) >= ENDLESS:
+            raise TypeError("the training data has no known end")
+        return length
+
+    def hosted_minibatches(self) -> HostedMinibatches:
+        """The training data of this rank's clients, for callbacks that measure something on it."""
+        return HostedMinibatches(self._sources, self._plan.clients)
+
+
+class HostedMinibatches:
+    """One pass over the minibatches of some clients."""
+
+    def __init__(self, sources: ClientSources, clients: range) -> None:
+        self.sources, self.clients = sources, clients
+
+    def __iter__(self) -> Iterator[Any]:
+        return chain.from_iterable(map(self.sources.preview, self.clients))

@@ -1,0 +1,141 @@
+"""Sizes, copies and views of arbitrary loaders."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
+
+from lightning_fed._lightning import CombinedLoader, sized_len
+from lightning_fed.data.client_loaders import minibatches
+
+
+class LoaderView:
+    """An iterable that shows the public attributes of a loader, for code that inspects the Trainer's loaders."""
+
+    def __init__(self, loader: Any) -> None:
+        self.original = loader
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or name in ("original", "state_dict", "load_state_dict"):
+            raise AttributeError(name)
+        return getattr(self.original, name)
+
+
+class Strided(LoaderView):
+    """Minibatches ``start``, ``start + step``, ... of a loader."""
+
+    def __init__(self, loader: Any, start: int, step: int) -> None:
+        super().__init__(loader)
+        self._start, self._step = start, step
+
+    def __iter__(self) -> Iterator[Any]:
+        return islice(minibatches(self.original), self._start, length_of(self.original), self._step)
+
+    def __len__(self) -> int:
+        if (length := length_of(self.original)) is None:
+            raise TypeError("the loader has no length")
+        return len(range(self._start, length, self._step))
+
+
+def members_of(loader: Any) -> list[Any]:
+    """The loaders inside a combined loader or a view, or else the loader itself."""
+    if isinstance(loader, Strided):
+        return members_of(loader.original)
+    return loader.flattened if isinstance(loader, CombinedLoader) else [loader]
+
+
+def with_members(loader: Any, members: list[Any]) -> Any:
+    """The inverse of :func:`members_of`; the given loader is unchanged."""
+    if isinstance(loader, Strided):
+        return Strided(with_members(loader.original, members), loader._start, loader._step)
+    if not isinstance(loader, CombinedLoader):
+        return members[0]
+    combined = CombinedLoader(loader.iterables, loader._mode)
+    combined.flattened = members
+    return combined
+
+
+def is_map_style(loader: Any) -> bool:
+    """Whether this is a DataLoader whose dataset is read by index."""
+    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
+
+
+def length_of(loader: Any) -> int | None:
+    """The number of minibatches per pass, if the loader declares it."""
+    if not isinstance(loader, CombinedLoader):
+        return sized_len(loader)
+    known = [length for length in map(sized_len, loader.flattened) if length is not None]
+    if loader._mode == "min_size":
+        return min(known, default=None)
+    return max(known) if len(known) == len(loader.flattened) else None
+
+
+def samples_of(loader: Any) -> int | None:
+    """The number of samples that a loader draws from, if it is known without reading."""
+    if isinstance(loader, CombinedLoader):
+        return max(filter(None, map(samples_of, loader.flattened)), default=None)
+    if isinstance(loader, (list, tuple)):
+        return sum(map(batch_size_of, loader))
+    if isinstance(loader, Strided):
+        return None
+    if is_map_style(loader):
+        if isinstance(loader.batch_sampler, Sequence):
+            return sum(map(len, loader.batch_sampler))
+        sampler = getattr(loader.sampler if loader.batch_sampler is None else loader.batch_sampler, "sampler", None)
+        if not isinstance(sampler, (RandomSampler, WeightedRandomSampler)) and (size := sized_len(sampler)):
+            return size  # it may select a subset
+    return sized_len(getattr(loader, "dataset", None))
+
+
+def nominal_size(loader: Any) -> int:
+    """The batch size that a loader declares, or 1."""
+    size = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
+    return size if isinstance(size, int) else 1
+
+
+def batch_size_of(batch: Any) -> int:
+    """The leading dimension of a minibatch's first entry; 1 if it has none."""
+    if isinstance(batch, Mapping):
+        return batch_size_of(next(iter(batch.values()), None))
+    if isinstance(batch, (list, tuple)) and batch:
+        return len(batch) if isinstance(batch[0], (str, bytes, int, float)) else batch_size_of(batch[0])
+    return max(1, int(next(iter(getattr(batch, "shape", ())), getattr(batch, "num_graphs", 1))))
+
+
+def replaced(loader: DataLoader[Any], **attributes: Any) -> DataLoader[Any]:
+    """A copy of a DataLoader of any subclass, with some attributes replaced and without its workers."""
+    made = copy.copy(loader)
+    vars(made).update(attributes, _iterator=None)
+    return made
+
+
+def copy_sampler(sampler: Any, dataset: Any) -> Any:
+    """A copy of a sampler that shares only the dataset with it."""
+    return copy.deepcopy(sampler, {id(dataset): dataset})
+
+
+def independent(loader: Any) -> Any:
+    """A copy that can be iterated while a pass over the loader is in progress.
+
+    Raises:
+        ValueError: for an iterator, which can be read only once.
+    """
+    copies = []
+    for member in members_of(loader):
+        if isinstance(member, Iterator):
+            raise ValueError(
+                f"The training data must be read a second time, but a {type(member).__name__} can be read only once. "
+                "Use a DataLoader over an IterableDataset."
+            )
+        if is_map_style(member):
+            parts = {name: getattr(member, name) for name in ("sampler", "batch_sampler", "generator")}
+            copies.append(replaced(member, **copy_sampler(parts, member.dataset)))
+        elif isinstance(member, DataLoader):
+            copies.append(replaced(member, dataset=copy.copy(member.dataset)))
+        else:
+            copies.append(copy.copy(member))
+    return with_members(loader, copies)

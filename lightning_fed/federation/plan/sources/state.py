@@ -1,0 +1,108 @@
+"""The state of a user's loader: what it can save, and digests that reveal state it does not declare."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+from collections import deque
+from collections.abc import Iterator, Mapping
+from io import BytesIO
+from itertools import islice
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, Dataset, IterableDataset
+
+from lightning_fed.federation.plan.sources.loaders import is_map_style, members_of
+
+GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+MAX_ITEMS, MAX_ELEMENTS, MAX_DEPTH = 64, 4096, 6  # that a digest reads of a container, of an array, and of nesting
+
+
+def digest(value: Any) -> str:
+    """A hash of a sample of an object's content, equal in all processes."""
+    return hashlib.blake2b(b"|".join(_content(value, MAX_DEPTH, {})), digest_size=8).hexdigest()
+
+
+def _content(value: Any, depth: int, seen: dict[int, Any]) -> Iterator[bytes]:
+    if isinstance(value, torch.Generator):
+        yield value.get_state().numpy().tobytes()
+    elif isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
+        yield repr(value.getstate()).encode()
+    elif isinstance(value, np.random.Generator):
+        yield repr(value.bit_generator.state).encode()
+    elif isinstance(value, np.random.RandomState):
+        yield repr(value.get_state()).encode()
+    elif isinstance(value, torch.Tensor):
+        if value.layout == torch.strided and not value.is_nested:
+            yield repr(value.reshape(-1)[:: 1 + value.numel() // MAX_ELEMENTS].tolist()).encode()
+    elif isinstance(value, np.ndarray):
+        yield b"" if value.dtype.hasobject else value.flat[:: 1 + value.size // MAX_ELEMENTS].tobytes()
+    elif isinstance(value, (str, bytes)):
+        yield repr(value[:MAX_ELEMENTS]).encode()
+    elif isinstance(value, (int, float, np.generic)):
+        yield repr(value).encode()
+    elif depth and id(value) not in seen:
+        seen[id(value)] = value
+        for child in _children(value):
+            yield from _content(child, depth - 1, seen)
+
+
+def _children(value: Any) -> list[Any]:
+    if isinstance(value, Mapping):  # the order of keys can depend on the process
+        return [value[key] for key in sorted(islice(value, MAX_ITEMS), key=str)]
+    if isinstance(value, (list, tuple, deque)):
+        return [len(value), *islice(value, MAX_ITEMS)]
+    if isinstance(value, (torch.nn.Module, ModuleType, type)) or is_hugging_face_stream(value):
+        return []
+    attributes = getattr(value, "__dict__", {})
+    if isinstance(value, Dataset) and not isinstance(value, IterableDataset):  # other changes are caches
+        return [child for child in attributes.values() if isinstance(child, GENERATORS)]
+    if isinstance(value, DataLoader):
+        return [child for name, child in attributes.items() if not name.startswith("_")]
+    return [child for name, child in attributes.items() if name != "epoch" or not hasattr(value, "set_epoch")]
+
+
+def has_opaque_state(loader: Any) -> bool:
+    """Whether a pass may depend on earlier passes through state that no digest can see."""
+    return any(
+        isinstance(member, Iterator) or (getattr(member, "persistent_workers", False) and not is_map_style(member))
+        for member in members_of(loader)
+    )
+
+
+def is_hugging_face_stream(dataset: Any) -> bool:
+    """Whether this is a ``datasets.IterableDataset``."""
+    return "_ex_iterable" in getattr(dataset, "__dict__", ())
+
+
+def has_shuffle_buffer(stage: Any) -> bool:
+    """Whether a Hugging Face stream shuffles through a buffer, whose samples its ``state_dict`` leaves out."""
+    attributes = getattr(stage, "__dict__", {})
+    inner = [attributes.get("_ex_iterable"), attributes.get("ex_iterable"), *attributes.get("ex_iterables", ())]
+    return "BufferShuffled" in type(stage).__name__ or any(has_shuffle_buffer(s) for s in inner if s is not None)
+
+
+def state_owner(loader: Any) -> Any:
+    """The loader or dataset whose ``state_dict`` holds the exact position; None if there is none."""
+    candidates = [loader]
+    if isinstance(loader, DataLoader) and not is_map_style(loader) and not loader.num_workers:
+        candidates.append(loader.dataset)
+    if has_shuffle_buffer(getattr(loader, "dataset", loader)):
+        return None
+    return next((each for each in candidates if hasattr(each, "state_dict") and hasattr(each, "load_state_dict")), None)
+
+
+def saved_state(loader: Any) -> Any:
+    """A copy of the loader's state; None if it has none, or if a checkpoint could not load it safely."""
+    if (owner := state_owner(loader)) is None:
+        return None
+    state, file = owner.state_dict(), BytesIO()
+    try:
+        torch.save(state, file)
+        file.seek(0)
+        return torch.load(file, weights_only=True)
+    except Exception:  # pickling raises many types; the position is then restored by replay
+        return None
