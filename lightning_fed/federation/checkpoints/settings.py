@@ -37,7 +37,9 @@ def running_constructors(instance: object) -> list[dict[str, Any]]:
 
 def overridden_defaults(instance: object, settings: Mapping[str, Any]) -> dict[str, Any]:
     """The defaults of the settings that the user changed, as opposed to those that a class passes to its base."""
-    signatures = [inspect.signature(kind.__init__).parameters for kind in type(instance).__mro__]  # type: ignore[misc]
+    constructors = [vars(kind)["__init__"] for kind in type(instance).__mro__ if "__init__" in vars(kind)]
+    # Unwrapping leaves out deprecated keywords, which are compared under their current names.
+    signatures = [inspect.signature(inspect.unwrap(each)).parameters for each in constructors]
     chosen = {*signatures[0], *running_constructors(instance)[-1]} & settings.keys()
     defaults = {
         name: plain(parameter.default)
