@@ -109,12 +109,6 @@ def test_a_module_without_trainable_parameters() -> None:
     assert "nothing to federate" in refusal(GossipStrategy(num_clients=4), Classifier().requires_grad_(False))
 
 
-def test_parameters_of_several_dtypes() -> None:
-    module = Classifier()
-    module.net[0].double()
-    assert "several dtypes" in refusal(GossipStrategy(num_clients=4), module)
-
-
 def test_sync_batchnorm() -> None:
     assert "sync_batchnorm=True" in refusal(GossipStrategy(num_clients=4), sync_batchnorm=True)
 

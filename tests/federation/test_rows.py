@@ -123,13 +123,6 @@ def test_a_module_without_trainable_parameters_is_refused() -> None:
         trainable_parameters(network().requires_grad_(False))
 
 
-def test_parameters_of_several_dtypes_are_refused() -> None:
-    module = network()
-    module[2].double()
-    with pytest.raises(ValueError, match=r"several dtypes \(\['torch.float32', 'torch.float64'\]\).*module.float\(\)"):
-        trainable_parameters(module)
-
-
 class Centre(nn.Module):
     """A module that re-assigns its buffer, as many do."""
 
@@ -163,9 +156,3 @@ def test_a_reassigned_buffer_is_absorbed_into_the_bound_row() -> None:
     module(torch.ones(3))
     buffers.absorb()
     assert torch.equal(rows.matrix, torch.full((2, 3), 0.5))
-
-
-def test_float_buffers_of_several_dtypes_are_refused() -> None:
-    module = nn.Sequential(nn.BatchNorm1d(3), nn.BatchNorm1d(3).double())
-    with pytest.raises(ValueError, match=r"float buffers of Sequential have several dtypes.*persistent=False"):
-        ModuleBuffers(module, floating=True)

@@ -159,19 +159,6 @@ class Waves(Texts):
         self.phase = nn.Parameter(torch.ones(CLASSES, dtype=torch.complex64))
 
 
-class Halves(Texts):
-    def __init__(self) -> None:
-        super().__init__()
-        self.head = nn.Linear(CLASSES, CLASSES, dtype=torch.bfloat16)
-
-
-@pytest.mark.parametrize(
-    ("make", "message"),
-    [
-        (Waves, "'phase' .*complex64.*view_as_complex"),
-        (Halves, r"several dtypes .*bfloat16.*float32.*module\.float\(\)"),
-    ],
-)
-def test_numbers_of_other_types_are_refused_by_name(make: Callable[[], Texts], message: str) -> None:
-    with pytest.raises(ValueError, match=message):
-        trained(make, FedAvgStrategy(num_clients=3))
+def test_complex_parameters_are_refused_by_name() -> None:
+    with pytest.raises(ValueError, match=r"'phase' .*complex64.*view_as_complex"):
+        trained(Waves, FedAvgStrategy(num_clients=3))

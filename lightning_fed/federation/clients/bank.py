@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed.compression import Layer
+from lightning_fed.federation.clients.mixed_rows import rows_for
 from lightning_fed.federation.clients.own_values import OwnValues
 from lightning_fed.federation.clients.placement import Placement, moved
 from lightning_fed.federation.clients.rows import ModuleBuffers, Rows, names_like, trainable_parameters
@@ -76,13 +77,13 @@ class ClientBank:
         device = parameters[names[0]].device
         self.placement = Placement(device, in_host_memory)
         self._is_accelerated = device != HOST  # also after a fit, when the module is back on the host
-        self.rows = Rows([parameters[name] for name in names], num_rows, one_model, in_host_memory, names)
+        self.rows = rows_for([parameters[name] for name in names], num_rows, one_model, in_host_memory, names)
         names_of_buffers = {id(buffer): name for name, buffer in module.named_buffers()}
         self.buffer_layers, self.counter_layers = (
             [Layer(names_of_buffers[id(buffer)], buffer.shape) for buffer in kind.tensors] for kind in kinds
         )
         self.buffers, self.counters = (
-            Rows(kind.tensors, num_rows, in_host_memory=in_host_memory, names=kind.names, device=device)
+            rows_for(kind.tensors, num_rows, in_host_memory=in_host_memory, names=kind.names, device=device)
             for kind in kinds
         )
         # Of clients without rows: a few numbers each, of those that have trained.
@@ -272,6 +273,7 @@ class ClientBank:
 
     def is_written(self) -> bool:
         """Whether the consensus model has changed since it was sealed."""
+        self.sync()
         return self._seal.is_broken()
 
     def bind_nothing(self) -> None:
@@ -307,6 +309,11 @@ class ClientBank:
         for rows in self._bindable:
             rows.take_over()
 
+    def sync(self) -> None:
+        """Call after writing to a bound row, which tensors of a narrower dtype only mirror."""
+        for rows in self._bindable:
+            rows.sync()
+
     def to(self, device: torch.device) -> None:
         """Follow the module to another device."""
         self.placement.compute = device
@@ -330,7 +337,8 @@ class ClientBank:
         """Whether the module still holds what :meth:`export` left in it, in the same tensors."""
         known = {*map(id, self.parameters)}
         return all(id(parameter) in known for parameter in module.parameters() if parameter.requires_grad) and all(
-            torch.equal(rows.gather().to(vector.device), vector) for rows, vector in zip(self.matrices, self.consensus)
+            torch.equal(rows.gather().to(vector.device), rows.rounded(vector))
+            for rows, vector in zip(self.matrices, self.consensus)
         )
 
     def has_state(self, client: int) -> bool:

@@ -191,6 +191,13 @@ class Rows:
                 view.copy_(tensor.data)
                 tensor.data = view
 
+    def sync(self) -> None:
+        """Exchange writes between the bound row and tensors that are not views of it; see ``MixedRows``."""
+
+    def rounded(self, vector: Tensor) -> Tensor:
+        """What :meth:`gather` returns after ``vector`` ``[P]`` was bound."""
+        return vector
+
     def forget_views(self) -> None:
         """Drop the views, whose Python objects a federation of many clients should not hold from round to round."""
         self._views.clear()
@@ -271,7 +278,7 @@ def trainable_parameters(module: nn.Module, with_frozen: bool = False) -> dict[s
         with_frozen: also those with ``requires_grad=False``, for they may be unfrozen during the fit.
 
     Raises:
-        ValueError: if there is none, or if they do not share one real dtype.
+        ValueError: if there is none, or if one is complex.
     """
     lazy = [name for name, parameter in module.named_parameters() if is_lazy(parameter)]
     if lazy:
@@ -294,13 +301,6 @@ def trainable_parameters(module: nn.Module, with_frozen: bool = False) -> dict[s
         raise ValueError(
             f"{found[0]!r} of {type(module).__name__} is {parameters[found[0]].dtype}, but complex parameters are not "
             "supported. Use a real parameter of shape [..., 2], and call torch.view_as_complex on it in `forward`."
-        )
-    dtypes = {parameter.dtype for parameter in parameters.values()}
-    if len(dtypes) > 1:
-        raise ValueError(
-            f"The trainable parameters of {type(module).__name__} have several dtypes ({sorted(map(str, dtypes))}), "
-            "so they cannot be flattened into one vector. Convert the module to one dtype (for example "
-            "`module.float()`) and use the Trainer's `precision` for mixed precision."
         )
     return parameters
 
@@ -354,12 +354,6 @@ class ModuleBuffers:
             and buffer.is_floating_point() == floating
             and (floating or buffer.dtype == torch.int64)
         ]
-        dtypes = {str(buffer.dtype) for _, _, buffer in self._slots}
-        if len(dtypes) > 1:
-            raise ValueError(
-                f"the float buffers of {type(module).__name__} have several dtypes ({sorted(dtypes)}): convert them to "
-                "one, or register those that clients share with persistent=False."
-            )
 
     @property
     def names(self) -> list[str]:

@@ -96,7 +96,7 @@ class GradientStep:
         if scaler is not None and scaler._scale is not None:
             self._direction.mul_(scaler._scale)  # which is going to be divided out again
         for parameter, view in zip(self.bank.parameters, self._views(self._direction)):
-            parameter.grad = view
+            parameter.grad = view.to(parameter.dtype)
 
     def _views(self, vector_P: Tensor) -> tuple[Tensor, ...]:
         return _unflatten_dense_tensors(vector_P, self.bank.rows.templates)
