@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 from torchmetrics import Metric
 
 from lightning_fed._lightning import (
@@ -18,6 +20,7 @@ from lightning_fed._lightning import (
     is_param_in_hook_signature,
     isolate_rng,
 )
+from lightning_fed.snapshot import Snapshot
 
 
 @contextmanager
@@ -43,7 +46,7 @@ def unlogged(module: LightningModule) -> Iterator[None]:
     """``self.log`` logs nothing."""
     # Dynamo would trace a function that it has not seen, and compile the user's step anew.
     is_compiled = getattr(module, "_compiler_ctx", None) is not None
-    with logging_by(module, torch.compiler.disable(ignore_log) if is_compiled else ignore_log):
+    with logging_by(module, uncompiled_ignore_log() if is_compiled else ignore_log):
         yield
 
 
@@ -87,16 +90,39 @@ def restored_modes(module: nn.Module) -> Iterator[None]:
             layer.training = mode
 
 
+@cache
+def uncompiled_ignore_log() -> Callable[..., None]:
+    return torch.compiler.disable(ignore_log)
+
+
 def ignore_log(*args: Any, **kwargs: Any) -> None:
     """A ``self.log`` that logs nothing."""
 
 
 @contextmanager
-def frozen(metric: Metric) -> Iterator[None]:
-    """Calls of a metric return its last batch value and change nothing."""
-    update = metric.update
-    metric.__dict__["forward"] = lambda *args, **kwargs: metric._forward_cache
-    metric.__dict__["update"] = lambda *args, **kwargs: None
+def frozen(metric: Metric, *, reuse: bool = True) -> Iterator[None]:
+    """Calls of a metric return the batch value and leave its state unchanged.
+
+    With ``reuse``, a non-differentiable metric returns its last batch value without computing it again.
+    """
+    update, forward = metric.update, metric.forward
+
+    def batch_value(*args: Any, **kwargs: Any) -> Any:
+        last = metric._forward_cache
+        is_reusable = reuse and metric.is_differentiable is False and last is not None
+        if is_reusable and not any(getattr(value, "requires_grad", False) for value in tree_leaves(last)):
+            return last
+        state = Snapshot()
+        state.add(metric)
+        for part in metric.modules():
+            if isinstance(skipped := vars(part).get("update"), SkippedUpdate):
+                vars(part)["update"] = skipped.original
+        try:
+            return forward(*args, **kwargs)
+        finally:
+            state.restore()
+
+    vars(metric).update(forward=batch_value, update=SkippedUpdate(update))
     try:
         yield
     finally:
@@ -104,18 +130,13 @@ def frozen(metric: Metric) -> Iterator[None]:
         metric.__dict__["update"] = update
 
 
-class MicroBatch(NamedTuple):
-    """What it takes to evaluate a minibatch again.
+class SkippedUpdate(NamedTuple):
+    """Replaces the ``update`` of a frozen metric."""
 
-    Attributes:
-        arguments: of ``training_step``.
-        random_state: of all generators, as it was just before.
-        loss: what was backpropagated the first time, without a loss scale.
-    """
+    original: Callable[..., None]
 
-    arguments: tuple[Any, ...]
-    random_state: dict[str, Any]
-    loss: Tensor
+    def __call__(self, *args: Any, **kwargs: Any) -> None:
+        """Do nothing."""
 
 
 def random_state(module: LightningModule) -> dict[str, Any]:

@@ -446,8 +446,6 @@ def test_loss_by_noise_is_the_mean_over_all_local_steps_of_an_epoch(strategy: An
     callbacks = [monitor, *([SharpnessAware()] if by_callback else [])]
     trainer = fit(callbacks, "auto" if by_callback else strategy, module=module, max_epochs=2)
     steps = module.steps
-    if strategy is DFedSAMStrategy or by_callback:
-        steps = steps[::2]  # the second of each pair is at the perturbed point
     assert sum(len(step["sigma"]) for step in steps) == 2 * 192
     expected = binned(steps[len(steps) // 2 :], module, 6)
     logged = metrics_of(trainer, "noise/")  # which has what no sample of this epoch was like from the one before

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from itertools import cycle
 from typing import Any
 
 import lightning.pytorch as pl
@@ -15,9 +16,8 @@ from lightning.pytorch.plugins.precision import MixedPrecision
 from sharpness_loop import BATCHES, Looks, Net, batches, distance, fit, plain_sam, twins, weights
 from torch import Tensor, nn
 
-from lightning_fed import DFedSAMStrategy, FedAvgStrategy, second_pass
+from lightning_fed import DFedSAMStrategy, FedAvgStrategy, replay, snapshot
 from lightning_fed.callbacks import Grokfast, OrthogonalGradient, SharpnessAware
-from lightning_fed.callbacks.gradients import sharpness_aware as module_under_test
 from lightning_fed.second_pass import untraced
 from lightning_fed.sharpness import RhoSteps, perturbed
 
@@ -91,15 +91,15 @@ class Draws(Classifier):
 
     def __init__(self) -> None:
         super().__init__(momentum=0.9)
-        self.masks: list[Tensor] = []
+        Draws.masks = []  # on the class, where the second pass is not undone
         self.net[3].register_forward_hook(lambda layer, inputs, output: self.masks.append(output == 0))
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         self.masks.append(torch.tensor(np.random.rand()))
         return super().training_step(batch, batch_idx)
 
-    def on_after_backward(self) -> None:
-        torch.rand(1)  # gradient noise, say: between the two passes
+    def on_before_zero_grad(self, optimizer: Any) -> None:
+        torch.rand(1)  # between the two passes
 
 
 def traces(*callbacks: pl.Callback, **settings: Any) -> dict[str, Any]:
@@ -158,11 +158,13 @@ def test_the_second_pass_leaves_no_trace(accumulate: int) -> None:
 def test_each_guard_is_needed(guard: str, monkeypatch: Any) -> None:
     """Taking out any one of them shows, so the test above can fail."""
     no_guard = lambda *args, **kwargs: nullcontext()  # noqa: E731
-    names = {"log": "unlogged", "metric": "frozen", "buffers": "restored_buffers", "random": "isolate_rng"}
-    if guard == "mask":
-        monkeypatch.setattr(module_under_test, "restore_random_state", lambda state: None)
+    if guard in ("mask", "random"):  # the state is set before and after each second pass
+        skips, restore = cycle([guard == "mask", guard == "random"]), replay.restore_random_state
+        monkeypatch.setattr(replay, "restore_random_state", lambda state: next(skips) or restore(state))
+    elif guard == "buffers":
+        monkeypatch.setattr(snapshot, "restore_tensor", no_guard)
     else:
-        monkeypatch.setattr(second_pass, names[guard], no_guard)
+        monkeypatch.setattr(replay, {"log": "unlogged", "metric": "frozen"}[guard], no_guard)
     assert differences(traces(), traces(SharpnessAware(0.5))) == {guard}
 
 
@@ -174,11 +176,11 @@ class Cliff(Net):
 
     def __init__(self, bad: set[int], value: float = torch.nan) -> None:
         super().__init__()
-        self.bad, self.value, self.evaluations = bad, value, 0
+        self.bad, self.value, type(self).evaluations = bad, value, 0
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
         loss = super().training_step(batch, batch_idx)
-        self.evaluations += 1
+        type(self).evaluations += 1
         return loss * self.value if self.evaluations - 1 in self.bad else loss
 
 
@@ -213,7 +215,7 @@ def test_a_minibatch_that_is_left_out_of_the_first_pass_is_left_out_of_both() ->
         seen = 0
 
         def training_step(self, batch: Any, batch_idx: int) -> Any:
-            self.seen += 1
+            type(self).seen += 1
             return None if batch_idx % 2 else super().training_step(batch, batch_idx)
 
     module = LeavesOut()
@@ -226,7 +228,7 @@ def test_a_minibatch_whose_gradient_is_cleared_is_not_evaluated_again() -> None:
         seen = 0
 
         def training_step(self, batch: Any, batch_idx: int) -> Any:
-            self.seen += 1
+            type(self).seen += 1
             return super().training_step(batch, batch_idx)
 
         def optimizer_step(self, epoch: int, batch_idx: int, optimizer: Any, optimizer_closure: Any = None) -> None:
@@ -247,7 +249,7 @@ def test_an_overflow_of_either_pass_skips_the_step_and_lowers_the_scale(evaluati
 
         def training_step(self, batch: Any, batch_idx: int) -> Tensor:
             loss = Net.training_step(self, batch, batch_idx)
-            self.evaluations += 1
+            type(self).evaluations += 1
             steep = sum(parameter.sum() for parameter in self.parameters())
             return loss + 1e36 * (steep - steep.detach()) if self.evaluations - 1 in self.bad else loss
 
@@ -265,7 +267,7 @@ def test_an_error_at_the_worst_point_leaves_the_weights_where_they_were() -> Non
         evaluations = 0
 
         def training_step(self, batch: Any, batch_idx: int) -> Tensor:
-            self.evaluations += 1
+            type(self).evaluations += 1
             if self.evaluations == 2:
                 raise RuntimeError("out of memory, say")
             return super().training_step(batch, batch_idx)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import count
 from os import environ
 from typing import Any
 
@@ -33,13 +34,13 @@ class Net(pl.LightningModule):
         super().__init__()
         torch.manual_seed(0)
         self.net = nn.Sequential(nn.Linear(FEATURES, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, CLASSES))
-        self.bad, self.overflows, self.leaves_out, self.evaluations = bad, overflows, leaves_out, 0
+        self.bad, self.overflows, self.leaves_out = bad, overflows, leaves_out
+        self.evaluations = count()  # an iterator, which the second pass does not rewind
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor | None:
         self.net[1].eval()  # ranks' statistics differ, and one process's are those of the whole batch
         loss = nn.functional.cross_entropy(self.net(batch[0]), batch[1])
-        is_bad = self.global_rank == 1 and self.evaluations == self.bad
-        self.evaluations += 1
+        is_bad = self.global_rank == 1 and next(self.evaluations) == self.bad
         if is_bad and self.leaves_out:
             return None
         if is_bad and self.overflows:

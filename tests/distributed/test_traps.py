@@ -252,7 +252,7 @@ def test_the_second_evaluation_of_sam_leaves_no_trace() -> None:
     """With a zero learning rate, SAM and plain gossip must report the same, and see the same statistics."""
     plain, plain_accuracy, plain_trainer = fit_counting(GossipStrategy(num_clients=2))
     sharp, sharp_accuracy, sharp_trainer = fit_counting(DFedSAMStrategy(num_clients=2, rho=0.5))
-    assert (plain.forwards, sharp.forwards) == (6, 12)
+    assert (plain.forwards, sharp.forwards) == (6, 6)
     assert plain_accuracy == sharp_accuracy
     assert plain_trainer.callback_metrics["train/loss"] == sharp_trainer.callback_metrics["train/loss"]
     for name, value in plain.state_dict().items():

@@ -103,7 +103,7 @@ class DiffusionMonitor(EpochSums, Callback):
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        # With automatic optimization there is nothing new, unless SAM has evaluated the step a second time.
+        # With automatic optimization there is nothing new.
         if not pl_module.automatic_optimization:
             self._look(pl_module)
 

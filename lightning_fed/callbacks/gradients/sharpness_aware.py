@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from fnmatch import fnmatch
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -37,11 +37,19 @@ from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.rules import SharpnessAwareRule
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.federation.trainer.settings import check_second_passes
-from lightning_fed.second_pass import MicroBatch, loss_of, random_state, restore_random_state, untraced
+from lightning_fed.replay import Recording, Replay, backward_with_hooks
+from lightning_fed.second_pass import loss_of
 from lightning_fed.sharpness import check_ball, is_measured_by_size, perturbed
 
 Filter = Literal["all", "normalization"] | list[str] | Callable[[str, nn.Parameter], bool]
 NORMALIZATIONS = (_NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
+
+
+class MicroBatch(NamedTuple):
+    """A first pass: the state before it, with the step's arguments as the batch, and its unscaled loss."""
+
+    recording: Recording
+    loss: Tensor
 
 
 class SharpnessAware(GradientCallback, EngineCallback):
@@ -121,6 +129,7 @@ class SharpnessAware(GradientCallback, EngineCallback):
         self._moves: set[nn.Parameter] = set()
         self._window: list[MicroBatch] = []
         self._first_training_step: Callable[..., Any] | None = None
+        self._replay: Replay | None = None
         self._rho_now = 0.0
         self._sharpness: Tensor | None = None  # the sum over this epoch's second passes
         self._second_passes = 0
@@ -208,7 +217,7 @@ class SharpnessAware(GradientCallback, EngineCallback):
     def _leave(self, trainer: Trainer) -> None:
         if self._first_training_step is not None:
             trainer.strategy.__dict__.pop("training_step", None)
-            self._first_training_step = None
+            self._first_training_step = self._replay = None
         self._window = []
 
     def _dismiss(self, trainer: Trainer) -> None:
@@ -234,13 +243,18 @@ class SharpnessAware(GradientCallback, EngineCallback):
         assert self._first_training_step is not None
         if not self._is_due(trainer):
             return self._first_training_step(*args)
-        state = random_state(module)
+        weights = [parameter for parameter in self._names if parameter.requires_grad]
+        if self._replay is None or [*map(id, weights)] != [*map(id, self._replay.weights)]:
+            self._replay = Replay(module, weights)
+            for earlier in self._window:
+                earlier.recording.weights = None  # copies of other parameters
+        recording = self._replay.record(args)
         # Only the forward pass asks DDP whether gradients are going to be reduced.
         with self._unsynced(trainer.strategy) if self._is_per_rank(trainer) else nullcontext():
             output = self._first_training_step(*args)
         loss = loss_of(output, trainer.accumulate_grad_batches)
         if loss is not None:
-            self._window.append(MicroBatch(args, state, loss.detach()))
+            self._window.append(MicroBatch(recording, loss.detach()))
         return output
 
     def on_before_zero_grad(self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer) -> None:
@@ -262,6 +276,8 @@ class SharpnessAware(GradientCallback, EngineCallback):
         if not self._is_due(trainer):
             self._reuse(optimizer)
             return
+        if self._replay is not None:
+            self._replay.settle()
         found = gradients(optimizer)
         if not found or not window:
             return
@@ -281,25 +297,23 @@ class SharpnessAware(GradientCallback, EngineCallback):
     @torch.enable_grad()
     def _second_pass(self, trainer: Trainer, module: LightningModule, window: list[MicroBatch]) -> Tensor:
         """Backpropagate the window at the present weights; the mean loss, NaN if a minibatch returns none."""
-        assert self._first_training_step is not None
-        scaler, losses = scaler_of(trainer), []
-        with untraced(module):
-            for micro_batch in window:
-                is_last = micro_batch is window[-1]
-                with nullcontext() if is_last else self._unsynced(trainer.strategy):
-                    restore_random_state(micro_batch.random_state)
-                    output = self._first_training_step(*micro_batch.arguments)
-                    loss = loss_of(output, trainer.accumulate_grad_batches)
-                    if loss is None and trainer.world_size > 1:
-                        raise RuntimeError(
-                            f"training_step returned None at SAM's perturbed point of step {trainer.global_step}, but "
-                            "the other ranks wait for this rank's gradient. Return a NaN loss to make all ranks use "
-                            "the unperturbed gradient."
-                        )
-                    if loss is None:
-                        return torch.full_like(micro_batch.loss, torch.nan)
-                    module.backward(loss if scaler is None else scaler.scale(loss))
-                losses.append(loss.detach())
+        assert self._first_training_step is not None and self._replay is not None
+        losses = []
+        for micro_batch in window:
+            is_last, recording = micro_batch is window[-1], micro_batch.recording
+            with self._replay.rewound(recording), nullcontext() if is_last else self._unsynced(trainer.strategy):
+                output = self._first_training_step(*recording.batch)
+                loss = loss_of(output, trainer.accumulate_grad_batches)
+                if loss is None and trainer.world_size > 1:
+                    raise RuntimeError(
+                        f"training_step returned None at SAM's perturbed point of step {trainer.global_step}, but "
+                        "the other ranks wait for this rank's gradient. Return a NaN loss to make all ranks use "
+                        "the unperturbed gradient."
+                    )
+                if loss is None:
+                    return torch.full_like(micro_batch.loss, torch.nan)
+                backward_with_hooks(module, loss)
+            losses.append(loss.detach())
         return torch.stack(losses).sum()
 
     @torch.no_grad()

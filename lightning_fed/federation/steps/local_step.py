@@ -23,16 +23,17 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.steps.dense_gradients import make_dense
-from lightning_fed.federation.steps.direct_calls import direct_step, is_plain_sgd
+from lightning_fed.federation.steps.direct_calls import backpropagate, direct_step, is_plain_sgd
 from lightning_fed.federation.steps.gradient_step import GradientStep
 from lightning_fed.federation.steps.hooks_in_use import (
     entrywise_callbacks,
     hooks_of_a_step,
     precision_context_is_empty,
 )
-from lightning_fed.federation.steps.manual_optimization import Reached, StepsTaken, has_gradients, run_again
+from lightning_fed.federation.steps.manual_optimization import ManualReplay, Reached, StepsTaken, has_gradients
 from lightning_fed.federation.steps.rules import LocalGradient, LocalRule
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
+from lightning_fed.replay import Recording, Replay, backward_with_hooks
 from lightning_fed.second_pass import frozen, logging_by
 
 # A client's loss, or those of a wave, and what else the training_step has returned.
@@ -95,6 +96,9 @@ class LocalStep:
         self._entrywise = entrywise_callbacks(module)
         self.has_context = type(federation.algorithm).context is not Algorithm.context
         self._second_pass: LocalRule | None = None
+        self._replay: Replay | None = None
+        self._recording: Recording | None = None
+        self._manual_replay: ManualReplay | None = None
         self.steps_taken: StepsTaken | None = None
         self._is_lightnings = False  # the step that is being taken
         self._sees_gradients = module.automatic_optimization  # else once `manual_backward` is called
@@ -102,6 +106,11 @@ class LocalStep:
         self._wanted_pass: int | None = None
         self._corrections: list[Callable[[Tensor, Tensor, Local], None]] = []
         self.backpropagates_plainly = True
+
+    @property
+    def takes_second_pass(self) -> bool:
+        """Whether a rule evaluates each minibatch again."""
+        return self._second_pass is not None
 
     def begin(self, joint: JointBatch, batch_idx: int) -> None:
         """Lightning has come to the next batch."""
@@ -165,7 +174,16 @@ class LocalStep:
                 "it once per client. Call optimizer.step(closure=closure) for every batch."
             )
         self._step, self._arguments, self._backward_passes = step, (args, kwargs), 0
-        return step(self.part.batch, *args, **kwargs)
+        if self._second_pass is None:
+            return step(self.part.batch, *args, **kwargs)
+        is_manual = not self.module.automatic_optimization
+        self._replay = self._replay or Replay(self.module, self.bank.parameters)
+        self._recording = self._replay.record(self.part.batch, with_random=is_manual or bool(self.hooks_in_use))
+        self._manual_replay = ManualReplay(self._replay, self._recording) if is_manual else None
+        try:
+            return step(self.part.batch, *args, **kwargs)
+        finally:
+            self._manual_replay = None
 
     def context_of(self, clients: Sequence[int]) -> dict[str, Tensor]:
         """What the algorithm tells clients' modules, ``[M, ...]`` each."""
@@ -206,7 +224,12 @@ class LocalStep:
         self.bank.training.clear_gradients()
         loss = backward()
         self._finish_backward()
-        rule.after_backward(LocalGradient(clients, row, parameters, recompute))
+        if self._replay is not None and row.dim() == 1:
+            self._replay.settle()
+            self.bank.rows.take_over()
+        # The rule restores the weights exactly, so graphs that a manual step still holds remain valid.
+        with torch.autograd._unsafe_preserve_version_counter(tuple(parameters) if self._manual_replay else ()):
+            rule.after_backward(LocalGradient(clients, row, parameters, recompute))
         for parameter, earlier in zip(parameters, accumulated):
             if earlier is not None:
                 parameter.grad = earlier if parameter.grad is None else parameter.grad + earlier
@@ -301,6 +324,11 @@ class LocalStep:
             yield
         finally:
             self._is_lightnings = False
+        self._record_step()
+
+    def _record_step(self) -> None:
+        if self._manual_replay is not None:
+            self._manual_replay.record_step()
 
     def follow_step(
         self, optimizer: Optimizer, step: Callable[..., Any], closure: Callable[[], Any] | None = None, **kwargs: Any
@@ -315,7 +343,9 @@ class LocalStep:
             return loss
 
         with self.bank.training.entries.watch(optimizer):
-            return step(closure=corrected, **kwargs)
+            loss = step(closure=corrected, **kwargs)
+        self._record_step()
+        return loss
 
     def call_entrywise(self, optimizer: Optimizer) -> None:
         """Let callbacks change the gradients of one client, or of a wave, where Lightning does not call them."""
@@ -343,27 +373,37 @@ class LocalStep:
         self.enter(part)
         self._step, self._arguments = step, (self.step_arguments, {})
         accumulated = [parameter.grad for parameter in self.bank.parameters]
-        self._recompute()
+        with self._untraced():
+            self._evaluate()
         gradient = [parameter.grad for parameter in self.bank.parameters]
         for parameter, earlier in zip(self.bank.parameters, accumulated):
             parameter.grad = earlier
         self.part = None
         return gradient
 
-    @torch.enable_grad()
     def _recompute(self) -> None:
-        """Evaluate the same minibatch at the present row, leaving no other trace."""
+        """Repeat the last step and its backward pass at the present row, leaving no other trace."""
+        assert self.part is not None and self._replay is not None and self._recording is not None
+        with self._replay.rewound(self._recording):
+            if self._recording.random is None:
+                seed_generators(self.seed_of(self.part), self.device)
+            self._evaluate()
+        self.bank.rows.take_over()
+
+    @torch.enable_grad()
+    def _evaluate(self) -> None:
         assert self.part is not None and self._step is not None
         args, kwargs = self._arguments
         self.bank.training.clear_gradients()
-        seed_generators(self.seed_of(self.part), self.device)
-        with self._untraced():
-            output = self._step(self.part.batch, *args, **kwargs)
+        output = self._step(self.part.batch, *args, **kwargs)
         accumulate = self.module.trainer.accumulate_grad_batches
         loss = ClosureResult.from_training_step_output(output, accumulate).closure_loss
         if loss is None:  # the step leaves this minibatch out
             return
-        self.module.backward(self.bank.training.scaler.scale(loss) if self.bank.training.scaler is not None else loss)
+        if self.hooks_in_use or self.bank.training.scaler is not None:
+            backward_with_hooks(self.module, loss)
+        else:
+            backpropagate(loss)
         self._finish_backward()
 
     def _recompute_manual(self) -> None:
@@ -371,10 +411,11 @@ class LocalStep:
         assert self.part is not None and self._step is not None
         args, kwargs = self._arguments
         wanted, self._backward_passes = self._backward_passes, 0
+        assert self._manual_replay is not None
         self._wanted_pass = wanted
+        self.bank.training.clear_gradients()
         try:
-            with self._untraced(), run_again(self.module), torch.enable_grad():
-                seed_generators(self.seed_of(self.part), self.device)
+            with self._manual_replay.rewound(), torch.enable_grad():
                 self._step(self.part.batch, *args, **kwargs)
                 raise RuntimeError(
                     f"{type(self.module).__name__}.training_step has called manual_backward {wanted} times, but fewer "

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial, update_wrapper
 from typing import Any
 
 import torch
+from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed.replay import Recording, Replay
 from lightning_fed.second_pass import random_state, restore_random_state
 
 
@@ -87,35 +89,56 @@ class Reached(BaseException):
     """The backward pass is done, and the rest of the step need not run. Not for ``except Exception`` to catch."""
 
 
-@contextmanager
-def run_again(module: LightningModule) -> Iterator[None]:
-    """A ``training_step`` inside of another one, which it leaves as it was; it ends at :class:`Reached`.
+class ManualReplay:
+    """Repeats a ``training_step`` with manual optimization from inside its first pass.
 
-    A step with manual optimization returns no loss that could be asked for again. So the whole step runs once more, as
-    far as the backward pass whose gradient is wanted. Its optimizers and schedulers do not step, an optimizer that the
-    outer one has toggled is not, and generators go on afterwards as if nothing had been drawn.
+    Such a step returns no loss, so all of it runs again, up to the backward pass whose gradient is wanted. Optimizers
+    do not step then: each step is replaced by its recorded result, so every line sees the weights that it first saw.
+
+    Args:
+        replay: of the module.
+        recording: made just now, before the step.
     """
-    trainer, state = module.trainer, random_state(module)
-    steppers = [*trainer.optimizers, *trainer.strategy._lightning_optimizers]
-    steppers += [config.scheduler for config in trainer.lr_scheduler_configs]
-    toggled: dict[Any, bool] = module._param_requires_grad_state
-    flags = {parameter: parameter.requires_grad for parameter in toggled}
-    with ExitStack() as stack:
-        for stepper in steppers:
-            stack.enter_context(stepping_by(stepper, call_closure))
-        for parameter, flag in toggled.items():
-            parameter.requires_grad_(flag)
-        torch.clear_autocast_cache()  # of weights that have moved since
-        try:
-            yield
-        except Reached:
-            pass
-        finally:
-            torch.clear_autocast_cache()
-            for parameter, flag in flags.items():
-                parameter.requires_grad_(flag)
-            module._param_requires_grad_state = toggled
-            restore_random_state(state)
+
+    def __init__(self, replay: Replay, recording: Recording) -> None:
+        self._replay, self._recording, self._module = replay, recording, replay.module
+        self._progress = self._module.trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.total
+        self._global_step = self._progress.completed
+        self._flags = [weight.requires_grad for weight in replay.weights]
+        self._results: list[tuple[list[Tensor], dict[str, Any]]] = []
+
+    def record_step(self) -> None:
+        """An optimizer has stepped in the first pass."""
+        self._results.append((self._replay.copy_weights(), random_state(self._module)))
+
+    @contextmanager
+    def rewound(self) -> Iterator[None]:
+        """Inside, the step runs again until :class:`Reached`."""
+        trainer, results = self._module.trainer, iter(self._results)
+
+        def step(counted: int, closure: Any = None, *args: Any, **kwargs: Any) -> Any:
+            loss = call_closure(closure)
+            if (result := next(results, None)) is not None:
+                set_weights(result[0])
+                restore_random_state(result[1])
+            self._progress.completed += counted
+            return loss
+
+        with ExitStack() as stack:
+            stack.callback(torch.clear_autocast_cache)
+            stack.callback(setattr, self._progress, "completed", self._progress.completed)
+            set_weights = stack.enter_context(self._replay.rewound(self._recording))
+            self._progress.completed = self._global_step
+            for weight, flag in zip(self._replay.weights, self._flags):
+                weight.requires_grad_(flag)
+            for optimizer in trainer.optimizers:
+                stack.enter_context(stepping_by(optimizer, partial(step, 0)))
+            for wrapper in trainer.strategy._lightning_optimizers:
+                stack.enter_context(stepping_by(wrapper, partial(step, 1)))
+            for config in trainer.lr_scheduler_configs:
+                stack.enter_context(stepping_by(config.scheduler, call_closure))
+            with suppress(Reached):
+                yield
 
 
 def call_closure(closure: Any = None, *args: Any, **kwargs: Any) -> Any:

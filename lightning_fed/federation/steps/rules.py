@@ -127,8 +127,10 @@ class SharpnessAwareRule(LocalRule):
 
         y = gradient.row.clone()
         torch._foreach_add_(w, e)  # y + e
-        gradient.recompute()  # g~ = grad F(y + e)
-        gradient.row.copy_(y)
+        try:
+            gradient.recompute()  # g~ = grad F(y + e)
+        finally:
+            gradient.row.copy_(y)
         if self.falls_back and not is_finite(gradient.parameters):
             self._fall_back(gradient, plain)
         if self.share < 1:

@@ -29,6 +29,7 @@ from lightning_fed.federation.steps.vectorized.stacked_functions import (
     for_each_client,
 )
 from lightning_fed.sharpness import beside
+from lightning_fed.snapshot import Snapshot
 
 Place = tuple[dict[str, Any], str]  # where a module holds a tensor: a dictionary and a name in it
 
@@ -96,13 +97,14 @@ class VectorizedStep:
         self._waves.bind(clients, steps_optimizers=gradient_step is None)
         try:
             with torch.enable_grad():
+                recompute = partial(self._recompute, self._snapshot()) if local_step.takes_second_pass else nothing
                 outputs = self._evaluate(self._logs)
                 if trial is not None:
                     self._is_tried = trial.compare(outputs.loss)
                 self._logs.publish(self._batch, clients)
                 if outputs.loss is not None:
                     backward = partial(self._backward, outputs.loss)
-                    local_step.apply_second_pass(backward, clients, bank.rows.bound, self._recompute)
+                    local_step.apply_second_pass(backward, clients, bank.rows.bound, recompute)
             if steps:
                 local_step.correct_gradients(optimizer, clients, self._parts[0])
                 if gradient_step is not None:
@@ -194,16 +196,23 @@ class VectorizedStep:
         backpropagate(losses.sum())  # each client's parameters are in its own loss alone
         return losses.detach()
 
+    def _snapshot(self) -> Snapshot:
+        """All that a vectorized step may change: buffers and minibatches."""
+        assert self._batch is not None
+        snapshot = Snapshot()
+        snapshot.add((self.bank.buffers.bound, self.bank.counters.bound, *self._batch.leaves))
+        return snapshot
+
     @torch.enable_grad()
-    def _recompute(self) -> None:
+    def _recompute(self, before: Snapshot) -> None:
         """Evaluate the same minibatches at the present rows, leaving no other trace."""
-        kept = [rows.bound.clone() for rows in (self.bank.buffers, self.bank.counters)]
+        after = self._snapshot()
+        before.restore()
         self.bank.training.clear_gradients()
         losses = self._evaluate(WaveLogs(self.local_step.logs, is_quiet=True)).loss
         assert losses is not None
         self._backward(losses)
-        for rows, before in zip((self.bank.buffers, self.bank.counters), kept):
-            rows.bound.copy_(before)
+        after.restore()
 
     @torch.no_grad()
     def _clip(self, optimizer: Optimizer) -> None:

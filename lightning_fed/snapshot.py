@@ -1,0 +1,204 @@
+"""Saves the mutable state of modules and other Python objects, and restores it in place."""
+
+from __future__ import annotations
+
+import io
+import random
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Collection, Hashable, Iterable
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from operator import is_
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+IMMUTABLE = {bool, int, float, complex, str, bytes, type(None), torch.dtype, torch.device, type(lambda: None)}
+INTERNAL = {*vars(nn.Module()), "_trainer", "_defaults", "_persistent", "_reductions", "_metric_attributes"}
+INFRASTRUCTURE = {
+    *(sys.stdlib_module_names - {"abc", "typing", "collections", "__main__"}),
+    *("torch", "numpy", "pandas", "matplotlib", "datasets", "omegaconf", "tqdm", "rich"),
+    *("lightning", "pytorch_lightning", "lightning_fabric"),
+    *("wandb", "mlflow", "comet_ml", "neptune", "clearml", "tensorboard", "tensorboardX", "optuna", "ray"),
+}
+RESOURCES = (io.IOBase, threading.Thread, threading.Condition, type(threading.Lock()), type(threading.RLock()))
+LARGE_BYTES = 2**20
+MAX_ENTRIES = 2048  # of a container whose entries are saved too
+MAX_DEPTH = 12
+
+
+@lru_cache(maxsize=1024)
+def is_plain_class(kind: Any) -> bool:
+    packages = {str(base.__module__).partition(".")[0] for base in kind.__mro__[:-1] if base is not SimpleNamespace}
+    return bool(kind.__dictoffset__) and not packages & INFRASTRUCTURE
+
+
+def is_plain_object(value: Any) -> bool:
+    """Whether an object's state is its attributes. Loggers, datasets and owners of files or threads are not plain."""
+    kind: Any = type(value)
+    return is_plain_class(kind) and not any(isinstance(inner, RESOURCES) for inner in [*vars(value).values()])
+
+
+def untracked(tensor: Tensor) -> Tensor:
+    """An alias whose use neither autograd's version counter nor a patched ``Tensor.data`` records."""
+    return super(Tensor, tensor).data  # type: ignore[misc]
+
+
+def is_writable(tensor: Tensor) -> bool:
+    """Whether a tensor is dense, ordinary memory."""
+    if type(tensor) not in (Tensor, nn.Parameter) and (is_lazy(tensor) or hasattr(tensor, "__tensor_flatten__")):
+        return False
+    is_dense = tensor.layout == torch.strided and not tensor.is_nested
+    return is_dense and not tensor.is_inference() and (tensor.is_contiguous() or 0 not in tensor.stride())
+
+
+@dataclass
+class Usage:
+    """What earlier snapshots have learned, by attribute name, so that later ones copy less.
+
+    Attributes:
+        constant: large tensors and arrays that were not written. They are no longer copied.
+        written: those that were.
+        growing: lists that steps append to. Their entries are not copied.
+    """
+
+    constant: set[Hashable] = field(default_factory=set)
+    written: set[Hashable] = field(default_factory=set)
+    growing: set[Hashable] = field(default_factory=set)
+
+
+class Snapshot:
+    """The state of some objects at one moment. Restoring keeps their identities, and never waits for a GPU.
+
+    Args:
+        skip: ids of objects to leave out.
+        usage: shared by the snapshots of the same objects.
+    """
+
+    def __init__(self, skip: Collection[int] = (), usage: Usage | None = None) -> None:
+        self._seen, self._usage = set(skip), usage or Usage()
+        self._dicts: list[tuple[dict[Any, Any], dict[Any, Any]]] = []
+        self._collections: list[tuple[Any, list[Any], Hashable]] = []
+        self._tensors: list[tuple[Tensor, Tensor, Tensor | None, bool]] = []
+        self._arrays: list[tuple[np.ndarray, np.ndarray, Hashable]] = []
+        self._versions: list[tuple[Tensor, int, Hashable, bool]] = []
+        self._generators: list[Callable[[], Any]] = []
+        self.parameters: list[Tensor] = []  # found but not saved; see `add_tensor`
+
+    def add(self, value: Any, name: Hashable = None, depth: int = 0) -> None:
+        """Save a value and what it holds. Large tensors without a ``name`` are always copied."""
+        if type(value) in IMMUTABLE or id(value) in self._seen or depth > MAX_DEPTH:
+            return
+        self._seen.add(id(value))
+        if isinstance(value, nn.Module):
+            self._add_module(value, depth)
+        elif isinstance(value, dict):
+            self.add_dict(value)
+            self._add_entries(value.values(), name, depth)
+        elif isinstance(value, tuple):
+            self._add_entries(value, name, depth)
+        elif isinstance(value, (list, deque, set)):
+            self._collections.append((value, [*value], name))
+            if isinstance(value, list) and name not in self._usage.growing:
+                self._add_entries(value, name, depth)
+        elif type(value) is not Tensor and isinstance(value, nn.Parameter):
+            self.parameters.append(value)
+        elif isinstance(value, Tensor):
+            self.add_tensor(value, name)
+        elif isinstance(value, np.ndarray):
+            is_constant = value.nbytes > LARGE_BYTES and name in self._usage.constant
+            if value.flags.writeable and not is_constant and not isinstance(value, np.memmap):
+                self._arrays.append((value, value.copy(), name))
+        elif isinstance(value, (torch.Generator, np.random.RandomState)):
+            self._generators.append(partial(value.set_state, value.get_state()))  # type: ignore[arg-type]
+        elif isinstance(value, np.random.Generator):
+            self._generators.append(partial(setattr, value.bit_generator, "state", value.bit_generator.state))
+        elif type(value) is random.Random:
+            self._generators.append(partial(value.setstate, value.getstate()))
+        elif is_plain_object(value):
+            self.add_attributes(value, depth)
+
+    def _add_entries(self, entries: Collection[Any], name: Hashable, depth: int) -> None:
+        for entry in [*entries] if len(entries) <= MAX_ENTRIES else ():
+            self.add(entry, name, depth + 1)
+
+    def _add_module(self, module: nn.Module, depth: int) -> None:
+        for store in (module._buffers, module._parameters, module._modules):
+            if store:
+                self.add_dict(store)
+                for value in store.values():
+                    self.add(value, None, depth)
+        self.add_attributes(module, depth)
+
+    def add_attributes(self, owner: Any, depth: int = 0) -> None:
+        """Save the attributes of any object."""
+        attributes = vars(owner)
+        self.add_dict(attributes)
+        for key in attributes.keys() - INTERNAL:
+            if type(attributes[key]) not in IMMUTABLE:
+                self.add(attributes[key], (type(owner), key), depth + 1)
+
+    def add_dict(self, store: dict[Any, Any]) -> None:
+        """Save which objects a dictionary holds, but not their state."""
+        self._dicts.append((store, dict(store)))
+
+    def add_tensor(self, tensor: Tensor, name: Hashable = None, *, expect_constant: bool = False) -> None:
+        """Save a tensor. With ``expect_constant``, its values are copied only once it is known to be written."""
+        if not is_writable(tensor):
+            return
+        data, copies = untracked(tensor), True
+        if name is not None and name not in self._usage.written and (expect_constant or data.nbytes > LARGE_BYTES):
+            copies = not expect_constant and name not in self._usage.constant
+            self._versions.append((tensor, tensor._version, name, copies))
+        self._tensors.append((tensor, data, data.clone() if copies else None, tensor.requires_grad))
+
+    def learn(self) -> list[Tensor]:
+        """Update the usage with what has changed since; returns the written tensors that cannot be restored."""
+        usage = self._usage
+        usage.growing.update(name for now, then, name in self._collections if name and len(now) > len(then))
+        for array, values, name in self._arrays:
+            if name is not None and array.nbytes > LARGE_BYTES and name not in usage.written:
+                (usage.constant if array.tobytes() == values.tobytes() else usage.written).add(name)
+        for tensor, version, name, _ in self._versions:
+            (usage.constant if tensor._version == version else usage.written).add(name)
+        usage.constant -= usage.written
+        return [tensor for tensor, version, _, copied in self._versions if not copied and tensor._version != version]
+
+    def restore(self) -> None:
+        """Put everything back; may be called repeatedly."""
+        for store, saved in self._dicts:
+            if len(store) != len(saved) or not are_identical(store.values(), saved.values()) or [*store] != [*saved]:
+                store.clear()
+                for key, value in saved.items():
+                    store[key] = value
+        for collection, entries, _ in self._collections:
+            if len(collection) != len(entries) or not are_identical(collection, entries):
+                collection.clear()
+                (collection.update if isinstance(collection, set) else collection.extend)(entries)
+        for saved_tensor in self._tensors:
+            restore_tensor(*saved_tensor)
+        for array, values, _ in self._arrays:
+            array[...] = values
+        for restore in self._generators:
+            restore()
+
+
+def are_identical(these: Iterable[Any], those: Iterable[Any]) -> bool:
+    return all(map(is_, these, those))
+
+
+def restore_tensor(tensor: Tensor, data: Tensor, values: Tensor | None, requires_grad: bool) -> None:
+    if tensor.data_ptr() != data.data_ptr() or tensor.shape != data.shape or tensor.stride() != data.stride():
+        tensor.data = data
+    if tensor.requires_grad != requires_grad and tensor.is_leaf:
+        tensor.requires_grad_(requires_grad)
+    if values is not None:
+        may_be_read_only = data.is_cpu and not data.untyped_storage().resizable()  # such as a mapped file
+        if not (may_be_read_only and torch.equal(data, values)):
+            data.copy_(values)
