@@ -1,5 +1,6 @@
 """Federated and decentralized training for PyTorch Lightning: pass one strategy to the Trainer."""
 
+from lightning_fed import _lightning_mismatch
 from lightning_fed.attacks import (
     ALittleIsEnough,
     FallOfEmpires,
@@ -156,3 +157,4 @@ __all__ = [
 ]
 
 _deprecated.install()
+_lightning_mismatch.install()

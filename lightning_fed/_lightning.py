@@ -188,4 +188,27 @@ else:
     from pytorch_lightning.utilities.types import LRSchedulerConfig, OptimizerLRScheduler
 
 # The private attributes that the package reads, sets or overrides, by the class that defines them.
-PRIVATE_ATTRIBUTES: dict[str, str] = {}
+PRIVATE_ATTRIBUTES = {
+    "LightningModule": "_compiler_ctx _current_fx_name _on_before_batch_transfer _param_requires_grad_state _trainer",
+    "Trainer": "_accelerator_connector _evaluation_loop _logger_connector _signal_connector",
+    "callbacks.Callback": "_generate_state_key",
+    "callbacks.EarlyStopping": "_should_skip_check",
+    "callbacks.ModelCheckpoint": "_should_skip_saving_checkpoint",
+    "callbacks.ThroughputMonitor": "_update",
+    "cli.LightningCLI": "_parse_ckpt_path _parser _run_subcommand _set_seed",
+    "loggers.CSVLogger": "_experiment _version",
+    "loops._EvaluationLoop": "_combined_loader _data_source _logged_outputs",
+    "loops._FitLoop": "_can_stop_early _combined_loader _data_fetcher _data_source _restarting",
+    "loops._TrainingEpochLoop": (
+        "_batches_that_stepped _broadcast_sigterm_tensor _build_kwargs _is_training_done _should_check_val_fx"
+    ),
+    "loops.optimization.automatic.Closure": "_result",
+    "strategies.DDPStrategy": (
+        "_checkpoint_io _configure_launcher _forward_redirection _launcher _layer_sync _lightning_optimizers "
+        "_start_method _timeout"
+    ),
+    "strategies.launchers._SubprocessScriptLauncher": "_call_children_scripts _check_can_spawn_children",
+    "trainer.connectors.logger_connector._LoggerConnector": "_callback_metrics",
+    "trainer.connectors.signal_connector._SignalConnector": "_sigterm_notifier_fn _slurm_sigusr_handler_fn",
+    "utilities.CombinedLoader": "_iterator _mode",
+}

@@ -140,6 +140,9 @@ class SecretSample(UniformSample):
 
     secret: Secret | None = None
 
+    def forecast(self, rounds: int, num_clients: int, seed: int) -> list[dict[int, int]] | None:
+        return None  # a schedule must not depend on the secret
+
     def cohort(self, round: int, num_clients: int, seed: int) -> np.ndarray:
         assert self.secret is not None, "with privacy, cohorts are available only after `fit` has been set up"
         draw = self.secret.generator(Stream.COHORT, round)
@@ -202,12 +205,17 @@ def check_buffers(floats: int, integers: int, float_buffers: str, on_nonfinite: 
         )
 
 
-def check_schedulers(configs: Sequence[LRSchedulerConfig]) -> None:
-    """Reject learning rates that follow what is logged.
+def check_schedulers(configs: Sequence[LRSchedulerConfig], *, has_fixed_steps: bool = True) -> None:
+    """Reject learning rates that follow what is logged, or the size of the largest client.
 
     Raises:
         ValueError: naming the scheduler.
     """
+    if not has_fixed_steps and any(config.interval == "step" for config in configs):
+        raise ValueError(
+            "With a per-step scheduler, the size of one client would change the learning rates of the others, which "
+            "the privacy guarantee does not cover. Set local_steps, or use interval='epoch'."
+        )
     watching = [config for config in configs if config.reduce_on_plateau]
     if watching:
         raise ValueError(

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import TracebackType
 
-from lightning_fed._lightning import MisconfigurationException
+from lightning_fed._lightning import MisconfigurationException, lightning
 
 # The exceptions with which each package rejects input.
 INPUT_ERRORS: dict[str, tuple[type[Exception], ...]] = {
     "lightning_fed": (ValueError, TypeError, FileNotFoundError, ImportError, MisconfigurationException),
-    "lightning": (ValueError, FileNotFoundError, MisconfigurationException),
+    lightning.__name__: (ValueError, FileNotFoundError, MisconfigurationException),
 }
 
 

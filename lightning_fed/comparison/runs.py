@@ -18,6 +18,8 @@ import torch
 import yaml
 from tqdm import tqdm
 
+from lightning_fed._lightning import PACKAGE, rank_zero_warn
+from lightning_fed._lightning_choice import VARIABLE
 from lightning_fed.comparison.configs import Config, read_config
 from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
 
@@ -54,7 +56,7 @@ class Run:
         Raises:
             ValueError: if the folder is unreadable or has a newer format.
         """
-        check_folder(self.folder)
+        is_earlier_format = bool(check_folder(self.folder))
         path = self.folder / "config.yaml"
         if not path.exists():
             return False
@@ -65,6 +67,14 @@ class Run:
             old, new = (read_config([json.dumps(config)], {}, self.variant) for config in (stored, self.config))
         except ValueError:
             return True
+        before, now = strategy_arguments(old), strategy_arguments(new)
+        if is_earlier_format and (before.get("optimizer_state"), now.get("optimizer_state")) == ("reset", "auto"):
+            before["optimizer_state"] = "auto"  # each is the default of its release
+            if now.get("local_steps") == 1:
+                rank_zero_warn(
+                    f"The stored runs of {self.variant!r} reset the optimizer state, which new runs with local_steps=1 "
+                    "may keep. With momentum or Adam, set optimizer_state: reset to keep them comparable."
+                )
         return bool(what_is_set(old) != what_is_set(new))
 
     def begin(self, group: str, jobs: int) -> subprocess.Popen[bytes]:
@@ -85,7 +95,7 @@ class Run:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env={"OMP_NUM_THREADS": str(threads), **os.environ, **shown},
+                env={"OMP_NUM_THREADS": str(threads), **os.environ, **shown, VARIABLE: PACKAGE},
                 start_new_session=True,
             )
 
@@ -94,6 +104,12 @@ class Run:
         log = self.folder.joinpath("log.txt").read_text(errors="replace").strip() or "the log is empty"
         begin = log.rfind("Traceback (most recent call last)")
         return log[begin:] if begin >= 0 else log.splitlines()[-1]
+
+
+def strategy_arguments(config: Config) -> Config:
+    """The strategy's ``init_args``; empty if it is given by name."""
+    strategy = config["trainer"]["strategy"]
+    return strategy.get("init_args", {}) if isinstance(strategy, dict) else {}
 
 
 def what_is_set(config: Any) -> Any:

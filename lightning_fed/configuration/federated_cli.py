@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import pkgutil
 import platform
+import re
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
@@ -22,6 +23,7 @@ import torch
 import lightning_fed
 from lightning_fed import FederatedStrategy
 from lightning_fed._lightning import (
+    PACKAGE,
     ArgsType,
     LightningArgumentParser,
     LightningCLI,
@@ -36,6 +38,7 @@ from lightning_fed._lightning import (
     lightning,
     strategies,
 )
+from lightning_fed._lightning_mismatch import FIX, OTHER
 from lightning_fed.compat.api.deprecation import without_deprecated_defaults
 from lightning_fed.compat.storage import upgrade_checkpoint
 from lightning_fed.configuration.num_clients import share_num_clients
@@ -80,7 +83,18 @@ def without_secrets(setting: Any) -> Any:
 class FederatedParser(LightningArgumentParser):
     """Prints errors without the usage text, and with a suggestion for an unknown option."""
 
+    def parse_string(self, *args: Any, **kwargs: Any) -> Namespace:
+        """Read a config, with Lightning's own classes taken from the package in use."""
+
+        def translated(value: Any) -> Any:  # of any argument: releases of jsonargparse name the text differently
+            pattern = rf"""(class_path["']?:\s*["']?){re.escape(OTHER)}\."""
+            return re.sub(pattern, rf"\1{PACKAGE}.", value) if isinstance(value, str) else value
+
+        return super().parse_string(*map(translated, args), **{name: translated(each) for name, each in kwargs.items()})
+
     def error(self, message: str, ex: Exception | None = None) -> NoReturn:
+        if "subclass of" in message and OTHER in sys.modules and FIX not in message:
+            message += f"\nDoes the class use {OTHER}? {FIX}"
         super().error(with_suggestion(message), ex)
 
     def print_usage(self, *args: Any, **kwargs: Any) -> None:

@@ -7,6 +7,7 @@ import re
 
 from jsonargparse import ArgumentParser
 
+from lightning_fed._lightning import PACKAGE
 from lightning_fed.checks import suggestion
 
 IN_CLASS = re.compile(r"class_path '([\w.]+)':\s+(?:Option|Key) '(\w+)' is not (?:accepted|expected)")
@@ -18,7 +19,7 @@ def with_suggestion(message: str) -> str:
     if match := IN_CLASS.search(message):
         class_path, name = match.groups()
     elif match := IN_TRAINER.search(message):
-        class_path, name = "lightning.pytorch.Trainer", match[1]
+        class_path, name = f"{PACKAGE}.Trainer", match[1]
     else:
         return message
     parser = ArgumentParser()

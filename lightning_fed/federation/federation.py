@@ -35,6 +35,7 @@ from torch import Tensor
 
 from lightning_fed.compression import Layer
 from lightning_fed.federation.algorithm import Algorithm
+from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.state import DeclaredState
 from lightning_fed.federation.exchange.exchange import Exchange
@@ -65,6 +66,7 @@ class Policy:
     rows_device: Literal["device", "cpu"] = "device"
     on_nonfinite: Literal["raise", "drop"] = "raise"
     own_parameters: Sequence[str] = ()
+    schedule_by: Literal["trainer_steps", "client_steps"] = "trainer_steps"
 
 
 class Federation:
@@ -81,6 +83,7 @@ class Federation:
         round: rounds that are over.
         joint_index: joint steps that are done in the present one.
         epoch_start: rounds that were over when the present epoch began.
+        applied_rates: the learning rates of the current round so far.
         most_steps: local steps after which the present round has ended early; None: it has not.
         dropped: int64, clients that were left out of the present round, because they were not finite.
         legacy_data_order: the run began in checkpoint format 1 and keeps its minibatches: the automatic IID split is
@@ -92,7 +95,7 @@ class Federation:
         buffers_before: float buffers as the round has found them, where an algorithm may undo its steps.
         consensus_is_stale: rows have changed since the consensus model was made.
         consensus_is_shown: on all ranks the module is the consensus model, and user code may have written into it.
-        reckons: who counts on one step of the same rate for each minibatch, such as SCAFFOLD; None: nobody.
+        reckons: who counts on one optimizer step for each minibatch, such as SCAFFOLD; None: nobody.
         is_set_aside: the module has other weights than the clients have left it, and is only evaluated.
         joint_batch: the newest one that the training loader has yielded.
         looks_at_updates: somebody wants to know the ``update_coherence`` of the present round.
@@ -116,6 +119,7 @@ class Federation:
         self.ranks = Ranks()
         self.round = self.joint_index = self.epoch_start = 0
         self.most_steps: int | None = None
+        self.applied_rates = AppliedRates()
         self.dropped: np.ndarray = np.array([], dtype=np.int64)
         self.legacy_data_order = False
         self.turns: np.ndarray = np.array([], dtype=np.int64)

@@ -30,6 +30,7 @@ from lightning_fed.checks import check_choice, check_counts, check_counts_or, ch
 from lightning_fed.company import Member, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.checkpoints.settings import constructor_settings, overridden_defaults
+from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.state import DeclaredState, declared
 from lightning_fed.federation.federation import Federation, Policy
@@ -46,6 +47,7 @@ from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.hooks import FederationHooks
 from lightning_fed.federation.trainer.initial_model import broadcast_module
 from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
+from lightning_fed.federation.trainer.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
 from lightning_fed.federation.trainer.settings import (
     check_parts,
     check_training,
@@ -66,6 +68,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         local_steps: number of local optimizer steps per round, instead of ``local_epochs``.
         rounds_per_epoch: number of rounds per Lightning epoch; ``"pass"`` runs enough to cover the largest shard.
         optimizer_state: ``"reset"`` the clients' optimizers each round, as in the papers, or ``"keep"`` their state.
+            ``"auto"`` keeps it with ``local_steps=1``, unless a server samples the clients, and resets it otherwise.
         float_buffers: ``"mix"`` BatchNorm statistics like parameters, or leave them ``"local"``.
         evaluate: what ``validate`` and ``test`` measure: the ``"consensus"`` model, every one of the ``"clients"``'
             own models (logged as mean, minimum and maximum), or ``"both"``.
@@ -90,6 +93,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         own_parameters: name patterns of personalized parameters, which never leave their client, such as ``"head.*"``
             (FedPer), or ``"*norm*"`` together with ``float_buffers="local"`` (FedBN). Algorithms do not see them; the
             consensus model has their mean over clients.
+        schedule_by: what advances a per-step scheduler: ``"trainer_steps"``, in which all clients step together, or
+            the ``"client_steps"`` of all clients, for a schedule of ``epochs * len(loader)`` steps.
         accelerator: as in ``DDPStrategy``; an alternative to the Trainer's ``accelerator``.
         parallel_devices: as in ``DDPStrategy``; an alternative to the Trainer's ``devices``.
         cluster_environment: as in ``DDPStrategy``; an alternative to the Trainer's ``plugins``.
@@ -102,6 +107,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         ValueError: for a setting out of range.
     """
 
+    _has_stateful_clients: ClassVar[bool] = False  # even when they are sampled
     free_settings: ClassVar[Sequence[str]] = (
         "num_clients",  # compared by itself: its default depends on the ranks
         "evaluate",
@@ -128,7 +134,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         local_epochs: int = 1,
         local_steps: int | None = None,
         rounds_per_epoch: int | Literal["pass"] = 1,
-        optimizer_state: Literal["reset", "keep"] = "reset",
+        optimizer_state: Literal["auto", "reset", "keep"] = "auto",
         float_buffers: Literal["mix", "local"] = "mix",
         evaluate: Literal["consensus", "clients", "both"] = "consensus",
         ranks_per_client: int = 1,
@@ -145,6 +151,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         clock: VirtualClock | None = None,
         own_parameters: str | list[str] | None = None,
         *,
+        schedule_by: Literal["trainer_steps", "client_steps"] = "trainer_steps",
         accelerator: Accelerator | None = None,
         parallel_devices: list[torch.device] | None = None,
         cluster_environment: ClusterEnvironment | None = None,
@@ -161,7 +168,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         check_counts(0, **given(seed=seed))
         check_flags(log_clients=log_clients)
         check_parts(participation, clock)
-        check_choice("optimizer_state", optimizer_state, "reset", "keep")
+        check_choice("optimizer_state", optimizer_state, "auto", "reset", "keep")
+        check_choice("schedule_by", schedule_by, "trainer_steps", "client_steps")
         check_choice("float_buffers", float_buffers, "mix", "local")
         check_choice("evaluate", evaluate, "consensus", "clients", "both")
         check_choice("rows_device", rows_device, "device", "cpu")
@@ -171,6 +179,11 @@ class FederatedStrategy(Algorithm, FederationHooks):
         free = declared(self, "free_settings")
         self._settings = {name: value for name, value in constructor_settings(self).items() if name not in free}
         self._overridden_defaults = overridden_defaults(self, self._settings)
+        self._is_optimizer_state_auto = optimizer_state == "auto"
+        if optimizer_state == "auto":
+            is_stateful = self._has_stateful_clients or isinstance(participation, FullParticipation | None)
+            optimizer_state = "keep" if local_steps == 1 and is_stateful else "reset"
+            self._settings["optimizer_state"] = optimizer_state
         policy = Policy(
             local_epochs=local_epochs,
             local_steps=local_steps,
@@ -183,6 +196,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             rows_device=rows_device,
             on_nonfinite=on_nonfinite,
             own_parameters=listed_patterns(own_parameters),
+            schedule_by=schedule_by,
         )
         federation = Federation(self, policy, participation or FullParticipation(), clock, seed)
         federation.rules = listed_rules(local_rule)
@@ -269,6 +283,14 @@ class FederatedStrategy(Algorithm, FederationHooks):
         self.fit.evaluation = Evaluation(self.federation, self.lightning_module, self.batch_to_device)
 
     @override
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        assert self.lightning_module is not None
+        warn_of_schedule_length(self.federation, self.lightning_module.trainer)
+        if self._is_optimizer_state_auto:
+            warn_of_discarded_state(self.federation, self.lightning_module.trainer)
+
+    @override
     def teardown(self) -> None:
         if self.federation.has_bank:
             self.bank.own.stop_tracking()
@@ -282,6 +304,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         resume, self._resume = self._resume, None
         wanted = fitting or self.evaluate != "consensus"
         if resume is not None and wanted:
+            if self._is_optimizer_state_auto and resume.header["settings"].get("optimizer_state", "reset") == "reset":
+                federation.policy.optimizer_state = self._settings["optimizer_state"] = "reset"  # as the run began
             resume.check(self.fixed_settings, self._overridden_defaults)
             self.seed = resume.header["seed"]  # before the algorithm is set up, whose messages may be random
         elif federation.has_bank and self._bank_of == (module, trainer) and self.bank.is_exported_unchanged(module):
@@ -321,6 +345,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         exchange.deals_evenly = self._leaves_nothing_behind()
         hold_rows(federation, np.arange(self.num_clients if self.keeps_rows else 0))
         federation.round = federation.joint_index = federation.epoch_start = 0
+        federation.applied_rates = AppliedRates()
         federation.consensus_is_shown = True
         federation.turns = np.zeros(self.num_clients, dtype=np.int64)
         federation.legacy_data_order = False

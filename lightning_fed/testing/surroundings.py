@@ -14,6 +14,8 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from lightning_fed._lightning import FABRIC_PACKAGE, PACKAGE
+
 
 @contextmanager
 def leaving_no_trace() -> Iterator[Path]:
@@ -24,7 +26,7 @@ def leaving_no_trace() -> Iterator[Path]:
     """
     environment, dtype, threads = dict(os.environ), torch.get_default_dtype(), torch.get_num_threads()
     states = random.getstate(), np.random.get_state(), torch.get_rng_state()
-    loggers = [logging.getLogger(name) for name in ("lightning.pytorch", "lightning.fabric")]
+    loggers = [logging.getLogger(name) for name in (PACKAGE, FABRIC_PACKAGE)]
     levels = [logger.level for logger in loggers]
     with tempfile.TemporaryDirectory(prefix="check_algorithm-") as directory, warnings.catch_warnings():
         warnings.filterwarnings(

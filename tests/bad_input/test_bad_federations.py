@@ -89,17 +89,6 @@ def test_a_sampled_cohort_on_a_directed_topology() -> None:
     assert "directed topology" in message and "full participation" in message
 
 
-class StepScheduler(Classifier):
-    def configure_optimizers(self) -> Any:
-        optimizer = torch.optim.SGD(self.parameters(), 0.1)
-        return [optimizer], [{"scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 5), "interval": "step"}]
-
-
-def test_a_scheduler_that_steps_with_every_batch() -> None:
-    message = refusal(GossipStrategy(num_clients=4), StepScheduler())
-    assert "StepLR has interval='step'" in message and "interval='epoch'" in message
-
-
 def test_a_stream_with_fewer_minibatches_than_clients() -> None:
     stream = iter(DataLoader(samples(8), 4))
     assert "client 2 has no training data" in refusal(GossipStrategy(num_clients=4), data=(stream,))

@@ -136,22 +136,10 @@ class Accumulating(Manual):
             optimizer.zero_grad()
 
 
-class Scheduled(Manual):
-    def configure_optimizers(self) -> Any:
-        optimizer = super().configure_optimizers()
-        return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 1)]
-
-    def training_step(self, batch: Any, batch_idx: int) -> None:
-        super().training_step(batch, batch_idx)
-        scheduler: Any = self.lr_schedulers()
-        scheduler.step()
-
-
 @pytest.mark.parametrize(
     ("kind", "says"),
     [
         (Accumulating, "requires one step of each optimizer per minibatch, .* has taken 0 with 1 optimizer"),
-        (Scheduled, r"requires a constant learning rate within a round, but Scheduled\.training_step has changed it"),
     ],
 )
 def test_steps_with_which_an_algorithm_cannot_reckon_are_refused(kind: type[Manual], says: str) -> None:

@@ -107,16 +107,15 @@ class PlansRates(Classifier):
 
 
 @pytest.mark.parametrize("plans", [PlansInSetup, PlansRates])
-def test_the_number_of_steps_is_right_or_refused_when_rates_are_planned(plans: Any) -> None:
+def test_the_number_of_steps_is_right_when_rates_are_planned(plans: Any) -> None:
     for settings, planned in (({"max_epochs": 2}, 8), ({"max_steps": 5, "max_epochs": 4}, 5)):
         module = plans()
         trainer = silent_trainer(FedAvgStrategy(num_clients=3), **settings)
         trainer.fit(module, *loaders(clients(3)))
         assert module.planned == trainer.global_step == planned
-    with pytest.raises(
-        ValueError, match=r"trainer\.estimated_stepping_batches is unknown, because cohorts are sampled"
-    ):
-        silent_trainer(FedAvgStrategy(num_clients=3, cohort_size=2)).fit(plans(), *loaders(clients(3)))
+    module, trainer = plans(), silent_trainer(FedAvgStrategy(num_clients=3, cohort_size=1))
+    trainer.fit(module, *loaders(clients(3)))
+    assert module.planned == trainer.global_step
 
 
 def test_a_hook_that_is_put_into_an_object_is_called() -> None:

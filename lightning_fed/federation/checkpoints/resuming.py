@@ -31,6 +31,7 @@ from lightning_fed.federation.checkpoints.manifest import (
 )
 from lightning_fed.federation.checkpoints.saving import KEY, block_name, norm_layers
 from lightning_fed.federation.checkpoints.settings import require_equal
+from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.values import copied
@@ -218,6 +219,7 @@ class FederationCheckpoint:
         self._check_order(bank.layers)
         federation.round, federation.joint_index = self.header["round"], self.header["joint_index"]
         federation.epoch_start = self.epoch_start(rounds_per_epoch=1)  # until the training data are known
+        federation.applied_rates = AppliedRates(self.header.get("applied_rates"))
         federation.turns[:] = self.header["turns"]
         federation.legacy_data_order = self.header.get("legacy_data_order", False)
         exchange.sent_bytes[:] = np.array(self.header["sent_bytes"], dtype=np.int64)

@@ -67,6 +67,13 @@ class Participation(ABC):
         """Whether every client takes one turn a round."""
         return type(self).turns is Participation.turns
 
+    def forecast(self, rounds: int, num_clients: int, seed: int) -> list[dict[int, int]] | None:
+        """The turns of each sampled client in the first rounds, without side effects; None if they are unknown."""
+        if self.looks:
+            return None
+        cohorts = (np.unique(self.cohort(round, num_clients, seed)) for round in range(rounds))
+        return [dict(zip(cohort.tolist(), self.turns(round, cohort))) for round, cohort in enumerate(cohorts)]
+
     def state(self) -> dict[str, Any]:
         """What the rule remembers from round to round, as tensors and plain values, for checkpoints."""
         return {}

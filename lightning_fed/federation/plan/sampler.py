@@ -112,6 +112,8 @@ class ClientBatchSampler(Sampler[JointBatch]):
     def __iter__(self) -> Iterator[JointBatch]:
         first, done = self.next_position()
         turns = self._turns_before().copy()  # a loader may be rounds ahead of the federation
+        if not len(turns):  # prefetched for `estimated_stepping_batches`, before the clients exist
+            return
         for round in range(first, self._epoch_start() + self.rounds_per_epoch):
             yield from islice(self._round(round, turns), done if round == first else 0, None)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
+from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.elastic.exchange import ElasticExchange
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
@@ -103,6 +104,7 @@ def finish_round(federation: Federation, is_last: bool) -> None:
     federation.turns += 1 if federation.legacy_data_order else federation.turns_in(federation.round).sum(axis=0)
     federation.round += 1
     federation.joint_index, federation.most_steps = 0, None
+    federation.applied_rates = AppliedRates()
     if is_last:
         algorithm.finish(federation.rows, exchange)
 

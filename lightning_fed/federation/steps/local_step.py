@@ -119,6 +119,7 @@ class LocalStep:
         if joint.index == 0 or not self._has_begun:
             self.schedulers.begin_round()
             self._has_begun = True
+        self.schedulers.begin_step(self.federation, joint)
         self.settle()
         # All steps of the rounds 0, 1, 2, 4, 8, ..., and the first one of every round.
         self.bank.own.begin_step(looks=joint.index == 0 or joint.round & (joint.round - 1) == 0)
@@ -133,6 +134,12 @@ class LocalStep:
         """Rates that were changed by hand, or by schedulers, are everybody's; each client's code goes on from there."""
         self.bank.training.entries.begin_step()
         self.schedulers.settle()
+        self._record_rates()
+
+    def _record_rates(self, only: Optimizer | None = None) -> None:
+        if self.joint is not None:
+            step = self.joint.index // self.federation.sampler.work.accumulate
+            self.federation.applied_rates.record(step, self.bank.training.optimizers, only)
 
     # ------------------------------------------------------------------------------------------------------ its turn
 
@@ -237,6 +244,8 @@ class LocalStep:
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Let rules and the algorithm correct the gradients that the optimizer is going to use."""
+        if self.steps_taken is not None or self.hooks_in_use:  # user code may have changed the rates
+            self._record_rates(optimizer)
         if self.steps_taken is not None:
             self.steps_taken.add(optimizer)
         if self._second_pass is not None and not self._sees_gradients and has_gradients(optimizer):

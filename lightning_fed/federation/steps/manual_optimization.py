@@ -22,37 +22,27 @@ def has_gradients(optimizer: Optimizer) -> bool:
 
 
 class StepsTaken:
-    """The optimizers that a minibatch steps, and their rates at that moment."""
+    """The optimizers that a minibatch steps."""
 
     def __init__(self) -> None:
-        self.taken: list[tuple[Optimizer, list[float]]] = []
+        self.taken: list[Optimizer] = []
 
     def add(self, optimizer: Optimizer) -> None:
-        self.taken.append((optimizer, rates_of(optimizer)))
+        self.taken.append(optimizer)
 
     def check(self, optimizers: Sequence[Optimizer], reckons: str, module: LightningModule) -> None:
-        """Refuse what an algorithm cannot know that counts on one step of each optimizer, at the round's rate.
+        """Refuse what an algorithm cannot know that counts on one step of each optimizer.
 
         Raises:
             ValueError: naming the algorithm and the module.
         """
         name = type(module).__name__
-        if sorted(id(optimizer) for optimizer, _ in self.taken) != sorted(map(id, optimizers)):
+        if sorted(map(id, self.taken)) != sorted(map(id, optimizers)):
             raise ValueError(
                 f"{reckons} requires one step of each optimizer per minibatch, but {name}.training_step has taken "
                 f"{len(self.taken)} with {len(optimizers)} optimizer(s). Use automatic optimization, which can "
                 "accumulate gradients, or another strategy."
             )
-        if any(rates != rates_of(optimizer) for optimizer, rates in self.taken):
-            raise ValueError(
-                f"{reckons} requires a constant learning rate within a round, but {name}.training_step has changed "
-                "it. Step schedulers in on_train_epoch_end."
-            )
-
-
-def rates_of(optimizer: Optimizer) -> list[float]:
-    """The learning rate of each parameter group."""
-    return [float(group["lr"]) for group in optimizer.param_groups]
 
 
 @contextmanager

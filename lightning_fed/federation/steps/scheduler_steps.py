@@ -5,14 +5,17 @@ Each client's code steps them, beginning with what they were for the first one. 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.plan.step_counts import active_clients
 
 
 class SchedulerSteps:
@@ -20,6 +23,9 @@ class SchedulerSteps:
 
     Args:
         module: in whose Trainer they are, or in whose attributes.
+
+    Attributes:
+        repeats: how far each scheduler step of this joint step advances the schedule.
     """
 
     def __init__(self, module: LightningModule) -> None:
@@ -27,9 +33,12 @@ class SchedulerSteps:
         self._schedulers: list[Any] = []
         self._states: list[dict[str, Any]] = []
         self._client: int | None = None
-        self._settled: list[Callable[[], Any]] = []
-        self._asked: list[Callable[[], Any]] = []
-        self._last: list[Callable[[], Any]] = []
+        self._settled: list[partial[Any]] = []
+        self._asked: list[partial[Any]] = []
+        self._last: list[partial[Any]] = []
+        self._is_stepping = False
+        self._active: list[int] = []  # clients in each optimizer step of the round, with schedule_by="client_steps"
+        self.repeats = 1
 
     def begin_round(self) -> None:
         """Look for schedulers: hooks may have made some."""
@@ -39,6 +48,13 @@ class SchedulerSteps:
         for scheduler in known:
             found |= {id(each): each for each in (scheduler, *getattr(scheduler, "_schedulers", ()))}
         self._schedulers = list(found.values())
+        self._active = []
+
+    def begin_step(self, federation: Federation, joint: JointBatch) -> None:
+        """Count the clients of all ranks that take this step, if they advance the schedule."""
+        if federation.policy.schedule_by == "client_steps":
+            self._active = self._active or active_clients(federation.sampler, joint.round).sum(axis=1).tolist()
+            self.repeats = self._active[joint.index // federation.sampler.work.accumulate]
 
     def settle(self) -> None:
         """What clients have done so far in the joint step is everybody's, and they go on from there."""
@@ -66,14 +82,35 @@ class SchedulerSteps:
 
     def _step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
         step = partial(type(scheduler).step, scheduler, *args, **kwargs)
+        if self._is_stepping:  # by an enclosing scheduler, whose own step is the one to replay
+            step()
+            return
         self._asked.append(step)
-        step()
+        self._is_stepping = True
+        try:
+            self._take(step)
+        finally:
+            self._is_stepping = False
+
+    def _take(self, step: partial[Any]) -> None:
+        """Step a scheduler; a step with a metric or an explicit epoch is not repeated."""
+        if not self._active or len(step.args) > 1 or step.keywords:
+            step()
+            return
+        for _ in range(self.repeats):
+            if not is_finished(step.args[0]):
+                step()
 
     def end_step(self) -> None:
         """The joint step is over. A rank whose clients had no work takes the steps of the one before, as others do."""
         if self._client is None and not self._settled:
             for step in self._last:
-                step()
+                self._take(step)
         else:
             self._last = self._settled + self._asked
         self._settled, self._asked, self._client = [], [], None
+
+
+def is_finished(scheduler: Any) -> bool:
+    """Whether a scheduler must not advance; the clients' short last minibatches add steps to ``len(loader)``."""
+    return isinstance(scheduler, OneCycleLR) and scheduler.last_epoch >= scheduler.total_steps - 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections import OrderedDict
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -20,6 +21,7 @@ from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.leader_only import leave_to_leader, log_apart
 from lightning_fed.federation.trainer.lightning_callbacks import adapt_callbacks
 from lightning_fed.federation.trainer.runtime_checks import check_monitors, check_unchanged
+from lightning_fed.federation.trainer.schedules import federated_schedules
 from lightning_fed.federation.trainer.training_data import request_whole
 
 
@@ -33,6 +35,7 @@ class Companion(EngineCallback):
     def __init__(self, fit: Fit) -> None:
         self.fit, self.federation = fit, fit.federation
         self._preemption: Preemption | None = None
+        self._schedules = ExitStack()
 
     @classmethod
     def accompany(cls, trainer: Trainer, fit: Fit) -> None:
@@ -66,6 +69,7 @@ class Companion(EngineCallback):
         pl_module.__dict__["_on_before_batch_transfer"] = of_each_client
 
         if stage == "fit":
+            self._schedules.enter_context(federated_schedules(trainer, self.fit))
             source = trainer.fit_loop._data_source
             vars(source)["dataloader"] = partial(request_whole, partial(type(source).dataloader, source))
             # The federation restores the data positions itself, and warns if it cannot.
@@ -91,11 +95,13 @@ class Companion(EngineCallback):
             raise ValueError(why)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
+        self._schedules.close()
         if self._preemption is not None:
             self._preemption.after_exception(exception, self.fit.is_within_joint_step)
             self._preemption.forget()
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        self._schedules.close()
         if self._preemption is not None:
             self._preemption.forget()
             self._preemption = None

@@ -46,7 +46,6 @@ from lightning_fed.federation.trainer.facts import FederationFacts
 from lightning_fed.federation.trainer.leaders_results import results_of, take_results
 from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.trainer.out_of_memory import explain_out_of_memory
-from lightning_fed.federation.trainer.settings import check_estimate
 from lightning_fed.federation.trainer.training_data import SourceSetup, unwrap, uses_indices
 
 # A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
@@ -138,8 +137,6 @@ class FederationHooks(FederationFacts):
             indexed=indexed,
         )
         self.sampler.advances_idle_clients = legacy_order
-        if not self.optimizers:
-            check_estimate(trainer, self.sampler)
         if self.peers is not None:
             meet_peers(self.federation, self.peers)
         if sources is not None:

@@ -12,17 +12,13 @@ from torch.optim import Optimizer
 from lightning_fed._lightning import (
     LightningModule,
     LRSchedulerConfig,
-    Trainer,
     _MockOptimizer,
     is_param_in_hook_signature,
-    sized_len,
 )
 from lightning_fed.checks import check_counts, check_kinds, check_names, given
 from lightning_fed.federation.clients.optimizer_state import has_evaluation_point, with_inner
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.participation import Participation
-from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.steps.rules import LocalRule
 
@@ -162,21 +158,8 @@ def check_training(federation: Federation, module: LightningModule, schedulers: 
     check_participation(federation)
     if federation.algorithm.gathers_gradients:
         check_gathering(federation, module)
-    else:  # clients that gather gradients all take the same number of steps
-        check_schedulers(schedulers, module, federation.layout, federation.ranks.is_elastic)
-
-
-def check_estimate(trainer: Trainer, sampler: ClientBatchSampler) -> None:
-    """Refuse to guess ``estimated_stepping_batches``, the one thing for which data are loaded before optimizers exist.
-
-    Raises:
-        ValueError: if rounds differ in length.
-    """
-    if trainer.max_steps == -1 and sized_len(sampler) is None:
-        raise ValueError(
-            "trainer.estimated_stepping_batches is unknown, because cohorts are sampled from clients of unequal size. "
-            "Schedule the learning rate by trainer.max_epochs with interval='epoch', or set the Trainer's max_steps."
-        )
+    else:
+        check_schedulers(schedulers, federation.ranks.is_elastic)
 
 
 def check_stepped(federation: Federation, module: LightningModule) -> None:
@@ -221,10 +204,8 @@ def check_participation(federation: Federation) -> None:
         raise ValueError(f"{name}, which can differ between ranks under fault tolerance. Use on_peer_loss='raise'.")
 
 
-def check_schedulers(
-    configs: Sequence[LRSchedulerConfig], module: LightningModule, layout: Layout, is_elastic: bool
-) -> None:
-    """Refuse rates that depend on what clients do not share: numbers of steps, metrics of one rank.
+def check_schedulers(configs: Sequence[LRSchedulerConfig], is_elastic: bool) -> None:
+    """Reject learning rates that depend on the metrics of one rank.
 
     Raises:
         ValueError: naming the scheduler.
@@ -234,13 +215,6 @@ def check_schedulers(
         raise ValueError(
             f"The scheduler {type(watching[0].scheduler).__name__} monitors {watching[0].monitor!r}, which is only "
             "available on the leading rank with on_peer_loss='drop'. Use a scheduler that depends only on the epoch."
-        )
-    per_step = [config for config in configs if config.interval == "step"]
-    if per_step and module.automatic_optimization and layout.num_clients > layout.num_hosts:
-        raise ValueError(
-            f"The scheduler {type(per_step[0].scheduler).__name__} has interval='step', which is not supported when "
-            f"several clients share a rank (num_clients={layout.num_clients}) and take different numbers of steps. "
-            "Use interval='epoch' (once per round)."
         )
 
 

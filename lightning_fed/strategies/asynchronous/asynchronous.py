@@ -228,5 +228,17 @@ class ByArrival(Participation):
         turns = {client: count for moment in moments for client, count in zip(moment.clients, moment.turns)}
         return [turns[client] for client in cohort.tolist()]
 
+    def forecast(self, rounds: int, num_clients: int, seed: int) -> list[dict[int, int]] | None:
+        if not self._strategy.federation.has_bank:
+            raise ValueError(
+                "trainer.estimated_stepping_batches depends on the model's transfer time under an asynchronous "
+                "strategy. Read it in configure_optimizers instead of setup."
+            )
+        timeline = self._strategy.new_timeline()
+        return [
+            {client: turns for moment in timeline.moments(round) for client, turns in zip(moment.clients, moment.turns)}
+            for round in range(rounds)
+        ]
+
     def validate(self, num_clients: int) -> None:
         pass

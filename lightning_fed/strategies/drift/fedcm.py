@@ -33,5 +33,5 @@ class FedCMStrategy(ServerStrategy):
 
     def server_step(self, rows: Tensor) -> None:
         y = self.upload(rows)
-        self.m = (self.x - y) / (self.mean_steps * self.rates)
+        self.m = (self.x - y) / self.mean_rate_sum
         self.move_to(y)

@@ -34,7 +34,8 @@ class FedMoSWAStrategy(FedSWAStrategy):
         self.way[local.slots] = (local.step + 1) * (1 - self.fall(local) / 2)
 
     def server_step(self, rows: Tensor) -> None:
-        self.c_i += self.here * ((self.x - rows) / (self.way * self.rates) - self.m)
+        eta = self.client_rates(lambda progress: 1 - (1 - self.rho) * progress)
+        self.c_i += self.here * ((self.x - rows) / (self.way * eta) - self.m)
         y, c = self.upload(rows, self.c_i)
         self.m = self.m + self.gamma * (c - self.m)
         self.move_to(self.x + self.server_lr * (y - self.x))

@@ -31,7 +31,7 @@ class ScaffoldStrategy(ServerStrategy):
         g += self.c - self.c_i[local.slots]
 
     def server_step(self, rows: Tensor) -> None:
-        change = self.here * ((self.x - rows) / (self.steps * self.rates) - self.c)  # c_i+ - c_i
+        change = self.here * ((self.x - rows) / self.rate_sums - self.c)  # c_i+ - c_i
         self.c_i += change
         y, c = self.upload(rows, change)
         self.move_to(self.x + self.server_lr * (y - self.x))

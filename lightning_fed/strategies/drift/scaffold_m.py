@@ -39,11 +39,11 @@ class ScaffoldMStrategy(ServerStrategy):
         g.sub_(self.c_i[local.slots]).mul_(self.beta).add_(self.v)
 
     def server_step(self, rows: Tensor) -> None:
-        step = (self.x - rows) / (self.steps * self.rates)  # beta (mean g - c_i) + v
+        step = (self.x - rows) / self.rate_sums  # beta (mean g - c_i) + v
         change = self.here * (step - self.v) / self.beta  # c_i+ - c_i
         self.c_i += change
         y, c = self.upload(rows, change)
         self.c += len(self.contributors) / self.num_clients * c
-        m = (self.x - y) / (self.mean_steps * self.rates)
+        m = (self.x - y) / self.mean_rate_sum
         self.v = self.beta * self.c + (1 - self.beta) * m
         self.move_to(y)

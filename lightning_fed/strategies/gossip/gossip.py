@@ -68,6 +68,7 @@ class GossipStrategy(FederatedStrategy):
 
     start_of_round: Tensor  # if somebody wants to look back
     bears_lost_peers = True
+    _has_stateful_clients = True
 
     def __init__(
         self,

@@ -193,6 +193,11 @@ class MoDeSTStrategy(FederatedStrategy):
         return self.plan(round).starts if self._live is None else self._trained_here.get(round, ())
 
     def setup_distributed(self) -> None:
+        if self.is_elastic and self.federation.policy.schedule_by == "client_steps":
+            raise ValueError(
+                "schedule_by='client_steps' needs each round's cohort, which no MoDeST rank knows with "
+                "on_peer_loss='drop'. Remove the setting, and schedule by epoch."
+            )
         self.availability.validate(self.num_clients)
         check_company(self.company())  # again: only now it is known whether there are several ranks
         super().setup_distributed()
@@ -354,6 +359,14 @@ class HashSample(Participation):
 
     def cohort(self, round: int, num_clients: int, seed: int) -> np.ndarray:
         return np.array(sorted(self.strategy.trained_in(round)), dtype=np.int64)
+
+    def forecast(self, rounds: int, num_clients: int, seed: int) -> list[dict[int, int]] | None:
+        if self.strategy.is_elastic or not self.strategy.federation.has_bank:
+            return None
+        try:
+            return [dict.fromkeys(plan.starts, 1) for plan in self.strategy.replay(rounds)]
+        except FederationDied:
+            return None
 
     def validate(self, num_clients: int) -> None:
         if self.strategy.rules.sample_size > num_clients:

@@ -23,7 +23,7 @@ from torch import Tensor
 from torch.optim import SGD, Optimizer
 from typing_extensions import override
 
-from lightning_fed._lightning import LRSchedulerCallable, OptimizerCallable, Trainer, TrainerFn
+from lightning_fed._lightning import LRSchedulerCallable, OptimizerCallable, Trainer, TrainerFn, rank_zero_warn
 from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_callables, check_counts, check_kinds, check_numbers, given
 from lightning_fed.company import Member, check_company, members_of, shown, without_own_row
@@ -33,6 +33,7 @@ from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.inner_products import inner_products
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
+from lightning_fed.federation.rounds.learning_rates import StepWeight, mean_rates, per_element
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.privacy import (
     SecretSample,
@@ -215,8 +216,31 @@ class ServerStrategy(FederatedStrategy):
 
     @property
     def rates(self) -> Tensor:
-        """eta, this round's local learning rate for each parameter element; ``[P]``, never 0."""
-        return self.bank.rates
+        """eta, this round's mean local learning rate for each parameter element; ``[P]``, never 0."""
+        rates = mean_rates(self.federation, self.cohort)
+        if rates.ndim > 1 and (rates != rates[0]).any():
+            rank_zero_warn(
+                f"{type(self).__name__} reads `rates`, but under a per-step scheduler clients of unequal size have "
+                "different mean learning rates. Use `rate_sums` instead of `steps * rates`."
+            )
+        return per_element(self.federation, np.atleast_2d(rates).mean(axis=0))
+
+    def client_rates(self, weight: StepWeight | None = None) -> Tensor:
+        """Each client's mean rate, broadcastable to ``[C, P]``; its step k of K counts with ``weight(k / K)``."""
+        return per_element(self.federation, mean_rates(self.federation, self.exchange.present, weight))
+
+    @property
+    def rate_sums(self) -> Tensor:
+        """The sum of the learning rates that each client has applied, K_k eta if constant; ``[C, P]``, never 0."""
+        return self.steps * self.client_rates()
+
+    @property
+    def mean_rate_sum(self) -> Tensor:
+        """The weighted mean of the contributors' :attr:`rate_sums`, ``[P]``."""
+        rates = mean_rates(self.federation, self.cohort)
+        if rates.ndim > 1:
+            rates = (self.aggregation_weights()[self.cohort] * self.federation.local_steps) @ rates / self.mean_steps
+        return self.mean_steps * per_element(self.federation, rates)
 
     def updates(self, rows: Tensor) -> Tensor:
         """The client updates y_k - x, ``[C, P]``, with x rounded to the dtype in which clients received it."""
@@ -353,7 +377,7 @@ class ServerStrategy(FederatedStrategy):
             buffers = self.bank.buffers.width, self.bank.counters.width
             check_frozen(self.bank.named_parameters())
             check_buffers(*buffers, self.float_buffers, self.on_nonfinite)
-            check_schedulers(self.lr_scheduler_configs)
+            check_schedulers(self.lr_scheduler_configs, has_fixed_steps=self.local_steps is not None)
             rounds = (trainer.max_epochs or 0) * int(self.rounds_per_epoch)  # -1: nobody knows
             announce(self.privacy, rounds, self.cohort_size, self.num_clients)
 

@@ -1,0 +1,21 @@
+"""Counts optimizer steps from the round plan, which gives the same result on every rank."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from lightning_fed.federation.plan.sampler import ClientBatchSampler
+
+
+def steps_per_phase(sampler: ClientBatchSampler, turns: np.ndarray) -> np.ndarray:
+    """Each client's optimizer steps in each phase of a round, from its turns; both ``[phases, N]``."""
+    steps = np.zeros_like(turns)
+    for phase, client in np.argwhere(turns).tolist():
+        steps[phase, client] = sampler.work.optimizer_steps_per_phase(sampler.sizes[client], turns[phase, client])
+    return steps
+
+
+def active_clients(sampler: ClientBatchSampler, round: int) -> np.ndarray:
+    """Which clients take each optimizer step of a round, bool ``[steps, N]``."""
+    phases = steps_per_phase(sampler, sampler.turns_in(round))
+    return np.concatenate([np.arange(steps.max())[:, None] < steps for steps in phases])

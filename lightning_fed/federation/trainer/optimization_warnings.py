@@ -1,0 +1,92 @@
+"""Warns about optimizers and schedules that would behave differently in a federation without any sign of it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from torch.optim import SGD
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR
+
+from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed.federation.federation import Federation
+
+
+def warn_of_discarded_state(federation: Federation, trainer: Trainer) -> None:
+    """Warn if the default policy resets a stateful optimizer after every step."""
+    sampler = federation.sampler
+    is_one_step = federation.participation.is_even and sampler.work.optimizer_steps_per_phase(max(sampler.sizes)) == 1
+    if federation.policy.optimizer_state == "keep" or not is_one_step or sampler.work.most is not None:
+        return
+    for optimizer in trainer.optimizers:
+        if not isinstance(optimizer, SGD) or any(group["momentum"] for group in optimizer.param_groups):
+            rank_zero_warn(
+                f"Rounds have one step and reset the state of {type(optimizer).__name__}, so momentum and moment "
+                "estimates have no effect. Pass optimizer_state='keep' in a new run, or 'reset' if this is intended."
+            )
+
+
+def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> None:
+    """Warn about a per-step schedule whose length counts other steps than those that advance it."""
+    module, sampler, epochs = trainer.lightning_module, federation.sampler, trainer.max_epochs or -1
+    if federation.num_clients == 1 or epochs < 0:
+        return
+    configs = trainer.lr_scheduler_configs
+    per_step = [config.scheduler for config in configs if config.interval == "step"]
+    known = [config.scheduler for config in configs]
+    by_hand = [each for each in vars(module).values() if isinstance(each, LRScheduler) and each not in known]
+    schedulers = [*(per_step if module.automatic_optimization else known), *by_hand]
+    if not schedulers:
+        return
+    steps, work = trainer.estimated_stepping_batches, sampler.work
+    # len(loader) lies between the clients' full minibatches and all of their minibatches.
+    most = epochs * math.ceil(sum(map(work.batches_per_pass, sampler.sizes)) / work.accumulate)
+    least = min(most, epochs * (sum(sampler.sizes) // work.client_batch_size // work.accumulate))
+    for scheduler in schedulers:
+        name, lengths = type(scheduler).__name__, set(numbers_of(scheduler))
+        if federation.policy.schedule_by == "client_steps":
+            if steps in lengths and steps < 0.7 * least:
+                rank_zero_warn(
+                    f"{name} is sized for the {steps} Trainer steps of trainer.estimated_stepping_batches, so it ends "
+                    "early with schedule_by='client_steps'. Remove that setting."
+                )
+        elif steps not in lengths and (
+            any(max(1.2 * steps, 0.7 * least) < length <= 1.05 * most for length in lengths)  # 0.7: after a warm-up
+            or (scheduler in per_step and decays_between(scheduler, int(steps), least - 1))
+            or (scheduler in per_step and isinstance(scheduler, OneCycleLR) and scheduler.total_steps < steps)
+        ):
+            rank_zero_warn(
+                f"The length of {name} does not match the {steps} Trainer steps of this fit, in which clients step "
+                f"together; epochs * len(loader) is about {most}. Size it with trainer.estimated_stepping_batches, or "
+                "pass schedule_by='client_steps' to the strategy to advance it with every client's step."
+            )
+
+
+def numbers_of(value: Any, depth: int = 5) -> Iterator[float]:
+    """The numbers in a scheduler, its nested schedulers and its functions; its length is usually among them."""
+    inner: list[Any] = []
+    if isinstance(value, (int, float)):
+        yield value
+    elif isinstance(value, (list, tuple)):
+        inner = list(value)
+    elif isinstance(value, partial):
+        inner = [*value.args, *value.keywords.values()]
+    elif hasattr(value, "optimizer"):
+        inner = [each for name, each in vars(value).items() if name not in ("last_epoch", "_step_count")]
+    else:
+        with suppress(ValueError):  # an empty cell
+            inner = [cell.cell_contents for cell in getattr(value, "__closure__", None) or ()]
+    for each in inner if depth else ():
+        yield from numbers_of(each, depth - 1)
+
+
+def decays_between(scheduler: Any, start: int, stop: int) -> bool:
+    """Whether most of a ``LambdaLR``'s decay lies between two steps."""
+    if isinstance(scheduler, LambdaLR) and stop > 1.2 * start:
+        with suppress(Exception):  # the function need not be defined beyond the end of the fit
+            factor = scheduler.lr_lambdas[0]
+            return factor(start) > 0.4 * factor(start // 2) and 0 <= factor(stop) < 0.2 * factor(start)
+    return False

@@ -1,0 +1,81 @@
+"""Adapts the Trainer's per-step learning rate schedules to a federation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, partial
+from typing import Any
+
+import numpy as np
+
+from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.step_counts import steps_per_phase
+from lightning_fed.federation.steps.scheduler_steps import is_finished
+from lightning_fed.federation.trainer.fit import Fit
+
+
+@contextmanager
+def federated_schedules(trainer: Trainer, fit: Fit) -> Iterator[None]:
+    """Inside, ``estimated_stepping_batches`` counts rounds of any length, and ``schedule_by`` takes effect."""
+    base: Any = type(trainer)
+    federation, loop = fit.federation, trainer.fit_loop.epoch_loop
+    count = cache(lambda sampler, epochs: count_steps(federation, epochs))  # a reloaded loader has a new sampler
+
+    def estimate(self: Trainer) -> int | float:
+        steps: int | float = base.estimated_stepping_batches.fget(self)  # this also loads the training data
+        if not len(federation.turns) and self.num_training_batches == float("inf"):
+            self.fit_loop._combined_loader = None  # in `setup` it prefetched nothing, so the fit must load it again
+        if self.max_epochs is None or self.max_epochs < 0 or self.num_training_batches != float("inf"):
+            return steps
+        steps = count(federation.sampler, max(self.max_epochs, 1))
+        return steps if self.max_steps < 0 else min(steps, self.max_steps)
+
+    members = {"estimated_stepping_batches": property(estimate), "__module__": base.__module__}
+    trainer.__class__ = type(base.__name__, (base,), members)  # an instance cannot override a property
+    if federation.policy.schedule_by == "client_steps":
+        vars(loop)["update_lr_schedulers"] = partial(update_per_client, trainer, fit, loop.update_lr_schedulers)
+    try:
+        yield
+    finally:
+        trainer.__class__ = base
+        vars(loop).pop("update_lr_schedulers", None)
+
+
+def update_per_client(
+    trainer: Trainer, fit: Fit, update: Callable[[str, bool], None], interval: str, update_plateau_schedulers: bool
+) -> None:
+    """Repeat Lightning's update of the per-step schedulers for every client that took the step."""
+    if interval != "step" or update_plateau_schedulers:
+        update(interval, update_plateau_schedulers)
+        return
+    configs = trainer.lr_scheduler_configs
+    try:
+        for _ in range(fit.joint_step.local.schedulers.repeats):
+            trainer.strategy.lr_scheduler_configs = [each for each in configs if not is_finished(each.scheduler)]
+            update(interval, False)
+    finally:
+        trainer.strategy.lr_scheduler_configs = configs
+
+
+def count_steps(federation: Federation, epochs: int) -> int:
+    """The Trainer's optimizer steps in a fit; an upper bound if cohorts cannot be known in advance."""
+    sampler, algorithm, rule = federation.sampler, federation.algorithm, federation.participation
+    rounds = epochs * sampler.rounds_per_epoch
+    forecast = rule.forecast(rounds, federation.num_clients, federation.seed)
+    if forecast is None:
+        rank_zero_warn(
+            f"trainer.estimated_stepping_batches is an upper bound, because the cohorts of {type(rule).__name__} "
+            "are not known in advance. Set local_steps to give all rounds the same length."
+        )
+        return rounds * sampler.work.optimizer_steps_per_round(max(sampler.sizes))
+    total = 0
+    for round, of_client in enumerate(forecast):
+        cohort = np.array(sorted(of_client), dtype=np.int64)
+        turns = np.zeros((len(algorithm.phases), federation.num_clients), dtype=np.int64)
+        for row, phase in zip(turns, algorithm.phases):
+            for client in algorithm.cohort_of_phase(phase, cohort, round):
+                row[client] = of_client.get(client, 1)
+        total += int(steps_per_phase(sampler, turns).max(axis=1).sum())
+    return total

@@ -1,0 +1,202 @@
+"""Per-step learning rate schedules, compared with loops written by hand."""
+
+import warnings
+from functools import partial
+
+import lightning.pytorch as pl
+import numpy as np
+import pytest
+import torch
+from federations import silent_trainer
+from ranks import run_ranks
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, TensorDataset
+
+import lightning_fed as fed
+from lightning_fed.data import ClientLoaders, FederatedDataset
+
+SIZES = np.array([2, 3, 5])
+GRADIENTS = np.array([1.0, -2.0, 4.0])
+RATES = 0.1 * np.arange(100)  # a warm-up from 0
+
+
+def loader(batch_size=1):
+    dataset = TensorDataset(torch.tensor(np.repeat(GRADIENTS, SIZES)))
+    return DataLoader(FederatedDataset(dataset, np.split(np.arange(10), SIZES.cumsum()[:-1])), batch_size)
+
+
+def warm_up(optimizer):
+    return lr_scheduler.LambdaLR(optimizer, lambda step: step)
+
+
+class Slope(pl.LightningModule):
+    """Each client's gradient is a constant."""
+
+    def __init__(self, schedule=warm_up, momentum=0.0):
+        super().__init__()
+        self.w = torch.nn.Parameter(torch.zeros(1, dtype=torch.float64))
+        self.schedule, self.momentum = schedule, momentum
+
+    def training_step(self, batch, batch_idx):
+        return (self.w * batch[0]).mean()
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.1, self.momentum)
+        if self.schedule is None:
+            return optimizer
+        self.planned = self.trainer.estimated_stepping_batches
+        return [optimizer], [{"scheduler": self.schedule(optimizer), "interval": "step"}]
+
+
+class Manual(Slope):
+    def setup(self, stage):
+        self.automatic_optimization = False
+
+    def training_step(self, batch, batch_idx):
+        self.optimizers().zero_grad()
+        self.manual_backward(super().training_step(batch, batch_idx))
+        self.optimizers().step()
+        self.lr_schedulers().step()
+
+
+class ByHand(Slope):
+    def optimizer_step(self, epoch, batch_idx, optimizer, optimizer_closure):
+        optimizer.param_groups[0]["lr"] = float(RATES[self.global_step])
+        optimizer.step(closure=optimizer_closure)
+
+
+def fit(strategy, module=None, batch_size=1, ckpt_path=None, **settings):
+    trainer = silent_trainer(strategy, **{"max_epochs": 2, **settings})
+    trainer.fit(module or Slope(), loader(batch_size), ckpt_path=ckpt_path)
+    return trainer
+
+
+def weight(trainer):
+    return trainer.lightning_module.w.item()
+
+
+def sums(rates):
+    return np.array([rates[:size].sum() for size in SIZES])
+
+
+@pytest.mark.parametrize(("module", "clients_per_step"), [(Slope, 1), (Slope, 3), (Manual, 1)])
+@pytest.mark.parametrize(
+    ("schedule_by", "positions"),
+    [("trainer_steps", [*range(10)]), ("client_steps", [0, 3, 6, 8, 9, 10, 13, 16, 18, 19])],
+)
+def test_unequal_clients_share_the_rate_of_each_step(module, clients_per_step, schedule_by, positions):
+    strategy = fed.FedAvgStrategy(num_clients=3, schedule_by=schedule_by, clients_per_step=clients_per_step)
+    trainer = fit(strategy, module())
+    rates = RATES[positions]
+    assert weight(trainer) == pytest.approx(-SIZES / 10 @ (GRADIENTS * (sums(rates) + sums(rates[5:]))))
+    assert type(trainer) is pl.Trainer
+
+
+@pytest.mark.parametrize("strategy", [fed.ScaffoldStrategy, fed.ScaffoldMStrategy, fed.FedMoSWAStrategy])
+@pytest.mark.parametrize(
+    ("module", "settings"),
+    [(Slope, {}), (Manual, {}), (partial(ByHand, None), {}), (Slope, {"max_steps": 8})],
+)
+def test_control_variates_equal_the_gradients(strategy, module, settings):
+    trainer = fit(strategy(num_clients=3), module(), **settings)
+    assert trainer.strategy.c_i.flatten().tolist() == pytest.approx(GRADIENTS)
+
+
+def test_fedcm_and_fednova_divide_by_the_sum_of_rates():
+    p, total = SIZES / 10, sums(RATES)
+    fedcm = fit(fed.FedCMStrategy(num_clients=3, beta=1.0), max_epochs=1).strategy
+    assert fedcm.m.item() == pytest.approx(p @ (GRADIENTS * total) / (p @ total))
+    fednova = fit(fed.FedAvgStrategy(num_clients=3, weighting=fed.FedNova()), max_epochs=1)
+    assert weight(fednova) == pytest.approx(-(p @ total) * (p @ GRADIENTS))
+
+
+def saving(folder, step):
+    callback = pl.callbacks.ModelCheckpoint(folder, "{step}", every_n_train_steps=step, save_top_k=-1)
+    return {"enable_checkpointing": True, "callbacks": [callback]}
+
+
+@pytest.mark.parametrize("schedule_by", ["trainer_steps", "client_steps"])
+def test_resuming_within_a_round_is_exact(tmp_path, schedule_by):
+    strategy = partial(fed.ScaffoldStrategy, num_clients=3, schedule_by=schedule_by)
+    whole = fit(strategy(), **saving(tmp_path, 3))
+    assert weight(fit(strategy(), ckpt_path=tmp_path / "step=3.ckpt")) == weight(whole)
+
+
+def scaffold_m_weights(devices):
+    return [
+        weight(fit(fed.ScaffoldMStrategy(num_clients=3, schedule_by=schedule_by), module(), devices=devices))
+        for module in (Slope, Manual)
+        for schedule_by in ("trainer_steps", "client_steps")
+    ]
+
+
+@pytest.mark.integration
+def test_a_rank_that_finishes_early_follows_the_schedule():
+    first, second = run_ranks(2, scaffold_m_weights, 2)
+    assert first == second == pytest.approx(scaffold_m_weights(1))
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        partial(fed.FedAvgStrategy, cohort_size=1),
+        partial(fed.FedAvgStrategy, cohort_size=1, rounds_per_epoch=2),
+        partial(fed.MoDeSTStrategy, sample_size=2),
+        fed.FedAsyncStrategy,
+        fed.FedCompassStrategy,
+    ],
+)
+def test_the_estimate_is_exact_with_sampled_cohorts_and_has_no_side_effects(strategy):
+    def run(schedule):
+        clock = fed.VirtualClock(fed.LogNormal(median=0.1, sigma=0.5))
+        return fit(strategy(num_clients=3, clock=clock), Slope(schedule), max_epochs=4, accumulate_grad_batches=2)
+
+    asked, silent = run(partial(lr_scheduler.ExponentialLR, gamma=1.0)), run(None)
+    assert asked.lightning_module.planned == asked.global_step
+    assert weight(asked) == weight(silent)
+    assert asked.strategy.clock.state() == silent.strategy.clock.state()
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        lambda steps, optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, steps),
+        lambda steps, optimizer: lr_scheduler.CosineAnnealingLR(optimizer, steps),
+        lambda steps, optimizer: lr_scheduler.LambdaLR(optimizer, lambda step, end=steps: max(0, 1 - step / end)),
+    ],
+)
+def test_only_a_schedule_of_the_wrong_length_warns(schedule):
+    with pytest.warns(UserWarning, match="estimated_stepping_batches.*schedule_by='client_steps'"):
+        fit(fed.FedAvgStrategy(num_clients=3), Slope(partial(schedule, 20)))
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", ".*estimated_stepping_batches")
+        for schedule_by, steps in (("trainer_steps", 10), ("client_steps", 20)):
+            trainer = fit(fed.FedAvgStrategy(num_clients=3, schedule_by=schedule_by), Slope(partial(schedule, steps)))
+            assert trainer.optimizers[0].param_groups[0]["lr"] < 0.01
+
+
+def test_the_estimate_is_an_upper_bound_if_cohorts_depend_on_training():
+    with pytest.warns(UserWarning, match="upper bound"):
+        trainer = fit(fed.FedAvgStrategy(num_clients=3, participation=fed.PowerOfChoice(1, 2)))
+    assert 4 <= trainer.global_step <= trainer.lightning_module.planned == 10
+
+
+def test_one_loader_per_client_follows_the_same_schedule():
+    own = [DataLoader(TensorDataset(torch.tensor(np.full(size, g)))) for size, g in zip(SIZES, GRADIENTS)]
+    strategy = partial(fed.ScaffoldStrategy, num_clients=3, cohort_size=2, schedule_by="client_steps")
+    trainer = silent_trainer(strategy(), max_epochs=2)
+    trainer.fit(module := Slope(), ClientLoaders(own))
+    assert module.planned == trainer.global_step
+    assert weight(trainer) == weight(fit(strategy()))
+
+
+def test_short_last_minibatches_do_not_overrun_one_cycle():
+    module = Slope(partial(lr_scheduler.OneCycleLR, max_lr=0.1, total_steps=2 * len(loader(2))))
+    trainer = fit(fed.FedAvgStrategy(num_clients=3, schedule_by="client_steps"), module, batch_size=2)
+    assert trainer.optimizers[0].param_groups[0]["lr"] == pytest.approx(0.1 / 25 / 1e4)
+
+
+def test_privacy_needs_rounds_of_a_fixed_length():
+    privacy = fed.UserLevelPrivacy(1.0, noise_multiplier=1.0, delta=1e-5)
+    with pytest.raises(ValueError, match="Set local_steps"):
+        fit(fed.FedAvgStrategy(num_clients=3, weighting="uniform", privacy=privacy))
