@@ -148,6 +148,7 @@ CATALOGUE: Catalogue = {
             "local_steps": optional(COUNT),
             "rounds_per_epoch": (*COUNT, "all"),
             "optimizer_state": CHOICE,
+            "schedule_by": CHOICE,
             "float_buffers": CHOICE,
             "evaluate": CHOICE,
             "ranks_per_client": COUNT,
