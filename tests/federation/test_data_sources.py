@@ -141,6 +141,46 @@ def test_samplers_respect_a_partition():
             assert sorted(n % 100 for n in seen) == [n for n in SHARDS[client] if n < kept]
 
 
+def test_a_sampler_may_draw_other_samples_in_later_passes():
+    class Curriculum:
+        epoch = 0
+
+        def set_epoch(self, epoch):
+            self.epoch = epoch
+
+        def __len__(self):
+            return 9
+
+        def __iter__(self):
+            return iter(range(9) if self.epoch < 2 else range(9, 18))
+
+    seen = numbers(fit(fedavg(), DataLoader(table(18), 2, sampler=Curriculum()), max_epochs=3))
+    assert sorted(n for own in seen.values() for n in own[6:]) == list(range(9, 18))
+
+
+def test_resuming_a_reloaded_stream_that_grows(tmp_path):
+    class Growing(pl.LightningDataModule):
+        def train_dataloader(self):
+            return stream(6 + 6 * self.trainer.current_epoch)
+
+    run = partial(fit, reload_dataloaders_every_n_epochs=1)
+    whole = run(fedavg(), Growing(), save=tmp_path)
+    run(fedavg(), Growing(), max_epochs=1).save_checkpoint(tmp_path / "end.ckpt")
+    assert numbers(whole)[0] == [0, 1, 0, 1, 6, 7]
+    for name in ("step=1", "step=2", "end"):
+        assert weights(run(fedavg(), Growing(), resume=tmp_path / f"{name}.ckpt")) == weights(whole), name
+
+
+def test_accumulation_and_vectorized_clients_on_unequal_loaders():
+    datasets, results = [samples(size, seed=size) for size in (6, 8, 11)], []
+    for clients, wave in ((datasets, 1), (datasets.__getitem__, 1), (datasets.__getitem__, 3)):
+        torch.manual_seed(0)
+        trainer = silent_trainer(fedavg(clients_per_step=wave, rounds_per_epoch=2), accumulate_grad_batches=2)
+        trainer.fit(module := Net(norm=False), ClientLoaders(clients, batch_size=4))
+        results.append(torch.nn.utils.parameters_to_vector(module.parameters()))
+    assert torch.equal(results[0], results[1]) and torch.allclose(results[0], results[2], atol=1e-6)
+
+
 def test_a_subclass_that_ignores_the_partition_is_rejected():
     class Direct(DataLoader):
         def __iter__(self):

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, DistributedSampler, SequentialSampler
 
-from lightning_fed._lightning import isolate_rng
+from lightning_fed._lightning import isolate_rng, rank_zero_warn
 from lightning_fed.data.client_loaders import ClientLoaders, minibatches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import iterates_like_torch
@@ -69,12 +69,20 @@ def divide_minibatches(loader: Any, federation: Federation) -> Any:
     A loader stays whole if it shards itself, has a random order, or has fewer minibatches than there are ranks.
     """
     ranks = federation.ranks
-    if ranks.world_size == 1 or ranks.is_elastic or federation.policy.evaluate != "consensus":
+    if ranks.world_size == 1 or ranks.is_elastic:
         return loader
     if isinstance(loader, (Iterator, Strided, HostedLoaders)):  # a CombinedLoader keeps divided members
         return loader
+    needs_whole = federation.policy.evaluate != "consensus"
     with isolate_rng(include_cuda=False):
-        seed_generators(ranks.global_rank, CPU)
+        seed_generators(0 if needs_whole else ranks.global_rank, CPU)
         first = [digest(batch) for batch in islice(minibatches(independent(loader)), ranks.world_size)]
-    is_common = all(theirs == first for theirs in ranks.gather_plain(first)) and len(first) == ranks.world_size
-    return Strided(loader, ranks.global_rank, ranks.world_size) if is_common else loader
+    is_common = all(theirs == first for theirs in ranks.gather_plain(first))
+    if needs_whole and not is_common:
+        rank_zero_warn(
+            f"evaluate={federation.policy.evaluate!r} needs all evaluation data on every rank, but the loader differs "
+            "between ranks, so each model is evaluated on a part. Remove its sharding by rank, or use ClientLoaders."
+        )
+    if needs_whole or not is_common or len(first) < ranks.world_size:
+        return loader
+    return Strided(loader, ranks.global_rank, ranks.world_size)

@@ -113,7 +113,10 @@ class SourceSetup:
             self.positions = resumed.positions
             interval = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
             begins_epoch = (federation.round, federation.joint_index) == (federation.epoch_start, 0)
-            if not (interval and begins_epoch and trainer.current_epoch % interval == 0):
+            if interval and begins_epoch and trainer.current_epoch % interval == 0:
+                for name in ("minibatches per client", "rounds an epoch"):  # a reloaded loader may have another length
+                    resumed.header["settings"].pop(name, None)
+            else:
                 self.saved = resumed.header["sources"]
         elif federation.sources is not None and (federation.round or federation.joint_index):
             self.positions = federation.sources.positions(federation.round, federation.joint_index)

@@ -115,7 +115,10 @@ def replaced(loader: DataLoader[Any], **attributes: Any) -> DataLoader[Any]:
 
 def copy_sampler(sampler: Any, dataset: Any) -> Any:
     """A copy of a sampler that shares only the dataset with it."""
-    return copy.deepcopy(sampler, {id(dataset): dataset})
+    try:
+        return copy.deepcopy(sampler, {id(dataset): dataset})
+    except (TypeError, RuntimeError):  # it holds an open file, a running generator or a computed tensor
+        return copy.copy(sampler)
 
 
 def independent(loader: Any) -> Any:

@@ -10,7 +10,7 @@ from lightning_fed._lightning import rank_zero_info, rank_zero_warn
 from lightning_fed.federation.plan.sources.feed import Feed
 from lightning_fed.federation.plan.sources.loaders import length_of, samples_of
 
-MIN_COUNTED, MAX_COUNTED = 256, 50_000  # minibatches after which a stream may, and does, count as endless
+MIN_COUNTED, MAX_COUNTED = 1_000, 50_000  # minibatches after which a stream may, and does, count as endless
 ENDLESS = 1 << 30  # minibatches per pass of a client whose stream has no known end
 
 
@@ -53,6 +53,8 @@ def measure(feed: Feed, horizon: Horizon, budget: int) -> Size:
     """
     source, clients, replicas = feed.source, len(feed.clients), feed.work.ranks_per_client
     length, counted = length_of(source.loader), None
+    if length is not None and length >= ENDLESS:  # such as sys.maxsize
+        length = None
     if length is None and source.first_digest() is None:
         length = 0
     if length is None and horizon.needs_length:

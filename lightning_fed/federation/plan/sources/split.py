@@ -15,6 +15,7 @@ from lightning_fed._lightning import rank_zero_info, sized_len
 from lightning_fed.federation.plan.loader import client_shards, iterates_like_torch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation, seed_generators
 from lightning_fed.federation.plan.sources.loaders import copy_sampler, is_map_style, replaced
+from lightning_fed.federation.plan.sources.sizes import ENDLESS
 from lightning_fed.federation.plan.sources.state import digest
 
 MAX_EMPTY_DRAWS = 100
@@ -42,7 +43,7 @@ class ShardSampler:
         drawn: list[Any] = []
         failures = 0
         while len(drawn) < self.length:
-            found = within(draw(self.unrestricted, self.limit), self.shard)
+            found = within(draw(self.unrestricted, finite_length(self.unrestricted) or self.limit), self.shard)
             drawn += found
             failures = 0 if found else failures + 1
             if failures == MAX_EMPTY_DRAWS:
@@ -51,6 +52,12 @@ class ShardSampler:
                     "partition, or give each client a sampler with ClientLoaders."
                 )
         yield from drawn[: self.length]
+
+
+def finite_length(sampler: Any) -> int | None:
+    """The declared length, unless it stands for an endless sampler."""
+    length = sized_len(sampler)
+    return length if length is not None and length < ENDLESS else None
 
 
 def draw(sampler: Any, limit: int) -> list[Any]:
@@ -84,7 +91,7 @@ def can_split(loader: Any) -> bool:
         return False
     sampler = index_sampler(loader)
     shards_itself = any(hasattr(sampler, name) for name in ("num_replicas", "world_size", "rank"))
-    if sampler is loader.batch_sampler or shards_itself or not (length := sized_len(sampler)):
+    if sampler is loader.batch_sampler or shards_itself or not (length := finite_length(sampler)):
         return False
     drawn = draw(copy_sampler(sampler, loader.dataset), length)
     return all(isinstance(index, int) and 0 <= index < size for index in drawn)
@@ -101,11 +108,14 @@ class SplitLoader:
     def __init__(self, loader: DataLoader[Any], num_clients: int, seed: int) -> None:
         self.whole, self.sampler = loader, index_sampler(loader)
         size = len(loader.dataset)  # type: ignore[arg-type]
-        self.limit = sized_len(self.sampler) or size
+        self.limit = finite_length(self.sampler) or size
         probe = copy_sampler(self.sampler, loader.dataset)
         before = digest(probe)
         seed_generators(derive_seed(Stream.SPLIT, seed, 0), torch.device("cpu"))
-        drawn, again = draw(probe, self.limit), draw(probe, self.limit)
+        drawn = draw(probe, self.limit)
+        if hasattr(probe, "set_epoch"):
+            probe.set_epoch(1)
+        again = draw(probe, self.limit)
         self.has_memory = digest(probe) != before
         if is_partitioned(loader):
             self.shards = client_shards(loader.dataset, num_clients, seed)
@@ -117,6 +127,7 @@ class SplitLoader:
             order = permutation(size, Stream.SPLIT, seed).numpy()
             order = order[np.argsort(~np.isin(order, drawn), kind="stable")]  # it may draw from a subset only
             self.shards = [np.sort(order[client::num_clients]) for client in range(num_clients)]
+        self.owned = self.shards  # a later pass may draw samples that these two left out
         draws_indices = all(isinstance(index, int) for index in drawn)
         if draws_indices and sorted(drawn) == sorted(again):
             support = np.unique(drawn)
@@ -141,7 +152,7 @@ class SplitLoader:
         """The loader of one client, with its share of the workers."""
         loader, clients = self.whole, len(self.shards)
         sampler = copy_sampler(self.sampler, loader.dataset) if self.has_memory else self.sampler
-        own = ShardSampler(sampler, self.shards[client], self.lengths[client], self.limit, client)
+        own = ShardSampler(sampler, self.owned[client], self.lengths[client], self.limit, client)
         parts: dict[str, Any] = {"batch_sampler" if self.sampler is loader.batch_sampler else "sampler": own}
         if type(loader.batch_sampler) is BatchSampler:
             parts["batch_sampler"] = BatchSampler(own, loader.batch_sampler.batch_size, loader.batch_sampler.drop_last)

@@ -99,10 +99,10 @@ def saved_state(loader: Any) -> Any:
     """A copy of the loader's state; None if it has none, or if a checkpoint could not load it safely."""
     if (owner := state_owner(loader)) is None:
         return None
-    state, file = owner.state_dict(), BytesIO()
+    file = BytesIO()
     try:
-        torch.save(state, file)
+        torch.save(owner.state_dict(), file)
         file.seek(0)
         return torch.load(file, weights_only=True)
-    except Exception:  # pickling raises many types; the position is then restored by replay
+    except Exception:  # from pickling, or from a loader that has failed; the position is then restored by replay
         return None
