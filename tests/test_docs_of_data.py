@@ -51,6 +51,25 @@ def test_a_loader_that_knows_its_clients() -> None:
     assert strategy.round == 1 and [len(shard) for shard in strategy.shards] == [40] * 10
 
 
+def test_one_dataset_or_loader_per_client() -> None:
+    names = run("own", datasets=[samples(10), samples(40)])
+    for name in ("from_datasets", "from_loaders", "from_function"):
+        strategy = FedAvgStrategy(num_clients=2)
+        silent_trainer(strategy, max_epochs=1).fit(Classifier(norm=False), names[name])
+        assert strategy.round == 1 and [len(shard) for shard in strategy.shards] == [10, 40]
+
+
+def test_a_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self) -> Any:
+            return iter(samples(64))
+
+    monkeypatch.chdir(tmp_path)
+    page = PAGE.with_name("loaders.md")
+    names = execute(page, example(page, "stream"), module=Classifier(norm=False), stream=Stream())
+    assert names["trainer"].strategy.round == 4
+
+
 def test_small_groups_come_more_often() -> None:
     train = samples(100)
     sites = ["Ulm"] * 90 + ["Riga"] * 10
