@@ -49,7 +49,7 @@ def average_over_replicas(parameters: list[nn.Parameter], weight: float, group: 
     dist.all_reduce(flat, group=group)
     for parameter, mean in zip(parameters, _unflatten_dense_tensors(flat, parameters)):
         if parameter.grad is not None:
-            parameter.grad = mean.clone()
+            parameter.grad = mean.to(parameter.dtype, copy=True)
 
 
 class LocalStep:
@@ -121,6 +121,7 @@ class LocalStep:
             self._has_begun = True
         self.schedulers.begin_step(self.federation, joint)
         self.settle()
+        self.bank.sync()  # a client that stays bound must round like one that is bound again
         # All steps of the rounds 0, 1, 2, 4, 8, ..., and the first one of every round.
         self.bank.own.begin_step(looks=joint.index == 0 or joint.round & (joint.round - 1) == 0)
         rules, algorithm = self.federation.rules, self.federation.algorithm  # callbacks may have added some
@@ -226,6 +227,11 @@ class LocalStep:
             if not self.backpropagates_plainly:
                 self._finish_backward()
             return loss
+
+        def recompute_at_row() -> None:
+            self.bank.sync()
+            recompute()
+
         parameters = self.bank.parameters
         accumulated = [parameter.grad for parameter in parameters]
         self.bank.training.clear_gradients()
@@ -236,7 +242,8 @@ class LocalStep:
             self.bank.rows.take_over()
         # The rule restores the weights exactly, so graphs that a manual step still holds remain valid.
         with torch.autograd._unsafe_preserve_version_counter(tuple(parameters) if self._manual_replay else ()):
-            rule.after_backward(LocalGradient(clients, row, parameters, recompute))
+            rule.after_backward(LocalGradient(clients, row, parameters, recompute_at_row))
+        self.bank.sync()
         for parameter, earlier in zip(parameters, accumulated):
             if earlier is not None:
                 parameter.grad = earlier if parameter.grad is None else parameter.grad + earlier
@@ -285,7 +292,7 @@ class LocalStep:
                 for parameter, size, has in zip(shared, sizes, found)
             ],
             dim=1,
-        )
+        ).to(y.dtype)
 
         def has_gradient() -> Tensor:
             return torch.cat([torch.full((size,), has, device=g.device) for size, has in zip(sizes, found)])
@@ -302,7 +309,7 @@ class LocalStep:
             g *= scale
         for parameter, view, has in zip(shared, g.split(sizes, dim=1), found):
             if has:
-                parameter.grad = view.view(parameter.shape)
+                parameter.grad = view.view(parameter.shape).to(parameter.dtype)
 
     def _pending_loss_scale(self, optimizer: Optimizer) -> Tensor | None:
         """The loss scale, if gradients still carry it: fused optimizers and gradient exchange unscale later."""
