@@ -101,14 +101,24 @@ def test_numbers_of_numpy_are_numbers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("stage", ["fit", "validate", "test", "predict"])
-def test_asking_for_unsafe_loading_changes_nothing(saved: Path, mark: Path, stage: str) -> None:
+def test_objects_are_unpickled_only_on_request(saved: Path, mark: Path, stage: str) -> None:
     plant(saved, saved, mark, replaced=False)
     trainer = silent_trainer(strategy_of())
     train, val = loaders(clients(4))
     data = (train, val) if stage == "fit" else (val,)
     with pytest.raises(ValueError, match="add_safe_globals"):
-        getattr(trainer, stage)(Classifier(momentum=0.9), *data, ckpt_path=str(saved), weights_only=False)
+        getattr(trainer, stage)(Classifier(momentum=0.9), *data, ckpt_path=str(saved))
     assert not mark.exists()
+    trainer = silent_trainer(strategy_of(), limit_test_batches=0, limit_predict_batches=0)
+    getattr(trainer, stage)(Classifier(momentum=0.9), *data, ckpt_path=str(saved), weights_only=False)
+    assert mark.exists()
+
+
+def test_trust_extends_to_the_client_files(saved: Path, mark: Path) -> None:
+    plant(next(saved.parent.glob("*/clients-*.pt")), saved, mark, replaced=False)
+    trainer = silent_trainer(strategy_of(), max_epochs=2)
+    trainer.fit(Classifier(momentum=0.9), *loaders(clients(4)), ckpt_path=saved, weights_only=False)
+    assert mark.exists() and trainer.strategy.round == 2
 
 
 def test_a_checkpoint_whose_manifest_was_not_forged_is_refused_unread(saved: Path, mark: Path) -> None:
@@ -121,9 +131,7 @@ def test_a_checkpoint_whose_manifest_was_not_forged_is_refused_unread(saved: Pat
 def test_a_checkpoint_that_no_federation_saved_is_not_unpickled_either(tmp_path: Path, mark: Path) -> None:
     torch.save({"state_dict": {}, "more": Bomb(mark)}, tmp_path / "plain.ckpt")
     with pytest.raises(ValueError, match="add_safe_globals"):
-        silent_trainer(strategy_of()).fit(
-            Classifier(), *loaders(clients(4)), ckpt_path=str(tmp_path / "plain.ckpt"), weights_only=False
-        )
+        silent_trainer(strategy_of()).fit(Classifier(), *loaders(clients(4)), ckpt_path=tmp_path / "plain.ckpt")
     assert not mark.exists()
 
 
@@ -158,7 +166,7 @@ def test_plain_hyperparameters_resume(tmp_path: Path, extra: Any) -> None:
 def test_other_hyperparameters_resume_once_their_class_is_allowed(tmp_path: Path) -> None:
     extra = Namespace(name="adam")
     with pytest.raises(
-        ValueError, match=r"object of argparse.Namespace, .*torch.serialization.add_safe_globals\(\[argparse"
+        ValueError, match=r"object of type argparse.Namespace, .*torch.serialization.add_safe_globals\(\[argparse"
     ):
         resumed(tmp_path, extra)
     with torch.serialization.safe_globals([Namespace]):
@@ -256,9 +264,14 @@ def unsafe_call(call: ast.Call) -> list[str]:
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: path.name)
 def test_no_source_file_unpickles(path: Path) -> None:
-    # This override of Lightning's method passes on its caller's `weights_only`.
-    forwarded = ["super().load_from_checkpoint"] if path.name == "diffusion_module.py" else []
-    assert unsafe_parts(path.read_text()) == forwarded
+    # These calls pass on the user's `weights_only`.
+    forwarded = {
+        "diffusion_module.py": ["super().load_from_checkpoint"],
+        "durable_files.py": ["DurableCheckpointIO().load_checkpoint", "super().load_checkpoint"],
+        "hooks.py": ["super().load_checkpoint"],
+        "resuming.py": ["io.load_checkpoint"],
+    }
+    assert sorted(unsafe_parts(path.read_text())) == forwarded.get(path.name, [])
 
 
 @pytest.mark.parametrize(

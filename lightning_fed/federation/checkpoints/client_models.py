@@ -14,6 +14,7 @@ from lightning_fed.compat.storage import federation_migrations, upgrade_checkpoi
 from lightning_fed.federation.checkpoints.durable_files import followed, path_of, read_mapped
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
 from lightning_fed.federation.checkpoints.manifest import examine
+from lightning_fed.federation.checkpoints.references import resolved
 from lightning_fed.federation.checkpoints.saving import KEY, block_name
 from lightning_fed.federation.clients.stacked_states import parts_of
 
@@ -57,11 +58,18 @@ class ClientModels(Mapping[int, SavedModel]):
         if federation_migrations(self._header, path):
             load = migrated_files(content, path, load, module).__getitem__
         blocks = {start: load(block_name(start, stop)) for start, stop in self._header["blocks"]}
+        blocks = resolved(blocks, self._consensus)
         self._clients = {
             client: (block, start, slot)
             for start, block in blocks.items()
             for slot, client in enumerate(block["present"])
         }
+        if not self._clients:
+            raise ValueError(
+                f"{str(path)!r} has no client models: it was saved between rounds, and all clients start the next one "
+                "from the global model. Load that with load_from_checkpoint, or train with evaluate='both' to keep "
+                "the client models."
+            )
         self._own = {
             client: (state["own"], row)
             for block in blocks.values()
@@ -110,9 +118,10 @@ def client_models(checkpoint: str | Path, *, module: nn.Module | None = None) ->
         module: needed only for a format 1 checkpoint of a module with frozen or tied parameters or custom buffers.
 
     Returns:
-        A mapping from client index to state dict. Server strategies omit idle clients unless ``evaluate="clients"``.
+        A mapping from client index to state dict. With ``evaluate="consensus"``, server strategies save only the
+        clients of an unfinished round.
 
     Raises:
-        ValueError: if the checkpoint was not saved by a federation, or is damaged.
+        ValueError: if the checkpoint has no client models, or is damaged.
     """
     return ClientModels(checkpoint, module=module)

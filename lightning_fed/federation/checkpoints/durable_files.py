@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path, PosixPath
 from typing import IO, Any, NamedTuple
 
@@ -55,13 +55,14 @@ class DurableCheckpointIO(TorchCheckpointIO):
             )
 
     def load_checkpoint(self, path: str | Path, map_location: Any = "cpu", weights_only: bool | None = True) -> Any:
-        """Read a file of plain values, whatever is asked for: nothing in it runs.
+        """Read a file of plain values; only an explicit ``weights_only=False`` unpickles other objects.
 
         Raises:
             ValueError: if it holds other objects, naming one, and the way out.
         """
-        with plain_values(path):
-            return super().load_checkpoint(os.fspath(path), map_location, weights_only=True)  # a URL is a text
+        weights_only = weights_only is not False
+        with plain_values(path) if weights_only else nullcontext():
+            return super().load_checkpoint(os.fspath(path), map_location, weights_only=weights_only)  # a URL is a text
 
     def remove_checkpoint(self, path: str | Path) -> None:
         """Delete a file."""
@@ -90,14 +91,14 @@ def followed(path: Path) -> Path:
     return path.resolve() if path.is_symlink() else path
 
 
-def read_mapped(path: Path) -> dict[str, Any]:
+def read_mapped(path: Path, *, weights_only: bool = True) -> dict[str, Any]:
     """A file of plain values. On a local disk its tensors stay there, and only the parts that are used are read.
 
     Raises:
         ValueError: if it holds other objects, or is damaged.
     """
-    if isinstance(path, UrlPath):
-        return DurableCheckpointIO().load_checkpoint(path, "cpu", weights_only=True)
+    if isinstance(path, UrlPath) or not weights_only:
+        return DurableCheckpointIO().load_checkpoint(path, "cpu", weights_only=weights_only)
     with plain_values(path):
         return torch.load(path, map_location="cpu", weights_only=True, mmap=True)
 

@@ -35,8 +35,9 @@ def plain_values(path: str | os.PathLike[str]) -> Iterator[None]:
         name = found[1] or found[2] if found else "a class"
         raise ValueError(
             f"The file {os.fspath(path)!r} contains an object of type {name}, and loading it could run code. If you "
-            f"trust the file, call torch.serialization.add_safe_globals([{name}]) first. To avoid this, pass only "
-            "numbers, strings and lists to save_hyperparameters."
+            f"trust the file, call torch.serialization.add_safe_globals([{name}]) first, or pass weights_only=False "
+            "beside the Trainer's ckpt_path. To avoid this, pass only numbers, strings and lists to "
+            "save_hyperparameters."
         ) from None
     except Exception as error:  # damaged bytes lead torch to errors of all kinds, also to places before the file
         if isinstance(error, OSError) and error.errno != EINVAL:

@@ -29,6 +29,7 @@ from lightning_fed.federation.checkpoints.manifest import (
     find_newest_complete,
     has_manifest,
 )
+from lightning_fed.federation.checkpoints.references import resolved
 from lightning_fed.federation.checkpoints.saving import KEY, block_name, norm_layers
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.clients.applied_rates import AppliedRates
@@ -130,6 +131,8 @@ class FederationCheckpoint:
         logged: what ranks had logged in the epoch, as far as it falls to this one.
         positions: of this rank's data sources, by their first client.
         migrated: the files of a checkpoint of an earlier format, by name, in the current format.
+        referenced: the stored weights, to which the client files may refer.
+        weights_only: False if the user has allowed unpickling arbitrary objects.
     """
 
     header: dict[str, Any]
@@ -140,6 +143,8 @@ class FederationCheckpoint:
     logged: list[dict[str, Any]] = field(default_factory=list)
     migrated: dict[str, dict[str, Any]] = field(default_factory=dict)
     positions: dict[int, dict[str, Any]] = field(default_factory=dict)
+    referenced: dict[str, Tensor] = field(default_factory=dict)
+    weights_only: bool = True
 
     @classmethod
     def read(
@@ -180,8 +185,10 @@ class FederationCheckpoint:
         return None
 
     @refusing_by_name
-    def migrate(self, checkpoint: dict[str, Any], strategy: Strategy) -> None:
-        """Bring the header and the client files to the current format, if they have an earlier one."""
+    def open_files(self, checkpoint: dict[str, Any], strategy: Strategy, weights_only: bool) -> None:
+        """Prepare to read the client files, before hooks can edit the checkpoint; migrates an earlier format."""
+        self.weights_only = weights_only
+        self.referenced = self.weights or copied(dict(checkpoint["state_dict"]))
         if not federation_migrations(self.header, self.path):
             return
         directory, io = self.directory, strategy.checkpoint_io
@@ -191,7 +198,7 @@ class FederationCheckpoint:
         def load(name: str) -> dict[str, Any]:
             if directory is None or has_manifest(directory):
                 return self._load(name)
-            return io.load_checkpoint(directory / name, map_location=torch.device("cpu"), weights_only=True)
+            return io.load_checkpoint(directory / name, map_location=torch.device("cpu"), weights_only=weights_only)
 
         self.migrated = migrated_files(checkpoint, self.path, load, strategy.lightning_module, strategy)
 
@@ -362,7 +369,11 @@ class FederationCheckpoint:
         """What is kept of it must be copied: the run goes on to delete the file."""
         if self.migrated:
             return self.migrated[name]
-        return self.header["files"][name] if self.directory is None else read_mapped(self.directory / name)
+        if self.directory is None:
+            content = self.header["files"][name]
+        else:
+            content = read_mapped(self.directory / name, weights_only=self.weights_only)
+        return dict(resolved(content, self.referenced))
 
 
 def copy_rows(saved: Tensor, matrix: Tensor, rows: Mapping[int, int]) -> None:

@@ -40,6 +40,7 @@ from lightning_fed.federation.checkpoints.manifest import (
     remove_unused,
 )
 from lightning_fed.federation.checkpoints.protection import protect
+from lightning_fed.federation.checkpoints.references import with_references
 from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.stacked_states import stacked
 from lightning_fed.federation.exchange.ranks import Ranks
@@ -89,7 +90,7 @@ def write_checkpoint(
     with failing_together(ranks, path, directory):
         if ranks.is_global_zero:
             begin_change(directory, replaced)
-        for name, content in contents_of(federation, running).items():
+        for name, content in contents_of(federation, running, checkpoint.get("state_dict", {})).items():
             file = StagedFile(content, directory / name)
             file.commit()
             digests[name] = file.digest
@@ -138,7 +139,7 @@ def write_by_plugin(
     """Give a plugin of the user's one file with all clients; arguments as of :func:`write_checkpoint`."""
     ranks = federation.ranks
     with failing_together(ranks, path):
-        contents = contents_of(federation, running)
+        contents = contents_of(federation, running, checkpoint.get("state_dict", {}))
     checkpoint[KEY]["files"] = ranks.gather_files(contents)
     with failing_together(ranks, path):
         if ranks.is_global_zero:
@@ -222,27 +223,41 @@ def further_names(module: nn.Module) -> dict[str, str]:
     return {name: known for name, tensor in named if (known := first.setdefault(id(tensor), name)) != name}
 
 
-def contents_of(federation: Federation, running: Any) -> dict[str, dict[str, Any]]:
-    """What this rank writes, by the names of the files."""
+def contents_of(federation: Federation, running: Any, weights: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """What this rank writes, by the names of the files; ``weights`` is the ``state_dict`` of the ordinary file."""
     bank, ranks, contents = federation.bank, federation.ranks, {}
     own_state = federation.state.of_clients()
     if federation.layout.replica_of_rank(ranks.global_rank) == 0:
         clients, sources = federation.exchange.clients, federation.sources
         kept = sorted({*clients, *bank.present})
         contents[block_name(clients.start, clients.stop)] = {
-            "present": list(bank.present),
-            "rows": bank.rows.snapshot(),
-            "buffers": bank.buffers.snapshot(),
-            "buffers_before": federation.buffers_before.to("cpu", copy=True) if federation.may_undo_steps else None,
+            **models_of(federation),
             "counters": torch.stack([bank.counters_of(client) for client in clients]).cpu(),
             "own": {name: matrix.detach().to("cpu", copy=True) for name, matrix in own_state.items()},
             "clients": stacked({client: bank.state_of(client) for client in kept if bank.has_state(client)}),
             "running": running,
             "positions": {} if sources is None else sources.positions(federation.round, federation.joint_index),
         }
-    if ranks.is_global_zero:
-        contents["algorithm.pt"] = federation.state.of_all()
-    return contents
+    if not ranks.is_global_zero:  # only rank 0 knows which weights are saved
+        return contents
+    contents["algorithm.pt"] = federation.state.of_all()
+    layouts = [[layer.name for layer in layers] for layers in (bank.shared_layers, bank.buffer_layers)]
+    return {name: with_references(content, weights, layouts) for name, content in contents.items()}
+
+
+def models_of(federation: Federation) -> dict[str, Any]:
+    """The models of this rank's clients; none between rounds if the next round overwrites them."""
+    bank, is_in_round = federation.bank, federation.joint_index > 0
+    if not (bank.keeps_rows or is_in_round):
+        rows, buffers = (torch.empty(0, each.width) for each in (bank.rows, bank.buffers))
+        return {"present": [], "rows": rows, "buffers": buffers, "buffers_before": None}
+    may_undo = federation.may_undo_steps and is_in_round
+    return {
+        "present": list(bank.present),
+        "rows": bank.rows.snapshot(),
+        "buffers": bank.buffers.snapshot(),
+        "buffers_before": federation.buffers_before.to("cpu", copy=True) if may_undo else None,
+    }
 
 
 @contextmanager

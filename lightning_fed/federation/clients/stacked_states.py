@@ -22,11 +22,12 @@ MOST_BYTES = 2**26  # of one state, which an optimizer may load to a GPU that ha
 def stacked(states: Mapping[int, Any]) -> list[tuple[list[int], Any]]:
     """States by client, which are nested containers, as groups of clients and what they have together."""
     groups = []
+    copies: dict[int, Tensor] = {}
     for _, alike in groupby(states, key=lambda client: kind_of(states[client])):
         clients = [*alike]
         most = max(1, MOST_BYTES // max(1, bytes_of(states[clients[0]])))
         for some in (clients[start : start + most] for start in range(0, len(clients), most)):
-            groups.append((some, together([states[client] for client in some])))
+            groups.append((some, together([states[client] for client in some], copies)))
     return groups
 
 
@@ -46,14 +47,18 @@ def bytes_of(value: Any) -> int:
     return int(value.nbytes) if is_plain_tensor(value) else sum(map(bytes_of, inner_of(value)))
 
 
-def together(values: Sequence[Any]) -> Any:
-    """One value for several of the same kind."""
+def together(values: Sequence[Any], copies: dict[int, Tensor]) -> Any:
+    """One value for several of the same kind. A tensor that clients share is copied once, into ``copies`` by id."""
     first = values[0]
     if is_plain_tensor(first):
-        return torch.stack([*values]).detach().cpu()
+        if any(value is not first for value in values):
+            return torch.stack([*values]).detach().cpu()
+        if id(first) not in copies:
+            copies[id(first)] = torch.stack([first]).detach().cpu()
+        return copies[id(first)].expand(len(values), *first.shape)
     if type(first) in MAPPINGS:
-        return type(first)((key, together([value[key] for value in values])) for key in first)
-    return type(first)(map(together, zip(*values))) if type(first) in (list, tuple) else first
+        return type(first)((key, together([value[key] for value in values], copies)) for key in first)
+    return type(first)(together(same, copies) for same in zip(*values)) if type(first) in (list, tuple) else first
 
 
 def parts_of(value: Any, rows: Collection[int]) -> list[Any]:

@@ -358,14 +358,15 @@ class FederationHooks(FederationFacts):
     @override
     def load_checkpoint(self, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:
         path, clients = choose_checkpoint(self.federation.ranks, self.checkpoint_io, path_of(checkpoint_path))
-        checkpoint = super().load_checkpoint(str(path), weights_only=True)
+        weights_only = weights_only is not False
+        checkpoint = super().load_checkpoint(str(path), weights_only=weights_only)
         upgrade_checkpoint(checkpoint, path)
         checkpoint.get("callbacks", {}).pop(LEFT_OUT, None)
         assert self.lightning_module is not None
         fitting = self.lightning_module.trainer.state.fn == TrainerFn.FITTING
         self._resume = FederationCheckpoint.read(checkpoint, path, clients, self.checkpoint_io, required=fitting)
         if self._resume is not None and (fitting or self.evaluate != "consensus"):
-            self._resume.migrate(checkpoint, self)
+            self._resume.open_files(checkpoint, self, weights_only)
         if fitting:
             guard(checkpoint)
         return checkpoint
