@@ -226,9 +226,9 @@ class Trial:
         return is_conclusive
 
     def _tolerance(self) -> float:
-        plugin, dtype = self.local_step.precision, self.bank.rows.matrix.dtype
+        plugin, dtypes = self.local_step.precision, {parameter.dtype for parameter in self.bank.parameters}
         is_of_rows = self.local_step.context_is_empty or isinstance(plugin, (DoublePrecision, HalfPrecision))
-        eps = torch.finfo(dtype if is_of_rows else torch.bfloat16).eps
+        eps = max(torch.finfo(dtype if is_of_rows else torch.bfloat16).eps for dtype in dtypes)
         return max(eps, TF32_EPS if self._may_be_tf32() else 0.0) ** 0.5
 
     def _may_be_tf32(self) -> bool:

@@ -208,10 +208,12 @@ class VectorizedStep:
         """Evaluate the same minibatches at the present rows, leaving no other trace."""
         after = self._snapshot()
         before.restore()
+        self.bank.sync()
         self.bank.training.clear_gradients()
         losses = self._evaluate(WaveLogs(self.local_step.logs, is_quiet=True)).loss
         assert losses is not None
         self._backward(losses)
+        self.bank.sync()
         after.restore()
 
     @torch.no_grad()
