@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 import torch
 from data_sources import fit, numbers, stream, table, unequal_streams, weights
+from elastic_ranks import ElasticRanks
 from ranks import run_ranks
 from torch.utils.data import DataLoader
 
@@ -71,7 +72,8 @@ def with_fault_tolerance(strategy):
 
 @pytest.mark.parametrize("strategy", [partial(GossipStrategy, num_clients=3), modest])
 def test_fault_tolerant_clients_keep_their_share_of_a_stream(strategy):
-    first, second = run_ranks(2, with_fault_tolerance, strategy)
+    with ElasticRanks(2, with_fault_tolerance, strategy) as ranks:
+        first, second = ranks.results().values()
     assert len(first | second) >= 2
     for client, seen in (first | second).items():
         assert set(seen) == {n for n in range(19) if n // 2 % 3 == client}

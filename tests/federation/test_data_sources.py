@@ -300,6 +300,12 @@ def test_clients_validate_on_their_own_loaders():
     assert [metrics[f"total{end}"] for end in ("", "/clients_min", "/clients_max")] == [171, 6, 126]
 
 
+def test_validation_data_that_a_monitor_requests_early_is_not_trained_on():
+    trainer = silent_trainer(fedavg(), check_val_every_n_epoch=2, callbacks=[SharpnessMonitor(data="val")])
+    trainer.fit(Classifier(norm=False), DataLoader(samples(12), 4), DataLoader(samples(30), 4))
+    assert trainer.strategy.sampler.sizes == [4, 4, 4] and "val/loss" in trainer.callback_metrics
+
+
 def test_given_sizes_weight_endless_streams():
     with pytest.warns(UserWarning, match="count as equally large"):
         fit(by_steps(), ClientLoaders([stream(None)] * 3))

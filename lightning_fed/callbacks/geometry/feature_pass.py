@@ -104,7 +104,11 @@ def validation_loader(trainer: Trainer) -> Any:
     """The first of the fit's validation loaders."""
     loop = trainer.fit_loop.epoch_loop.val_loop
     if loop._data_source.is_defined():
-        loop.setup_data()  # Lightning has not called it yet if validation is due in a later epoch only
+        stage, trainer.validating = trainer.state.stage, True  # the strategy tells loaders apart by the stage
+        try:
+            loop.setup_data()  # Lightning has not called it yet if validation is due in a later epoch only
+        finally:
+            trainer.state.stage = stage
     loaders = [] if loop._combined_loader is None else loop._combined_loader.flattened
     if not loaders:
         raise ValueError("data='val' needs a validation loader, but there is none: pass one to `fit`, or data='train'.")
