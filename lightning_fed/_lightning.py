@@ -67,6 +67,7 @@ if TYPE_CHECKING or PACKAGE == UNIFIED:
     )
     from lightning.pytorch.core.optimizer import LightningOptimizer, _MockOptimizer
     from lightning.pytorch.loggers import TensorBoardLogger, WandbLogger
+    from lightning.pytorch.loggers.logger import DummyLogger
     from lightning.pytorch.loops.fit_loop import _FitLoop
     from lightning.pytorch.loops.optimization.automatic import Closure, ClosureResult
     from lightning.pytorch.loops.progress import _ProcessedTracker
@@ -85,10 +86,13 @@ if TYPE_CHECKING or PACKAGE == UNIFIED:
     from lightning.pytorch.strategies.strategy import _ForwardRedirection
     from lightning.pytorch.trainer.connectors.logger_connector.logger_connector import _LoggerConnector
     from lightning.pytorch.trainer.states import TrainerFn
+    from lightning.pytorch.tuner import Tuner
+    from lightning.pytorch.tuner.lr_finder import _determine_lr_attr_name
     from lightning.pytorch.utilities.combined_loader import CombinedLoader
     from lightning.pytorch.utilities.data import extract_batch_size
-    from lightning.pytorch.utilities.exceptions import MisconfigurationException, _augment_message
+    from lightning.pytorch.utilities.exceptions import MisconfigurationException, _augment_message, _TunerExitException
     from lightning.pytorch.utilities.model_helpers import is_overridden
+    from lightning.pytorch.utilities.parsing import lightning_setattr
     from lightning.pytorch.utilities.rank_zero import (
         WarningCache,
         rank_zero_deprecation,
@@ -154,6 +158,7 @@ else:
     )
     from pytorch_lightning.core.optimizer import LightningOptimizer, _MockOptimizer
     from pytorch_lightning.loggers import TensorBoardLogger, WandbLogger
+    from pytorch_lightning.loggers.logger import DummyLogger
     from pytorch_lightning.loops.fit_loop import _FitLoop
     from pytorch_lightning.loops.optimization.automatic import Closure, ClosureResult
     from pytorch_lightning.loops.progress import _ProcessedTracker
@@ -172,10 +177,13 @@ else:
     from pytorch_lightning.strategies.strategy import _ForwardRedirection
     from pytorch_lightning.trainer.connectors.logger_connector.logger_connector import _LoggerConnector
     from pytorch_lightning.trainer.states import TrainerFn
+    from pytorch_lightning.tuner import Tuner
+    from pytorch_lightning.tuner.lr_finder import _determine_lr_attr_name
     from pytorch_lightning.utilities.combined_loader import CombinedLoader
     from pytorch_lightning.utilities.data import extract_batch_size
-    from pytorch_lightning.utilities.exceptions import MisconfigurationException, _augment_message
+    from pytorch_lightning.utilities.exceptions import MisconfigurationException, _augment_message, _TunerExitException
     from pytorch_lightning.utilities.model_helpers import is_overridden
+    from pytorch_lightning.utilities.parsing import lightning_setattr
     from pytorch_lightning.utilities.rank_zero import (
         WarningCache,
         rank_zero_deprecation,

@@ -332,8 +332,32 @@ class Warmup(Net):
         optimizer.step(closure=closure)
 
 
+class ReplayBuffer:
+    def __init__(self) -> None:
+        self.samples: list[Tensor] = []
+        self.ring, self.position = torch.full((64, FEATURES), torch.nan), 0
+
+    def mix(self, x: Tensor) -> Tensor:
+        self.samples.append(x[0].clone())
+        self.ring[self.position % 64] = x[-1]
+        self.position += 1
+        return x + torch.stack(self.samples).mean(dim=0) + self.ring[: self.position].mean(dim=0)
+
+
+class Replaying(Net):
+    """A plain object that holds earlier samples, and a second reference to it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.pools = [ReplayBuffer()]
+        self.mix = self.pools[0].mix
+
+    def training_step(self, batch: Any, batch_idx: int) -> Tensor:
+        return super().training_step([self.mix(batch[0]), batch[1]], batch_idx)
+
+
 MODULES = [
     Net, Teacher, TeacherByData, TeacherByAssignment, TeacherAfterTheBatch, Target, Queue, UnsavedQueue, GrowingBank,
     Remembering, Graph, Gated, Recurrent, RecurrentByName, RecurrentRecord, RecurrentList, Center, Shadow,
-    ShadowInAList, RevIN, Codebook, Normed, Tied, Recomputed, Adapted, Adversaries, Warmup,
+    ShadowInAList, RevIN, Codebook, Normed, Tied, Recomputed, Adapted, Adversaries, Warmup, Replaying,
 ]  # fmt: skip

@@ -46,6 +46,7 @@ from lightning_fed.federation.trainer.ddp_arguments import COMPONENTS, reject_wr
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.hooks import FederationHooks
 from lightning_fed.federation.trainer.initial_model import broadcast_module
+from lightning_fed.federation.trainer.lazy_layers import initialize_lazy_layers
 from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.trainer.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
 from lightning_fed.federation.trainer.settings import (
@@ -263,6 +264,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         self.model = self.precision_plugin.convert_module(self.model)
         self.model_to_device()
         fitting = trainer.state.fn == TrainerFn.FITTING
+        if fitting:
+            initialize_lazy_layers(self.lightning_module, self.exchange.clients[0])
         if self.peers is not None:
             if not (self.peers.has_returned and self._resume):  # which may have found a newer checkpoint
                 self.peers.require_equal_start(self.lightning_module)

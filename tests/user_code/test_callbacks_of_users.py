@@ -202,14 +202,17 @@ class HasAverage(Classifier):
         self.average.update(self.net.parameters())
 
 
+def test_an_average_of_weights_in_a_plain_object_is_per_client() -> None:
+    strategy = FedAvgStrategy(num_clients=4)
+    silent_trainer(strategy).fit(HasAverage(), DataLoader(clients(4), 4))
+    one, other = (strategy.bank.own.state_of(client)["average.shadow"][0] for client in (0, 1))
+    assert not torch.equal(one, other)
+
+
 def test_an_average_of_weights_that_clients_would_share_is_refused() -> None:
     for callback in (Averages(), FollowsGradients()):
         with pytest.raises(ValueError, match=rf"{type(callback).__name__}\.(average|slow) keeps per-weight state"):
             fit(FedAvgStrategy(num_clients=4), callback, clients(4))
-    data = DataLoader(clients(4), 4)
-    with pytest.raises(ValueError, match=r"HasAverage\.average keeps per-weight state"):
-        silent_trainer(FedAvgStrategy(num_clients=4)).fit(HasAverage(), data)
-    silent_trainer(FedAvgStrategy(num_clients=1)).fit(HasAverage(), DataLoader(samples(18), 4))
     compares = Compares()
     fit(FedAvgStrategy(num_clients=4), compares, clients(4))
     assert min(compares.sizes) > 0

@@ -16,7 +16,6 @@ from federations import CLASSES, FEATURES, Classifier, clients, loaders, samples
 from lightning.fabric.utilities.spike import TrainingSpikeException
 from lightning.pytorch import callbacks as installed
 from lightning.pytorch.loggers import Logger
-from lightning.pytorch.tuner import Tuner
 from ranks import run_ranks
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
@@ -312,18 +311,21 @@ def a_frozen_backbone_is_trained_from_its_epoch_on(devices: int) -> None:
 # ----------------------------------------------------------------------------------------------------- they are refused
 
 
-@checks("BatchSizeFinder", "LearningRateFinder", "GradientAccumulationScheduler")
+@checks("BatchSizeFinder", "GradientAccumulationScheduler")
 def what_cannot_work_is_refused_before_the_first_step(devices: int) -> None:
     for callback in (
         installed.BatchSizeFinder(),
-        installed.LearningRateFinder(),
         installed.GradientAccumulationScheduler({1: 2}),
     ):
         with pytest.raises(ValueError, match=type(callback).__name__):
             fit([callback], devices)
-    trainer = silent_trainer(FedAvgStrategy(num_clients=N), devices)
-    with pytest.raises(ValueError, match=r"Tuner\.lr_find"):
-        Tuner(trainer).lr_find(Plain(), *loaders(clients(N)))
+
+
+@checks("LearningRateFinder")
+def the_range_test_precedes_the_fit(devices: int) -> None:
+    finder = installed.LearningRateFinder(num_training_steps=4, update_attr=False, early_stop_threshold=None)
+    fit([finder], devices)
+    assert len(finder.optimal_lr.results["loss"]) == 4
 
 
 # ---------------------------------------------------------------------------------------------------------------- tests

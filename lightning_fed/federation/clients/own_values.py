@@ -19,6 +19,14 @@ from torch.nn.modules.batchnorm import _NormBase
 from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed.federation.clients.helper_objects import (
+    Helper,
+    find_helpers,
+    holds_tensors,
+    is_storable,
+    is_watched,
+    may_hold_tensors,
+)
 from lightning_fed.federation.clients.placement import host_mask, moved, placed
 from lightning_fed.federation.clients.seal import INTEGERS
 from lightning_fed.federation.clients.values import (
@@ -61,6 +69,11 @@ class Place:
     key: str
     is_frozen: bool = False
     is_registered: bool = False
+
+    @property
+    def owner(self) -> str:
+        """The path of the submodule or plain object that has the value."""
+        return self.name.rpartition(".")[0]
 
     def get(self) -> Any:
         value = self.store.get(self.key, ABSENT)
@@ -116,8 +129,9 @@ class OwnValues:
         self._numbers: dict[str, list[float]] = {}  # those of all ranks, when that was found out
         self._is_shown = False  # by the module, now
         # The module as it is before anybody's turn in a joint step:
-        self._spaces = {prefix: part.__dict__ for prefix, part in self._parts.items()}
-        self._compared = [*self._spaces.values(), *(part._modules for part in self._parts.values() if part._modules)]
+        self._helpers: dict[str, Helper] = {}
+        self._awaited: set[str] = set()  # restored attributes of objects that a hook has yet to create
+        self._find_spaces()
         self._before: list[dict[str, Any]] = []  # what they were
         self._tensors: list[Place] = []  # frozen parameters and buffers
         self._marks: list[Any] = []
@@ -136,8 +150,40 @@ class OwnValues:
 
     @property
     def may_change(self) -> bool:
-        """Whether there are tensors in no row, or buffers that may become some, other than in attributes."""
-        return any(True for _ in self._find_tensors())
+        """Whether there are tensors in no row, or places for them, other than in the module's own attributes."""
+        return any(True for _ in self._find_tensors()) or any(map(may_hold_tensors, self._helpers.values()))
+
+    def _find_spaces(self) -> None:
+        """Find the attribute dictionaries to compare. Hooks may have added or replaced plain objects."""
+        spaces = {prefix: part.__dict__ for prefix, part in self._parts.items()}
+        attributes = (
+            (name_in(prefix, key), space[key])
+            for prefix, space in spaces.items()
+            for key in sorted(space.keys() - NOT_OWN)
+        )
+        self._helpers = find_helpers(attributes, skip=self.places)
+        self._spaces = spaces | {path: helper.attributes for path, helper in self._helpers.items()}
+        self._compared = [*self._spaces.values(), *(part._modules for part in self._parts.values() if part._modules)]
+        for name, place in [*self.places.items()]:
+            space = self._spaces.get(place.owner)
+            if place.owner in self._parts or space is place.store:
+                continue
+            if name not in self._awaited:  # all clients start again from the new object
+                for values in (self.places, self._begin, self._of_all, *self._of.values()):
+                    values.pop(name, None)
+            elif space is not None:
+                self._awaited.remove(name)
+                place.store = space
+                self._begin[name] = copied(place.get())
+
+    def _is_state(self, place: Place, old: Any, new: Any, is_assigned: bool) -> bool:
+        """Whether a changed value is per client. In a plain object that holds tensors, growing lists are too."""
+        if place.owner not in self._helpers:
+            return is_state(old, new, is_assigned)
+        root = self._helpers[place.owner].root
+        related = {path: helper.attributes for path, helper in self._helpers.items() if helper.root == root}
+        is_known = any(other.owner in related for other in self.places.values())
+        return (is_known or any(map(holds_tensors, related.values()))) and is_storable(old) and is_storable(new)
 
     def _find_tensors(self) -> Iterator[Place]:
         for prefix, part in self._parts.items():
@@ -191,13 +237,17 @@ class OwnValues:
         """Keep what the module is before anybody's turn."""
         self._is_due = False
         were_clean = self._tensors_are_clean()
-        if self.looks:
+        if not is_unchanged(self._compared, self._before):  # a hook may have added a submodule, such as a probe
+            self._modules = {id(part) for part in self._module.modules()}
+        if self.looks or self._awaited:
+            self._find_spaces()
             self._tensors = [place for place in self._find_tensors() if place.name not in self.places]
             mutable = [
                 Place(name_in(prefix, key), space, key)
                 for prefix, space in self._spaces.items()
                 for key in space.keys() - NOT_OWN
-                if name_in(prefix, key) not in self.places.keys() | self._gathered and is_mutable(space[key])
+                if name_in(prefix, key) not in self.places.keys() | self._gathered
+                and (is_watched if prefix in self._helpers else is_mutable)(space[key])
             ]
             self._copies = {place.name: (place, self._copy(place)) for place in [*self._tensors, *mutable]}
         self._note(were_clean)
@@ -301,7 +351,7 @@ class OwnValues:
                 )
         elif equal(old, new):
             return
-        elif is_state(old, new, is_assigned):
+        elif self._is_state(place, old, new, is_assigned):
             self.places[name], self._begin[name] = place, old
             self._of.setdefault(client, {})[name] = detached(new)
             place.put(old)
@@ -324,7 +374,11 @@ class OwnValues:
 
     def numbers(self) -> dict[str, list[float]]:
         """Of each attribute that is a number: what the clients of this rank have."""
-        own = {name: self._all_of(name) for name, place in self.places.items() if not place.is_frozen}
+        own = {
+            name: self._all_of(name)
+            for name, place in self.places.items()
+            if not place.is_frozen and place.owner in self._parts
+        }
         return {
             name: [*map(number_of, values)] for name, values in own.items() if values and all(map(is_number, values))
         }
@@ -369,7 +423,7 @@ class OwnValues:
             prefix, _, key = name.rpartition(".")
             begin = getattr(type(self._parts.get(prefix)), key, ABSENT) if begin is ABSENT else begin
             own = self._numbers.get(name) or self._all_of(name)
-            if {type(begin), *map(type, own)} == {int}:
+            if prefix in self._parts and {type(begin), *map(type, own)} == {int}:
                 self._of_all[name] = begin + sum(value - begin for value in own)
                 self.places[name].put(self._of_all[name])
 
@@ -405,10 +459,14 @@ class OwnValues:
         """
         if not state:
             return
+        if state.keys() - self.places.keys():
+            self._find_spaces()
         known = {place.name: place for place in self._find_tensors()}
         for name in state.keys() - self.places.keys():
             prefix, _, key = name.rpartition(".")
-            place = known.get(name) or Place(name, self._parts[prefix].__dict__, key)
+            place = known.get(name) or Place(name, self._spaces.get(prefix, {}), key)
+            if prefix not in self._spaces:
+                self._awaited.add(name)
             self.places[name], self._begin[name] = place, copied(place.get())
         self._of[client] = {
             name: placed(from_plain(value, device), on_host.get(name, host_mask(self._begin[name])), device)

@@ -2,7 +2,7 @@
 
 They can be copied, compared, shown for many clients at once, and written to a file that is read without running code.
 What steps add to a list are results, which all clients gather; sets, dictionaries without tensors, objects of other
-classes, functions and modules stay as they are, too.
+classes, functions and modules stay as they are, too. ``helper_objects.py`` covers the attributes of plain objects.
 """
 
 from __future__ import annotations
@@ -167,9 +167,9 @@ def equal(one: Any, other: Any) -> bool:
     if isinstance(one, Tensor):
         if one.shape != other.shape or one.layout != other.layout:
             return False
-        return all(map(torch.equal, strided_parts(one), strided_parts(other.to(one.device))))
+        return all(map(equal_tensors, strided_parts(one), strided_parts(other.to(one.device))))
     if isinstance(one, np.ndarray):
-        return one.dtype == other.dtype and np.array_equal(one, other)
+        return one.dtype == other.dtype and np.array_equal(one, other, equal_nan=one.dtype.kind == "f")
     if isinstance(one, GENERATORS):
         return equal(position_of(one), position_of(other))
     if is_container(one) and is_container(other):
@@ -177,6 +177,11 @@ def equal(one: Any, other: Any) -> bool:
         inner = [*inner_of(one)], [*inner_of(other)]
         return has_same_keys and len(inner[0]) == len(inner[1]) and all(map(equal, *inner))
     return is_kept(one) and bool(one == other)
+
+
+def equal_tensors(one: Tensor, other: Tensor) -> bool:
+    """NaN equals NaN here, because preallocated memory may hold some."""
+    return (one.is_cpu and torch.equal(one, other)) or bool(((one == other) | (one.isnan() & other.isnan())).all())
 
 
 def is_number(value: Any) -> bool:

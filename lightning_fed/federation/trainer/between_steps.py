@@ -21,6 +21,7 @@ from lightning_fed.federation.clients.values import mark
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.steps.hooks_in_use import shows_batches
+from lightning_fed.federation.trainer.probes import probe_tensors
 from lightning_fed.federation.trainer.weights_kept_aside import WeightsKeptAside
 
 FIRST_STEPS = 3  # of an epoch, in which what callbacks keep of one step is compared with that of the next
@@ -107,9 +108,10 @@ class BetweenSteps:
         return [mark(value) for value in (*self._others(), *in_states)]
 
     def _others(self) -> list[Tensor]:
-        """The module's tensors that are in no row."""
-        in_rows = {id(tensor) for rows in self.federation.bank.matrices for tensor in rows.tensors}
-        return [value for value in (*self.module.parameters(), *self.module.buffers()) if id(value) not in in_rows]
+        """The module's tensors that are in no row and no probe."""
+        known = probe_tensors(self.federation, self.module)
+        known |= {id(tensor) for rows in self.federation.bank.matrices for tensor in rows.tensors}
+        return [value for value in (*self.module.parameters(), *self.module.buffers()) if id(value) not in known]
 
     def show(self, joint: JointBatch) -> Any:
         """A joint batch has come: what Lightning and callbacks get for it.

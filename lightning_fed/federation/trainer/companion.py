@@ -20,6 +20,7 @@ from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.leader_only import leave_to_leader, log_apart
 from lightning_fed.federation.trainer.lightning_callbacks import adapt_callbacks
+from lightning_fed.federation.trainer.module_patches import patchable
 from lightning_fed.federation.trainer.runtime_checks import check_monitors, check_unchanged
 from lightning_fed.federation.trainer.schedules import federated_schedules
 from lightning_fed.federation.trainer.training_data import request_whole
@@ -35,6 +36,7 @@ class Companion(EngineCallback):
     def __init__(self, fit: Fit) -> None:
         self.fit, self.federation = fit, fit.federation
         self._preemption: Preemption | None = None
+        self._patches = ExitStack()
         self._schedules = ExitStack()
 
     @classmethod
@@ -66,6 +68,7 @@ class Companion(EngineCallback):
                 batch.replace(lambda minibatch: before_transfer(pl_module, minibatch, dataloader_idx), one_by_one=True)
             return batch
 
+        self._patches.enter_context(patchable(pl_module))
         pl_module.__dict__["_on_before_batch_transfer"] = of_each_client
 
         if stage == "fit":
@@ -96,9 +99,11 @@ class Companion(EngineCallback):
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._schedules.close()
-        if self._preemption is not None:
-            self._preemption.after_exception(exception, self.fit.is_within_joint_step)
-            self._preemption.forget()
+        try:
+            if self._preemption is not None:
+                self._preemption.after_exception(exception, self.fit.is_within_joint_step)
+        finally:
+            self._restore(trainer)  # Lightning calls no teardown hook after an exception
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         self._schedules.close()
@@ -113,7 +118,13 @@ class Companion(EngineCallback):
             trainer.fit_loop.epoch_loop.__dict__.pop(replaced, None)
         callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
         for callback in callbacks:
-            for replaced in ("_should_skip_check", "_should_skip_saving_checkpoint", "on_train_batch_end", "_update"):
+            for replaced in (
+                "_should_skip_check",
+                "_should_skip_saving_checkpoint",
+                "on_train_batch_end",
+                "_update",
+                "lr_find",
+            ):
                 callback.__dict__.pop(replaced, None)
         trainer.callbacks = callbacks_of_user(trainer)  # type: ignore[attr-defined]  # another Trainer may get them
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from torch import nn
@@ -19,6 +20,7 @@ from lightning_fed._lightning import (
     WeightAveraging,
 )
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.trainer.learning_rate_finder import find_learning_rate
 
 
 def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Federation) -> None:
@@ -30,9 +32,16 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
     callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
     for callback in callbacks:
         name = type(callback).__name__
-        if isinstance(callback, (LearningRateFinder, BatchSizeFinder)):
+        if isinstance(callback, LearningRateFinder):
+            if federation.algorithm.hides_clients or federation.ranks.is_elastic:
+                raise ValueError(
+                    f"{name} (Tuner.lr_find) trains on the pooled data, without privacy or fault tolerance. Tune with "
+                    "a Trainer without these options, then set the learning rate."
+                )
+            callback.__dict__["lr_find"] = partial(find_learning_rate, callback)
+        if isinstance(callback, BatchSizeFinder):
             raise ValueError(
-                f"{name} (Tuner.lr_find, Tuner.scale_batch_size) disables all other callbacks, including the one that "
+                f"{name} (Tuner.scale_batch_size) disables all other callbacks, including the one that "
                 "federated training needs. Tune with a Trainer without this strategy, then set the value."
             )
         if isinstance(callback, GradientAccumulationScheduler):

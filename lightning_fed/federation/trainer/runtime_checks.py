@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.trainer.probes import probe_tensors
 
 
 def check_unchanged(federation: Federation, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -12,8 +13,8 @@ def check_unchanged(federation: Federation, trainer: Trainer, pl_module: Lightni
     Raises:
         ValueError: if parameters or a setting have changed that a federation was made for.
     """
-    in_rows = {id(parameter) for parameter in federation.bank.parameters}
-    thawed = [name for name, value in pl_module.named_parameters() if value.requires_grad and id(value) not in in_rows]
+    known = {id(parameter) for parameter in federation.bank.parameters} | probe_tensors(federation, pl_module)
+    thawed = [name for name, value in pl_module.named_parameters() if value.requires_grad and id(value) not in known]
     if thawed:
         raise ValueError(
             f"the parameters {thawed[:5]} became trainable during the fit, but clients have separate copies only "

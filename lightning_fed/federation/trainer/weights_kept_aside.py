@@ -1,6 +1,6 @@
 """Whether user code keeps something for each weight that clients of a rank would share, such as a moving average.
 
-A callback that averages weights by hand sees one client of several at each step, and an object in a module's attribute
+A callback that averages weights by hand sees one client of several at each step, and a model inside a plain object
 is the same for all of them. Nobody declares that: it is found by its shapes, and by its changing.
 """
 
@@ -13,6 +13,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed.federation.clients.helper_objects import is_helper, is_storable
 from lightning_fed.federation.clients.own_values import NOT_OWN
 from lightning_fed.federation.clients.seal import fingerprint
 from lightning_fed.federation.clients.values import CONSTANTS, is_mutable
@@ -75,7 +76,11 @@ class WeightsKeptAside:
                 has_apart = isinstance(owner, nn.Module) and (name in NOT_OWN or is_mutable(value))
                 if type(value) in CONSTANTS or has_apart:
                     continue
-                kept = [tensor for tensor in tensors_in(value) if id(tensor) not in self._its_own]
+                tensors = tensors_in(value)
+                if tensors and isinstance(owner, nn.Module) and is_helper(value):  # its other attributes are per client
+                    shared = [inner for inner in vars(value).values() if not is_storable(inner)]
+                    tensors = [tensor for inner in shared for tensor in tensors_in(inner, opens=False)]
+                kept = [tensor for tensor in tensors if id(tensor) not in self._its_own]
                 if kept and not self._shapes - Counter(tensor.shape for tensor in kept):
                     found[f"{type(owner).__name__}.{name}"] = [*map(fingerprint, kept)]
         return found

@@ -75,7 +75,6 @@ def test_clients_share_the_schedule_and_send_no_teacher(algorithm: Any, tmp_path
     strategy = algorithm(num_clients=3, local_steps=2, seed=0)
     trainer = silent_trainer(strategy, max_epochs=4)
     trainer.fit(module, DataLoader(clients_of_one_digit(images, labels, range(3)), 16, shuffle=True))
-    passes = 2 if algorithm is DFedSAMStrategy else 1  # SAM looks at each minibatch twice
     assert module.levels == [n for n in (4, 4, 7, 7, 13, 13, 25, 25) for _ in range(3)]
     weights = sum(parameter.numel() for parameter in network.parameters())
     assert all_rows(strategy).shape == (3, weights)

@@ -1,0 +1,141 @@
+"""Replay buffers, online probes, lazy layers, the learning rate finder, interruptions and pickled modules."""
+
+import io
+import signal
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from clients_apart import assert_as_alone
+from federations import silent_trainer
+from lightning.pytorch.tuner import Tuner
+from module_zoo import FEATURES, Adversaries, Net, ReplayBuffer, Replaying, RevIN, Warmup
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+from lightning_fed import DFedSAMStrategy, FedAvgStrategy
+
+
+def loader():
+    x = torch.randn(24, FEATURES, generator=torch.Generator().manual_seed(0))
+    return DataLoader(TensorDataset(x, x.sum(dim=1, keepdim=True)), 4)
+
+
+def fitted(make, strategy=None, ckpt_path=None, max_epochs=2, **settings):
+    torch.manual_seed(0)
+    module = make()
+    trainer = silent_trainer(strategy or FedAvgStrategy(num_clients=2), max_epochs=max_epochs, **settings)
+    trainer.fit(module, loader(), ckpt_path=ckpt_path)
+    return module
+
+
+def assert_same(one, other):
+    torch.testing.assert_close(one.state_dict(), other.state_dict(), rtol=0, atol=0)
+
+
+class LateBuffer(Net):
+    def on_train_start(self):
+        self.replay = ReplayBuffer()
+
+    def forward(self, x):
+        return self.net(self.replay.mix(x))
+
+
+class BufferPerEpoch(LateBuffer):
+    on_train_epoch_start = LateBuffer.on_train_start
+
+
+@pytest.mark.parametrize("make", [Replaying, LateBuffer, BufferPerEpoch])
+def test_each_client_has_its_own_replay_buffer(make):
+    assert_as_alone(make)
+    assert_same(fitted(make, FedAvgStrategy(num_clients=1)), fitted(make, "auto"))
+
+
+class Lazy(Net):
+    def __init__(self):
+        super().__init__()
+        self.net = nn.Sequential(nn.LazyLinear(8), nn.LazyBatchNorm1d(), nn.BatchNorm1d(8), nn.LazyLinear(1))
+
+
+class LazyCritic(Adversaries):
+    def __init__(self):
+        super().__init__()
+        self.critic = nn.LazyLinear(1)
+
+
+@pytest.mark.parametrize("make", [Replaying, LateBuffer, BufferPerEpoch, Lazy])
+def test_resuming_is_exact(make, tmp_path):
+    fitted(make, max_epochs=1).trainer.save_checkpoint(tmp_path / "first.ckpt")
+    assert_same(fitted(make, ckpt_path=tmp_path / "first.ckpt"), fitted(make))
+
+
+@pytest.mark.parametrize("make", [Lazy, LazyCritic])
+def test_lazy_layers_train_as_in_plain_lightning(make):
+    assert_same(fitted(make, FedAvgStrategy(num_clients=1, optimizer_state="keep")), fitted(make, "auto"))
+
+
+class Probe(pl.Callback):
+    def on_fit_start(self, trainer, module):
+        module.probe = nn.Sequential(nn.BatchNorm1d(FEATURES), nn.Linear(FEATURES, 1))
+        self.optimizer, self.losses = torch.optim.SGD(module.probe.parameters(), lr=0.1), []
+
+    def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+        self.optimizer.zero_grad()
+        loss = (module.probe(batch[0]) - 10).square().mean()
+        loss.backward()
+        self.optimizer.step()
+        self.losses.append(loss.item())
+
+
+@pytest.mark.parametrize("strategy", [FedAvgStrategy, DFedSAMStrategy])
+def test_an_online_probe_learns_and_leaves_the_network_alone(strategy):
+    probed = fitted(RevIN, strategy(num_clients=2), callbacks=[probe := Probe()])
+    assert_same(probed.net, fitted(RevIN, strategy(num_clients=2)).net)
+    assert probe.losses[-1] < probe.losses[0] / 4
+
+
+class Tunable(Net):
+    def __init__(self, lr=1e-6):
+        super().__init__()
+        self.lr = lr
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), self.lr)
+
+
+def test_lr_find_suggests_the_rate_of_plain_lightning_and_the_fit_uses_it(tmp_path):
+    results = []
+    for strategy in ("auto", FedAvgStrategy(num_clients=2)):
+        torch.manual_seed(0)
+        module, trainer = Tunable(), silent_trainer(strategy, max_epochs=4, default_root_dir=tmp_path)
+        results.append((Tuner(trainer).lr_find(module, loader(), min_lr=1e-3, num_training=20).results, module.lr))
+    assert results[0] == results[1] and module.lr > 1e-3
+    trainer.fit(module, loader())
+    assert_same(module, fitted(lambda: Tunable(module.lr), max_epochs=4))
+
+
+def reloaded(module):
+    torch.save(module, file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
+
+
+class SavesItself(Warmup):
+    error = None
+
+    def on_train_batch_end(self, *arguments):
+        loaded = reloaded(self)
+        assert_same(loaded, self)
+        assert vars(loaded).keys() == vars(Net()).keys()
+        if self.error is not None and self.global_step == 2:
+            raise self.error
+
+
+@pytest.mark.parametrize(("error", "seen"), [(KeyError, KeyError), (KeyboardInterrupt, SystemExit)])
+def test_the_module_can_be_saved_during_a_fit_and_is_restored_after_an_interruption(error, seen, monkeypatch):
+    module, handler = SavesItself(), signal.getsignal(signal.SIGINT)
+    monkeypatch.setattr(SavesItself, "error", error)
+    with pytest.raises(seen):
+        fitted(lambda: module)
+    signal.signal(signal.SIGINT, handler)  # Lightning ignores Ctrl-C after the first one
+    assert vars(module).keys() == vars(Net()).keys()
+    assert_same(reloaded(module), module)
