@@ -197,10 +197,13 @@ else:
 
 # The private attributes that the package reads, sets or overrides, by the class that defines them.
 PRIVATE_ATTRIBUTES = {
-    "LightningModule": "_compiler_ctx _current_fx_name _on_before_batch_transfer _param_requires_grad_state _trainer",
+    "LightningModule": "_compiler_ctx _current_fx_name _on_before_batch_transfer _trainer",
     "Trainer": "_accelerator_connector _evaluation_loop _logger_connector _signal_connector",
     "callbacks.Callback": "_generate_state_key",
     "callbacks.EarlyStopping": "_should_skip_check",
+    "callbacks.LearningRateFinder": (
+        "_attr_name _early_exit _early_stop_threshold _max_lr _min_lr _mode _num_training_steps _update_attr"
+    ),
     "callbacks.ModelCheckpoint": "_should_skip_saving_checkpoint",
     "callbacks.ThroughputMonitor": "_update",
     "cli.LightningCLI": "_parse_ckpt_path _parser _run_subcommand _set_seed",

@@ -10,9 +10,11 @@ from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
+from itertools import chain
 from operator import is_
 from types import SimpleNamespace
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -66,11 +68,13 @@ class Usage:
         constant: large tensors and arrays that were not written. They are no longer copied.
         written: those that were.
         growing: lists that steps append to. Their entries are not copied.
+        layers: the attributes of torch layers that hold only constants, which need no search while unchanged.
     """
 
     constant: set[Hashable] = field(default_factory=set)
     written: set[Hashable] = field(default_factory=set)
     growing: set[Hashable] = field(default_factory=set)
+    layers: WeakKeyDictionary[nn.Module, dict[str, Any]] = field(default_factory=WeakKeyDictionary)
 
 
 class Snapshot:
@@ -83,7 +87,8 @@ class Snapshot:
 
     def __init__(self, skip: Collection[int] = (), usage: Usage | None = None) -> None:
         self._seen, self._usage = set(skip), usage or Usage()
-        self._dicts: list[tuple[dict[Any, Any], dict[Any, Any]]] = []
+        self._stores: list[dict[Any, Any]] = []
+        self._copies: list[dict[Any, Any]] = []
         self._collections: list[tuple[Any, list[Any], Hashable]] = []
         self._tensors: list[tuple[Tensor, Tensor, Tensor | None, bool]] = []
         self._arrays: list[tuple[np.ndarray, np.ndarray, Hashable]] = []
@@ -96,7 +101,9 @@ class Snapshot:
         if type(value) in IMMUTABLE or id(value) in self._seen or depth > MAX_DEPTH:
             return
         self._seen.add(id(value))
-        if isinstance(value, nn.Module):
+        if type(value) is Tensor:
+            self.add_tensor(value, name)
+        elif isinstance(value, nn.Module):
             self._add_module(value, depth)
         elif isinstance(value, dict):
             self.add_dict(value)
@@ -107,13 +114,13 @@ class Snapshot:
             self._collections.append((value, [*value], name))
             if isinstance(value, list) and name not in self._usage.growing:
                 self._add_entries(value, name, depth)
-        elif type(value) is not Tensor and isinstance(value, nn.Parameter):
+        elif isinstance(value, nn.Parameter):
             self.parameters.append(value)
         elif isinstance(value, Tensor):
             self.add_tensor(value, name)
         elif isinstance(value, np.ndarray):
-            is_constant = value.nbytes > LARGE_BYTES and name in self._usage.constant
-            if value.flags.writeable and not is_constant and not isinstance(value, np.memmap):
+            is_unwritten = value.nbytes > LARGE_BYTES and name in self._usage.constant
+            if value.flags.writeable and not is_unwritten and not isinstance(value, np.memmap):
                 self._arrays.append((value, value.copy(), name))
         elif isinstance(value, (torch.Generator, np.random.RandomState)):
             self._generators.append(partial(value.set_state, value.get_state()))  # type: ignore[arg-type]
@@ -125,16 +132,26 @@ class Snapshot:
             self.add_attributes(value, depth)
 
     def _add_entries(self, entries: Collection[Any], name: Hashable, depth: int) -> None:
-        for entry in [*entries] if len(entries) <= MAX_ENTRIES else ():
-            self.add(entry, name, depth + 1)
+        if len(entries) <= MAX_ENTRIES and not IMMUTABLE.issuperset(map(type, entries)):
+            for entry in [*entries]:
+                self.add(entry, name, depth + 1)
 
     def _add_module(self, module: nn.Module, depth: int) -> None:
         for store in (module._buffers, module._parameters, module._modules):
             if store:
                 self.add_dict(store)
                 for value in store.values():
-                    self.add(value, None, depth)
+                    if id(value) not in self._seen:
+                        self.add(value, None, depth)
+        attributes, is_layer = vars(module), type(module).__module__.startswith("torch.nn.")
+        known = self._usage.layers.get(module) if is_layer else None
+        if known and len(known) == len(attributes) and are_identical(known.values(), attributes.values()):
+            self._stores.append(attributes)
+            self._copies.append(known)
+            return
         self.add_attributes(module, depth)
+        if is_layer and all(is_constant(attributes[key]) for key in attributes.keys() - INTERNAL):
+            self._usage.layers[module] = attributes.copy()
 
     def add_attributes(self, owner: Any, depth: int = 0) -> None:
         """Save the attributes of any object."""
@@ -146,7 +163,8 @@ class Snapshot:
 
     def add_dict(self, store: dict[Any, Any]) -> None:
         """Save which objects a dictionary holds, but not their state."""
-        self._dicts.append((store, dict(store)))
+        self._stores.append(store)
+        self._copies.append(dict(store))
 
     def add_tensor(self, tensor: Tensor, name: Hashable = None, *, expect_constant: bool = False) -> None:
         """Save a tensor. With ``expect_constant``, its values are copied only once it is known to be written."""
@@ -172,7 +190,9 @@ class Snapshot:
 
     def restore(self) -> None:
         """Put everything back; may be called repeatedly."""
-        for store, saved in self._dicts:
+        stores, copies = self._stores, self._copies
+        is_same = [*map(len, stores)] == [*map(len, copies)] and are_identical(contents(stores), contents(copies))
+        for store, saved in () if is_same else zip(stores, copies):
             if len(store) != len(saved) or not are_identical(store.values(), saved.values()) or [*store] != [*saved]:
                 store.clear()
                 for key, value in saved.items():
@@ -187,6 +207,15 @@ class Snapshot:
             array[...] = values
         for restore in self._generators:
             restore()
+
+
+def is_constant(value: Any) -> bool:
+    return type(value) in IMMUTABLE or (isinstance(value, tuple) and all(map(is_constant, value)))
+
+
+def contents(stores: list[dict[Any, Any]]) -> Iterable[Any]:
+    """All values and keys of some dictionaries."""
+    return chain(*map(dict.values, stores), *stores)
 
 
 def are_identical(these: Iterable[Any], those: Iterable[Any]) -> bool:

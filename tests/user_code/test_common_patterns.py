@@ -9,7 +9,7 @@ import torch
 from clients_apart import assert_as_alone
 from federations import silent_trainer
 from lightning.pytorch.tuner import Tuner
-from module_zoo import FEATURES, Adversaries, Net, ReplayBuffer, Replaying, RevIN, Warmup
+from module_zoo import FEATURES, Adversaries, Net, Recurrent, ReplayBuffer, Replaying, RevIN, Warmup
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -63,7 +63,7 @@ class LazyCritic(Adversaries):
         self.critic = nn.LazyLinear(1)
 
 
-@pytest.mark.parametrize("make", [Replaying, LateBuffer, BufferPerEpoch, Lazy])
+@pytest.mark.parametrize("make", [Replaying, LateBuffer, BufferPerEpoch, Recurrent, Lazy])
 def test_resuming_is_exact(make, tmp_path):
     fitted(make, max_epochs=1).trainer.save_checkpoint(tmp_path / "first.ckpt")
     assert_same(fitted(make, ckpt_path=tmp_path / "first.ckpt"), fitted(make))
@@ -125,7 +125,7 @@ class SavesItself(Warmup):
     def on_train_batch_end(self, *arguments):
         loaded = reloaded(self)
         assert_same(loaded, self)
-        assert vars(loaded).keys() == vars(Net()).keys()
+        assert vars(loaded).keys() - {"_hparams"} == vars(Net()).keys()
         if self.error is not None and self.global_step == 2:
             raise self.error
 
@@ -137,5 +137,5 @@ def test_the_module_can_be_saved_during_a_fit_and_is_restored_after_an_interrupt
     with pytest.raises(seen):
         fitted(lambda: module)
     signal.signal(signal.SIGINT, handler)  # Lightning ignores Ctrl-C after the first one
-    assert vars(module).keys() == vars(Net()).keys()
+    assert vars(module).keys() - {"_hparams"} == vars(Net()).keys()
     assert_same(reloaded(module), module)

@@ -255,7 +255,8 @@ class FederationCheckpoint:
             self.positions |= copy.deepcopy(content.get("positions", {}))
             positions = dict(clients_of_block(federation, start, stop, content))
             for clients, state in content["clients"]:
-                if rows := {client: row for row, client in enumerate(clients) if client in positions}:
+                idle = exchange.clients if state["own"] else ()  # module attributes persist between rounds
+                if rows := {client: row for row, client in enumerate(clients) if client in positions or client in idle}:
                     self.states.append((rows, state))
             at_home = {client: position for client, position in positions.items() if position is not None}
             for client, position in at_home.items() if bank.counters.width else ():

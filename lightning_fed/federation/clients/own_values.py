@@ -144,6 +144,12 @@ class OwnValues:
         self.looks = self._is_due = False
         self.keeps = True
 
+    def begin_epoch(self) -> None:
+        """Give restored values to the objects that exist by now; those that epoch hooks create start fresh."""
+        if self._awaited:
+            self._find_spaces()
+            self._awaited.clear()
+
     def begin_step(self, looks: bool) -> None:
         """A joint step begins; see :attr:`looks`."""
         self.looks, self._is_due = looks, True

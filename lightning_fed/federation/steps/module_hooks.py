@@ -19,7 +19,7 @@ Turn = Callable[[ClientBatch], AbstractContextManager[Any]]
 
 
 class ModuleHooks:
-    """Stands between Lightning and the hooks that a module overrides, during one fit.
+    """Stands between Lightning and the hooks that a module overrides, during one fit; ``patchable`` restores them.
 
     Args:
         module: the user's.
@@ -35,7 +35,6 @@ class ModuleHooks:
 
     def __init__(self, module: LightningModule, turn: Turn, settle: Callable[[], None]) -> None:
         self.module, self._turn, self._settle = module, turn, settle
-        self._before = {hook: module.__dict__[hook] for hook in HOOKS if hook in module.__dict__}
         self._own = {hook: getattr(module, hook) for hook in HOOKS if is_in_use(hook, module)}
         self.see_ends = "on_train_batch_end" in self._own
         self._arguments: tuple[Any, ...] = ()
@@ -47,12 +46,6 @@ class ModuleHooks:
             module.__dict__["on_train_batch_end"] = lambda *arguments: None
         if "optimizer_step" in self._own:
             module.__dict__["optimizer_step"] = lambda *arguments: self._step(*arguments)
-
-    def leave(self) -> None:
-        """Give Lightning back the module as it was."""
-        for hook in HOOKS:
-            self.module.__dict__.pop(hook, None)
-        self.module.__dict__.update(self._before)
 
     # ------------------------------------------------------------------------------------------- around a minibatch
 

@@ -106,13 +106,16 @@ class Companion(EngineCallback):
             self._restore(trainer)  # Lightning calls no teardown hook after an exception
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        self._restore(trainer)
+
+    def _restore(self, trainer: Trainer) -> None:
+        """Undo all changes to the module, the Trainer and its callbacks."""
         self._schedules.close()
         if self._preemption is not None:
             self._preemption.forget()
             self._preemption = None
-        pl_module.__dict__.pop("_on_before_batch_transfer", None)
+        self._patches.close()
         vars(trainer.fit_loop._data_source).pop("dataloader", None)
-        self.fit.end_hooks()
         OwnMetrics.leave(trainer)
         for replaced in ("_broadcast_sigterm_tensor", "_should_check_val_fx", "_build_kwargs"):
             trainer.fit_loop.epoch_loop.__dict__.pop(replaced, None)
@@ -138,6 +141,9 @@ class Companion(EngineCallback):
         if self.fit.joint_step.local.takes_batch_idx:
             kwargs["batch_idx"] = batch_idx
         return kwargs
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self.federation.bank.own.begin_epoch()
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         if batch_idx == 0:

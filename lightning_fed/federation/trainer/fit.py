@@ -80,11 +80,6 @@ class Fit:
             bank.put_away()
             bank.training.use(module.trainer.optimizers, bank.training.scaler, bank.training.keep_gradients)
 
-    def end_hooks(self) -> None:
-        """Lightning calls the module's hooks itself again."""
-        if self._joint_step is not None:
-            self._joint_step.hooks.leave()
-
     @property
     def has_joint_step(self) -> bool:
         return self._joint_step is not None

@@ -46,6 +46,7 @@ from lightning_fed.federation.trainer.facts import FederationFacts
 from lightning_fed.federation.trainer.leaders_results import results_of, take_results
 from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.trainer.out_of_memory import explain_out_of_memory
+from lightning_fed.federation.trainer.probes import probe_tensors
 from lightning_fed.federation.trainer.training_data import SourceSetup, unwrap, uses_indices
 
 # A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
@@ -308,7 +309,8 @@ class FederationHooks(FederationFacts):
         module = self.lightning_module
         assert module is not None
         in_rows = trainable_parameters(module, may_unfreeze(module.trainer))
-        parameters = sum(parameter.numel() for parameter in in_rows.values())
+        probes = probe_tensors(self.federation, module)
+        parameters = sum(parameter.numel() for parameter in in_rows.values() if id(parameter) not in probes)
         identity = {"algorithm": type(self).__name__, "num_clients": self.num_clients, "parameters": parameters}
         return {**identity, **self._settings}
 
