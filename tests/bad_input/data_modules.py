@@ -20,6 +20,7 @@ from bad_input.bad_values import (
     SHARE_BELOW_ONE,
     Case,
     Catalogue,
+    Fine,
     optional,
 )
 from federations import samples
@@ -53,7 +54,12 @@ CLIENTS: dict[str, Any] = {
 INDICES = ("all", 3, ["all"], [np.array([0.5])], [np.array([[1]])], [np.array([-1])], [np.array([10])])
 CATALOGUE: Catalogue = {
     ClientLoaders: Case(
-        {"clients": ("digits", 3, []), "num_clients": optional(COUNT), "sizes": (3, [0], [0.5], [1, 2])},
+        {
+            "clients": ("digits", 3, []),
+            "num_clients": optional(COUNT),
+            "sizes": (3, [0], [0.5], [1, 2]),
+            "loader_options": Fine("DataLoader checks them"),
+        },
         lambda: {"clients": [[0]]},
     ),
     ClientDataModule: Case(
