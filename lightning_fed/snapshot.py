@@ -49,7 +49,7 @@ def is_plain_object(value: Any) -> bool:
 
 def untracked(tensor: Tensor) -> Tensor:
     """An alias whose use neither autograd's version counter nor a patched ``Tensor.data`` records."""
-    return super(Tensor, tensor).data  # type: ignore[misc]
+    return super(Tensor, tensor).data
 
 
 def is_writable(tensor: Tensor) -> bool:
@@ -157,9 +157,10 @@ class Snapshot:
         """Save the attributes of any object."""
         attributes = vars(owner)
         self.add_dict(attributes)
+        kind: type = type(owner)
         for key in attributes.keys() - INTERNAL:
             if type(attributes[key]) not in IMMUTABLE:
-                self.add(attributes[key], (type(owner), key), depth + 1)
+                self.add(attributes[key], (kind, key), depth + 1)
 
     def add_dict(self, store: dict[Any, Any]) -> None:
         """Save which objects a dictionary holds, but not their state."""

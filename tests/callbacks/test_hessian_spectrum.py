@@ -15,6 +15,7 @@ from lightning_fed.callbacks import HessianSpectrum
 
 def test_a_measurement_is_that_of_the_final_model() -> None:
     monitor = HessianSpectrum(top=CLASSES, steps=40, probes=8, every_n_epochs=9, num_batches=1, batch_size=60)
+    torch.manual_seed(1)  # an initialization whose final gradient has a measurable part in the top subspace
     module = Classifier(dropout=0.0)
     silent_trainer("auto", callbacks=[monitor], max_epochs=6).fit(module, DataLoader(samples(60), 10))
     found = {name: points[-1][1] for name, points in monitor.curves.items()}

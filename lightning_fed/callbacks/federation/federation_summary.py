@@ -104,7 +104,7 @@ def data_name(trainer: Trainer, dataset: Any) -> str:
 
 def known_label_counts(trainer: Trainer, strategy: FederatedStrategy, dataset: Any) -> np.ndarray | None:
     """Training samples of each client and class, int64 ``[N, K]``; None if nobody knows the labels without a search."""
-    if isinstance(strategy.shards[0], range):  # the clients have no common dataset
+    if not all(isinstance(shard, np.ndarray) for shard in strategy.shards):  # the clients have no common dataset
         return None
     try:
         counts = getattr(trainer.datamodule, "label_counts", None)  # type: ignore[attr-defined]

@@ -45,7 +45,7 @@ def range_test(finder: LearningRateFinder, trainer: Any, module: LightningModule
     source, datamodule = trainer.fit_loop._data_source, trainer.datamodule
     with ExitStack() as stack:
         stack.enter_context(isolate_rng())
-        stack.callback(setattr, rank_zero_only, "rank", rank_zero_only.rank)
+        stack.callback(setattr, rank_zero_only, "rank", rank_zero_only.rank)  # type: ignore[attr-defined]
         if datamodule is not None:
             stack.callback(setattr, datamodule, "trainer", trainer)
         plain = Trainer(

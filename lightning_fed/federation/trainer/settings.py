@@ -149,9 +149,9 @@ def check_training(federation: Federation, module: LightningModule, schedulers: 
             f"{type(optimizer).__name__} uses different weights for training and evaluation, but clients would only "
             "exchange the training weights. Use an optimizer without train() and eval(), such as AdamW."
         )
-    if trainer.overfit_batches > 0 and federation.num_clients > 1:  # type: ignore[attr-defined]
+    if (batches := trainer.overfit_batches) > 0 and federation.num_clients > 1:  # type: ignore[attr-defined]
         raise ValueError(
-            f"overfit_batches={trainer.overfit_batches} validates on the training batches, which differ between "
+            f"overfit_batches={batches} validates on the training batches, which differ between "
             "clients. Use num_clients=1, or a smaller dataset."
         )
     check_stepped(federation, module)
