@@ -67,6 +67,7 @@ class Policy:
     on_nonfinite: Literal["raise", "drop"] = "raise"
     own_parameters: Sequence[str] = ()
     schedule_by: Literal["trainer_steps", "client_steps"] = "trainer_steps"
+    save_client_models: bool = True
 
 
 class Federation:
