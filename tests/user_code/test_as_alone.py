@@ -240,7 +240,7 @@ class Replaces(Net):
         self.old = copy.deepcopy(self.net).requires_grad_(False)
 
     def on_train_batch_end(self, *_: Any) -> None:
-        self.old = copy.deepcopy(self.net).requires_grad_(False)
+        self.old = copy.deepcopy(self.net[:1]).requires_grad_(False)
 
 
 class LeavesSomeOut(Net):

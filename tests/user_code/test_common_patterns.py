@@ -1,5 +1,6 @@
 """Replay buffers, online probes, lazy layers, the learning rate finder, interruptions and pickled modules."""
 
+import copy
 import io
 import signal
 
@@ -139,3 +140,49 @@ def test_the_module_can_be_saved_during_a_fit_and_is_restored_after_an_interrupt
     signal.signal(signal.SIGINT, handler)  # Lightning ignores Ctrl-C after the first one
     assert vars(module).keys() - {"_hparams"} == vars(Net()).keys()
     assert_same(reloaded(module), module)
+
+
+class ResetsTeacher(Net):
+    def __init__(self):
+        super().__init__()
+        self.teacher = copy.deepcopy(self.net).requires_grad_(False)
+
+    def training_step(self, batch, batch_idx):
+        if self.global_step % 2:
+            self.teacher = copy.deepcopy(self.net).requires_grad_(False)
+        return super().training_step(batch, batch_idx) + (self(batch[0]) - self.teacher(batch[0])).square().mean()
+
+
+class StepsItself(Net):
+    def training_step(self, batch, batch_idx):
+        super().training_step(batch, batch_idx).backward()
+        self.optimizers().step()
+        self.optimizers().zero_grad()
+
+
+def test_a_teacher_replaced_by_a_copy_is_per_client():
+    assert_as_alone(ResetsTeacher)
+    with_sam, without = (fitted(ResetsTeacher, DFedSAMStrategy(num_clients=2, rho=rho)) for rho in (1e-12, 0))
+    torch.testing.assert_close(with_sam.state_dict(), without.state_dict())
+
+
+@pytest.mark.filterwarnings("ignore:.*returned `?None")
+def test_a_module_may_step_its_optimizer_during_automatic_optimization():
+    assert_as_alone(StepsItself)
+    with pytest.raises(ValueError, match=r"StepsItself calls optimizer.step\(\) itself"):
+        fitted(StepsItself, DFedSAMStrategy(num_clients=2))
+
+
+def test_a_validation_interval_beyond_the_split_epoch_validates_every_epoch():
+    steps = []
+
+    class Validates(Net):
+        def validation_step(self, batch, batch_idx):
+            steps.append(self.global_step)
+
+    settings = {"val_check_interval": 5, "limit_val_batches": 1, "num_sanity_val_steps": 0}
+    trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=2, **settings)
+    with pytest.warns(UserWarning, match="val_check_interval=5 exceeds the 3 Trainer steps"):
+        trainer.fit(Validates(), loader(), loader())
+    assert steps == [3, 6]
+    assert trainer.val_check_interval == 5

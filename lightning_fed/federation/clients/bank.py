@@ -294,6 +294,8 @@ class ClientBank:
 
     def put_away(self) -> None:
         """Bind nobody, and keep what the bound client has outside the matrices: its row may be changed by others."""
+        if self.bound is not None:
+            self.own.adopt_copies()
         self.absorb()
         self.store_rows()
         client, self.bound = self.bound, None

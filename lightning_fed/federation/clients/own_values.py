@@ -19,6 +19,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed.federation.clients.frozen_copies import adopt_copy, frozen_children
 from lightning_fed.federation.clients.helper_objects import (
     Helper,
     find_helpers,
@@ -119,6 +120,7 @@ class OwnValues:
         left_out = {id(part) for metric in metrics for part in metric.modules()}
         self._parts = {name: part for name, part in module.named_modules() if id(part) not in left_out}
         self._module, self._modules = module, {id(part) for part in module.modules()}
+        self._frozen_children = [*frozen_children(module)]
         self._in_rows = {id(tensor) for tensor in in_rows}
         frozen = [parameter.numel() for parameter in module.parameters() if id(parameter) not in self._in_rows]
         self._copies_frozen = sum(frozen) <= MOST * width
@@ -214,6 +216,12 @@ class OwnValues:
             for name, place in self.places.items():
                 is_own = name in own and self.keeps
                 place.put(own[name] if is_own else copied(own.get(name, self._begin[name])))
+
+    def adopt_copies(self) -> None:
+        """Turn the bound client's replacements of frozen submodules into writes to the originals."""
+        for parent, name, original in self._frozen_children:
+            if parent._modules.get(name) is not original:
+                adopt_copy(parent, name, original, self._modules)
 
     def put_away(self, client: int) -> None:
         """Keep what is this client's own, and find out whether there is more of it than was known."""

@@ -128,7 +128,13 @@ class ClientBatchSampler(Sampler[JointBatch]):
             len(counts) > 1 and not (self.foresees and self._everybody_trains(self.next_position()[0]))
         ):
             raise TypeError("rounds have different numbers of Trainer steps, because cohorts and shard sizes differ")
-        return self.rounds_per_epoch * self.work.phases * self._whole_steps(max(counts))
+        return self.max_steps_per_epoch
+
+    @property
+    def max_steps_per_epoch(self) -> int:
+        """The joint steps of an epoch in which the largest client trains in every round."""
+        most = max(map(self.work.batches_per_phase, set(self.sizes)))
+        return self.rounds_per_epoch * self.work.phases * self._whole_steps(most)
 
     def _everybody_trains(self, round: int) -> bool:
         return all(len(cohort) == len(self.sizes) for cohort in self.cohorts_of(round))

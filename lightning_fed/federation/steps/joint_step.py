@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -36,6 +37,7 @@ class JointStep:
 
     Attributes:
         local: runs one client's minibatch.
+        runs_clients: whether the clients' steps of automatic optimization are running.
     """
 
     def __init__(self, federation: Federation, module: LightningModule) -> None:
@@ -49,6 +51,7 @@ class JointStep:
         is_profiled = type(self._profiler) is not PassThroughProfiler
         self._is_plain = not self.local.hooks_in_use and self.bank.training.scaler is None and not is_profiled
         self._manual_steps = 1
+        self.runs_clients = False
         self._step: Callable[..., Any] | None = None
         self._stepping: Optimizer | None = None
         self._outcome: Outcome | None = None
@@ -102,7 +105,7 @@ class JointStep:
         assert joint is not None
         lightning = self.hooks.of_client(lightning)
         number = self.clients_per_step.begin(len(joint.parts))
-        with self.federation.state.on_compute_device():
+        with self.federation.state.on_compute_device(), self._running_clients():
             outcomes, left = self._run_waves(joint, number, optimizer, step) if number > 1 else ([], joint.parts)
             outcomes += self._run_one_by_one(joint, left, optimizer, closure, step, lightning)
         self.clients_per_step.end(len(joint.parts))
@@ -115,6 +118,27 @@ class JointStep:
         self._finish(joint)
         if isinstance(closure, Closure):
             closure._result = result
+
+    @contextmanager
+    def _running_clients(self) -> Iterator[None]:
+        self.runs_clients = True
+        try:
+            yield
+        finally:
+            self.runs_clients = False
+
+    def check_nested_step(self) -> None:
+        """Check that the module may step its optimizer itself during automatic optimization.
+
+        Raises:
+            ValueError: if the strategy needs the backward pass or the number of steps.
+        """
+        if not self.local.backpropagates_plainly or self.federation.reckons is not None:
+            raise ValueError(
+                f"{type(self.module).__name__} calls optimizer.step() itself during automatic optimization, which "
+                f"bypasses the gradient handling of {type(self._trainer.strategy).__name__}. Return the loss from "
+                "training_step instead, or use plain FedAvg or gossip with one rank per client."
+            )
 
     def _run_waves(
         self, joint: JointBatch, clients_per_step: int, optimizer: Optimizer, step: Callable[..., Any]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lightning_fed._lightning import Trainer
+from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed.federation.plan.local_work import LocalWork
 
 
@@ -15,6 +15,7 @@ class EpochLimit:
 
     def __init__(self) -> None:
         self._taken: tuple[Trainer, int | float] | None = None
+        self._validation_interval: int | None = None  # the user's, while it is capped
 
     def of_user(self, trainer: Trainer) -> int | float:
         """The limit that the Trainer was given."""
@@ -45,9 +46,28 @@ class EpochLimit:
             )
         return work.in_epochs_of(most, rounds, samples)
 
+    def cap_validation_interval(self, trainer: Trainer, steps: int) -> None:
+        """Validate once per epoch if ``val_check_interval`` exceeds the ``steps`` left after splitting the data."""
+        self._restore_validation_interval(trainer)  # a reloaded loader may be longer
+        interval = trainer.val_check_interval
+        if not isinstance(interval, int) or interval <= steps or trainer.check_val_every_n_epoch is None:
+            return
+        self._validation_interval, trainer.val_check_interval = interval, 1.0
+        if trainer.enable_validation:
+            rank_zero_warn(
+                f"val_check_interval={interval} exceeds the {steps} Trainer steps of an epoch, in which clients step "
+                "together, so validation runs at the end of the epoch. To count steps across epochs, set "
+                "check_val_every_n_epoch=None."
+            )
+
+    def _restore_validation_interval(self, trainer: Trainer) -> None:
+        if self._validation_interval is not None:
+            trainer.val_check_interval, self._validation_interval = self._validation_interval, None
+
     def give_back(self) -> None:
-        """Let the Trainer have its setting again."""
+        """Let the Trainer have its settings again."""
         if self._taken is not None:
             trainer, limit = self._taken
             trainer.limit_train_batches = limit
+            self._restore_validation_interval(trainer)
             self._taken = None

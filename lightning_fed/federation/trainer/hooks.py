@@ -138,6 +138,7 @@ class FederationHooks(FederationFacts):
             indexed=indexed,
         )
         self.sampler.advances_idle_clients = legacy_order
+        self.fit.epoch_limit.cap_validation_interval(trainer, self.sampler.max_steps_per_epoch)
         if self.peers is not None:
             meet_peers(self.federation, self.peers)
         if sources is not None:
@@ -195,6 +196,9 @@ class FederationHooks(FederationFacts):
                 return plain_step(optimizer, *arguments, **kwargs)
 
         if not self.lightning_module.automatic_optimization or self.fit.joint_step.hooks.is_stepping:
+            return step(optimizer, closure, model, **kwargs)
+        if self.fit.joint_step.runs_clients:
+            self.fit.joint_step.check_nested_step()
             return step(optimizer, closure, model, **kwargs)
 
         def lightning(closure: Callable[[], Any]) -> None:

@@ -1,0 +1,58 @@
+"""Supports steps that reset a frozen submodule by assignment, as in ``self.teacher = deepcopy(self.student)``.
+
+Per-client state is bound to the original tensors. The original submodule therefore stays, and takes the copy's values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from lightning_fed.federation.clients.values import equal
+
+INTERNAL = vars(nn.Module()).keys() - {"training"}
+
+
+def frozen_children(parent: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Module]]:
+    """The outermost submodules whose parameters are all frozen, each after its parent and name."""
+    for name, child in parent.named_children():
+        if {parameter.requires_grad for parameter in child.parameters()} == {False}:
+            yield parent, name, child
+        else:
+            yield from frozen_children(child)
+
+
+def adopt_copy(parent: nn.Module, name: str, original: nn.Module, known: set[int]) -> None:
+    """Undo a replacement but keep its tensors' values, if it differs in nothing else.
+
+    Args:
+        parent: the owner of the submodule.
+        name: the submodule's attribute name.
+        original: the submodule at the start of the fit.
+        known: the ids of all submodules before the step. Assigning one of them makes an alias, not a copy.
+    """
+    new = parent._modules.get(name)
+    if new is None or id(original) not in known or not known.isdisjoint(map(id, new.modules())):
+        return
+    if _layout(new) != _layout(original) or not equal(_attributes(new), _attributes(original)):
+        return
+    with torch.no_grad():
+        for target, source in zip(_tensors(original).values(), _tensors(new).values()):
+            target.copy_(source)
+    parent._modules[name] = original
+
+
+def _tensors(module: nn.Module) -> dict[str, Tensor]:
+    return dict([*module.named_parameters(), *module.named_buffers()])
+
+
+def _layout(module: nn.Module) -> list[Any]:
+    tensors = [(name, tensor.shape, tensor.dtype, tensor.requires_grad) for name, tensor in _tensors(module).items()]
+    return [*map(type, module.modules()), *tensors]
+
+
+def _attributes(module: nn.Module) -> list[dict[str, Any]]:
+    return [{key: value for key, value in vars(part).items() if key not in INTERNAL} for part in module.modules()]
