@@ -216,9 +216,10 @@ PRIVATE_ATTRIBUTES = {
     "loops.optimization.automatic.Closure": "_result",
     "strategies.DDPStrategy": (
         "_checkpoint_io _configure_launcher _forward_redirection _launcher _layer_sync _lightning_optimizers "
-        "_start_method _timeout"
+        "_accelerator _start_method _timeout"
     ),
     "strategies.launchers._SubprocessScriptLauncher": "_call_children_scripts _check_can_spawn_children",
+    "trainer.connectors.accelerator_connector._AcceleratorConnector": "_devices_flag _precision_flag",
     "trainer.connectors.logger_connector._LoggerConnector": "_callback_metrics",
     "trainer.connectors.signal_connector._SignalConnector": "_sigterm_notifier_fn _slurm_sigusr_handler_fn",
     "utilities.CombinedLoader": "_iterator _mode",

@@ -186,3 +186,27 @@ def test_a_validation_interval_beyond_the_split_epoch_validates_every_epoch():
         trainer.fit(Validates(), loader(), loader())
     assert steps == [3, 6]
     assert trainer.val_check_interval == 5
+
+
+def test_a_probe_may_run_a_batch_norm_encoder_in_training_mode():
+    class Normalized(Net):
+        def __init__(self):
+            super().__init__()
+            self.net.insert(0, nn.BatchNorm1d(FEATURES))
+
+    class EncoderProbe(Probe):
+        def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+            super().on_train_batch_end(trainer, module, outputs, [module.net[0](batch[0]).detach()], batch_idx)
+
+    probed = fitted(Normalized, callbacks=[probe := EncoderProbe()])
+    assert_same(probed.net, fitted(Normalized).net)
+    assert probed.probe[0].num_batches_tracked == 6
+    assert "on_train_batch_end" not in vars(probe)
+
+
+@pytest.mark.parametrize("kind", [FedAvgStrategy, DFedSAMStrategy])
+def test_a_strategy_serves_a_second_trainer_with_the_same_settings(kind):
+    strategy = kind(num_clients=2)
+    assert_same(fitted(Net, strategy), fitted(Net, strategy))
+    with pytest.raises(ValueError, match="Create a new strategy"):
+        fitted(Net, strategy, precision="bf16-mixed")

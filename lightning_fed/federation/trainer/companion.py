@@ -21,6 +21,7 @@ from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.leader_only import leave_to_leader, log_apart
 from lightning_fed.federation.trainer.lightning_callbacks import adapt_callbacks
 from lightning_fed.federation.trainer.module_patches import patchable
+from lightning_fed.federation.trainer.probes import protect_batch_norm
 from lightning_fed.federation.trainer.runtime_checks import check_monitors, check_unchanged
 from lightning_fed.federation.trainer.schedules import federated_schedules
 from lightning_fed.federation.trainer.training_data import request_whole
@@ -133,6 +134,7 @@ class Companion(EngineCallback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs)
+        self._patches.enter_context(protect_batch_norm(self.federation, pl_module))
         # Lightning would look at the signature of `training_step` again for every batch.
         trainer.fit_loop.epoch_loop._build_kwargs = self._arguments_of_step  # type: ignore[method-assign]
 

@@ -15,7 +15,6 @@ from lightning_fed._lightning import (
     _IS_INTERACTIVE,
     AsyncCheckpointIO,
     CheckpointIO,
-    DDPStrategy,
     LightningEnvironment,
     TrainerFn,
     _ForwardRedirection,
@@ -38,10 +37,11 @@ from lightning_fed.federation.trainer.ddp_arguments import check_components
 from lightning_fed.federation.trainer.elastic_launcher import ElasticScriptLauncher
 from lightning_fed.federation.trainer.parent_script import part_from_parent
 from lightning_fed.federation.trainer.ray_workers import join_ray
+from lightning_fed.federation.trainer.reuse import ReusableStrategy
 from lightning_fed.federation.trainer.settings import check_backend, check_transport
 
 
-class FederationProcesses(DDPStrategy):
+class FederationProcesses(ReusableStrategy):
     """Ranks that host clients.
 
     ``DDPStrategy`` is the base for its launchers and its place in Lightning (``torch.compile``, ``sync_dist``); the

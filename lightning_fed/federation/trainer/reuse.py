@@ -1,0 +1,40 @@
+"""Lets one strategy object serve successive Trainers, as libraries that store their Trainer arguments require."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from typing_extensions import override
+
+from lightning_fed._lightning import Accelerator, DDPStrategy, LightningModule
+
+
+class ReusableStrategy(DDPStrategy):
+    """Hides the first Trainer's accelerator from the next, which would take it for a conflicting argument."""
+
+    _connected_accelerator: Accelerator | None = None
+    _first_flags: dict[str, Any] | None = None
+
+    @property
+    @override
+    def accelerator(self) -> Accelerator | None:
+        return self._accelerator or self._connected_accelerator
+
+    @accelerator.setter
+    def accelerator(self, accelerator: Accelerator) -> None:
+        self._accelerator = accelerator
+
+    @override
+    def connect(self, model: LightningModule) -> None:
+        super().connect(model)
+        if model._trainer is None:
+            return
+        self._connected_accelerator, self._accelerator = self.accelerator, None
+        connector = model.trainer._accelerator_connector
+        flags = {"devices": connector._devices_flag, "precision": connector._precision_flag}
+        self._first_flags = self._first_flags or flags
+        if flags != self._first_flags:  # Lightning would silently keep the first ones
+            raise ValueError(
+                f"This {type(self).__name__} was used by a Trainer with {self._first_flags}, and cannot change to "
+                f"{flags}. Create a new strategy for this Trainer."
+            )
