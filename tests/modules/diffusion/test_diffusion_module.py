@@ -274,7 +274,7 @@ IMAGES = torch.rand(4, 1, 8, 8) * 2 - 1
         (unet_config(), [torch.zeros(4, 1, 16, 16)], r"images are \[1, 16, 16\].*sample_size"),
         (unet_config(sample_size=None), [torch.zeros(4, 1, 8, 7)], "images of 8 x 7 do not fit"),
         (unet_config(), [torch.zeros(4, 1, 8, 8, dtype=torch.uint8)], "images are torch.uint8"),
-        (unet_config(num_class_embeds=3), [IMAGES], "knows 3 classes, but batches have no labels"),
+        (unet_config(num_class_embeds=3), [IMAGES], "has 3 classes, but batches have no labels"),
         (unet_config(num_class_embeds=3), [IMAGES, torch.arange(4)], "labels are in 0 .. 3, but .* 3 classes"),
         (unet_config(num_class_embeds=3), [IMAGES, torch.arange(4) - 2], "labels are in -2 .. 1"),
         (unet_config(num_class_embeds=3), [IMAGES, torch.ones(4)], r"labels are torch.float32 \[4\]: they must be 4"),
