@@ -99,8 +99,10 @@ def main() -> None:
     quieten()
     torch.manual_seed(0)
     print("| what | plain Lightning | ratio |\n| --- | --- | --- |")
-    plain, ours = checkpoint_mebibytes("auto"), checkpoint_mebibytes(FedAvgStrategy(num_clients=CLIENTS))
-    print(f"| ResNet-18 checkpoint, FedAvg | {plain:.1f} MiB | {ours / plain:.3f} |", flush=True)
+    plain = checkpoint_mebibytes("auto")
+    for save in (True, False):
+        ours = checkpoint_mebibytes(FedAvgStrategy(num_clients=CLIENTS, save_client_models=save))
+        print(f"| ResNet-18 checkpoint, FedAvg, save_client_models={save} | {plain:.1f} MiB | {ours / plain:.3f} |")
     for kind in args.models:
         compare_times(kind, args.batch_size, args.length, args.repeats)
 

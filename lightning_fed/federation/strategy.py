@@ -94,6 +94,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         own_parameters: name patterns of personalized parameters, which never leave their client, such as ``"head.*"``
             (FedPer), or ``"*norm*"`` together with ``float_buffers="local"`` (FedBN). Algorithms do not see them; the
             consensus model has their mean over clients.
+        save_client_models: whether checkpoints also hold client models that the next round overwrites, as a server
+            strategy does. ``client_models`` reads them; resuming does not need them.
         schedule_by: what advances a per-step scheduler: ``"trainer_steps"``, in which all clients step together, or
             the ``"client_steps"`` of all clients, for a schedule of ``epochs * len(loader)`` steps.
         accelerator: as in ``DDPStrategy``; an alternative to the Trainer's ``accelerator``.
@@ -115,6 +117,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         "clients_per_step",
         "ranks_per_client",
         "log_clients",
+        "save_client_models",
         "rows_device",
         "on_nonfinite",
         "seed",
@@ -153,6 +156,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         own_parameters: str | list[str] | None = None,
         *,
         schedule_by: Literal["trainer_steps", "client_steps"] = "trainer_steps",
+        save_client_models: bool = True,
         accelerator: Accelerator | None = None,
         parallel_devices: list[torch.device] | None = None,
         cluster_environment: ClusterEnvironment | None = None,
@@ -167,7 +171,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         check_counts_or("pass", rounds_per_epoch=rounds_per_epoch)
         check_counts_or("auto", clients_per_step=clients_per_step)
         check_counts(0, **given(seed=seed))
-        check_flags(log_clients=log_clients)
+        check_flags(log_clients=log_clients, save_client_models=save_client_models)
         check_parts(participation, clock)
         check_choice("optimizer_state", optimizer_state, "auto", "reset", "keep")
         check_choice("schedule_by", schedule_by, "trainer_steps", "client_steps")
@@ -198,6 +202,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             on_nonfinite=on_nonfinite,
             own_parameters=listed_patterns(own_parameters),
             schedule_by=schedule_by,
+            save_client_models=save_client_models,
         )
         federation = Federation(self, policy, participation or FullParticipation(), clock, seed)
         federation.rules = listed_rules(local_rule)

@@ -1,4 +1,4 @@
-"""A checkpoint stores each tensor once, and nothing that the next round overwrites."""
+"""A checkpoint stores each tensor once, and on request nothing that the next round overwrites."""
 
 import pytest
 import torch
@@ -28,17 +28,28 @@ def fit(module, strategy, epochs=1, **resume):
     return trainer
 
 
+def compact():
+    return FedAvgStrategy(num_clients=4, seed=0, save_client_models=False)
+
+
+def test_the_last_cohort_is_saved_by_default(tmp_path):
+    fit(Large(), FedAvgStrategy(num_clients=4)).save_checkpoint(path := tmp_path / "last.ckpt")
+    models = client_models(path)
+    assert sorted(models) == [0, 1, 2, 3]
+    assert not torch.equal(models[0]["net.0.weight"], models[1]["net.0.weight"])
+
+
 def test_fedavg_needs_no_more_space_than_plain_lightning(tmp_path):
     fit(Large(), "auto").save_checkpoint(plain := tmp_path / "plain.ckpt")
-    fit(Large(), FedAvgStrategy(num_clients=4)).save_checkpoint(path := tmp_path / "fed" / "last.ckpt")
+    fit(Large(), compact()).save_checkpoint(path := tmp_path / "fed" / "last.ckpt")
     assert sum(file.stat().st_size for file in path.parent.rglob("*")) < 1.1 * plain.stat().st_size
-    with pytest.raises(ValueError, match=r"has no client models.*evaluate='both'"):
+    with pytest.raises(ValueError, match=r"has no client models.*save_client_models=True"):
         client_models(path)
 
 
 @pytest.mark.parametrize("kind", [Large, SavesRounded])
 def test_resuming_is_exact_whatever_the_state_dict_holds(kind, tmp_path):
-    fit(kind(), FedAvgStrategy(num_clients=4, seed=0)).save_checkpoint(path := tmp_path / "last.ckpt")
+    fit(kind(), compact()).save_checkpoint(path := tmp_path / "last.ckpt")
     fit(resumed := kind(), FedAvgStrategy(num_clients=4, seed=0), 2, ckpt_path=path)
     fit(whole := kind(), FedAvgStrategy(num_clients=4, seed=0), 2)
     torch.testing.assert_close(resumed.state_dict(), whole.state_dict(), rtol=0, atol=0)

@@ -67,8 +67,7 @@ class ClientModels(Mapping[int, SavedModel]):
         if not self._clients:
             raise ValueError(
                 f"{str(path)!r} has no client models: it was saved between rounds, and all clients start the next one "
-                "from the global model. Load that with load_from_checkpoint, or train with evaluate='both' to keep "
-                "the client models."
+                "from the global model. Load that with load_from_checkpoint, or train with save_client_models=True."
             )
         self._own = {
             client: (state["own"], row)
@@ -118,8 +117,7 @@ def client_models(checkpoint: str | Path, *, module: nn.Module | None = None) ->
         module: needed only for a format 1 checkpoint of a module with frozen or tied parameters or custom buffers.
 
     Returns:
-        A mapping from client index to state dict. With ``evaluate="consensus"``, server strategies save only the
-        clients of an unfinished round.
+        A mapping from client index to state dict. Server strategies omit idle clients unless ``evaluate="clients"``.
 
     Raises:
         ValueError: if the checkpoint has no client models, or is damaged.

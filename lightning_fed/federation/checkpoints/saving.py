@@ -246,9 +246,9 @@ def contents_of(federation: Federation, running: Any, weights: Mapping[str, Any]
 
 
 def models_of(federation: Federation) -> dict[str, Any]:
-    """The models of this rank's clients; none between rounds if the next round overwrites them."""
+    """The models of this rank's clients; none if the next round overwrites them and the user has opted out."""
     bank, is_in_round = federation.bank, federation.joint_index > 0
-    if not (bank.keeps_rows or is_in_round):
+    if not (bank.keeps_rows or is_in_round or federation.policy.save_client_models):
         rows, buffers = (torch.empty(0, each.width) for each in (bank.rows, bank.buffers))
         return {"present": [], "rows": rows, "buffers": buffers, "buffers_before": None}
     may_undo = federation.may_undo_steps and is_in_round
