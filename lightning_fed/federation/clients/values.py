@@ -181,6 +181,8 @@ def equal(one: Any, other: Any) -> bool:
 
 def equal_tensors(one: Tensor, other: Tensor) -> bool:
     """NaN equals NaN here, because preallocated memory may hold some."""
+    if one.shape != other.shape:  # the parts of two sparse tensors
+        return False
     return (one.is_cpu and torch.equal(one, other)) or bool(((one == other) | (one.isnan() & other.isnan())).all())
 
 
