@@ -98,7 +98,7 @@ def test_labels_are_found_without_opening_the_rest() -> None:
         (lambda: {"partitioner": Dirichlet()}, "no column 'label': name one of x, kind, writer"),
         (lambda: {"partitioner": Dirichlet(), "labels": "class"}, "no column 'class': name one of x, kind, writer"),
         (lambda: {"partitioner": Dirichlet(), "labels": "writer"}, "column 'writer': .* one integer per sample"),
-        (lambda: {"partitioner": ByColumn("x")}, "column 'x' holds a list a sample"),
+        (lambda: {"partitioner": ByColumn("x")}, "column 'x' holds a list per sample"),
         (lambda: {"partitioner": ByColumn("kind")}, "column 'kind' has 4 different values, too few for num_clients=5"),
         (lambda: {"train": samples(9), "partitioner": ByColumn("x")}, "TensorDataset has no column 'x': its samples"),
         (lambda: {"train": datasets.DatasetDict({"a": table(), "b": table()})}, "DatasetDict .* pass one of a, b"),
