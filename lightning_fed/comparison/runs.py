@@ -68,8 +68,8 @@ class Run:
         except ValueError:
             return True
         before, now = strategy_arguments(old), strategy_arguments(new)
-        if is_earlier_format and (before.get("optimizer_state"), now.get("optimizer_state")) == ("reset", "auto"):
-            before["optimizer_state"] = "auto"  # each is the default of its release
+        if is_earlier_format and (before.get("optimizer_state"), now.get("optimizer_state")) == ("reset", None):
+            before["optimizer_state"] = None  # each is the default of its release
             if now.get("local_steps") == 1:
                 rank_zero_warn(
                     f"The stored runs of {self.variant!r} reset the optimizer state, which new runs with local_steps=1 "

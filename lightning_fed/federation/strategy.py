@@ -69,7 +69,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         local_steps: number of local optimizer steps per round, instead of ``local_epochs``.
         rounds_per_epoch: number of rounds per Lightning epoch; ``"pass"`` runs enough to cover the largest shard.
         optimizer_state: ``"reset"`` the clients' optimizers each round, as in the papers, or ``"keep"`` their state.
-            ``"auto"`` keeps it with ``local_steps=1``, unless a server samples the clients, and resets it otherwise.
+            The default keeps it with ``local_steps=1``, unless a server samples the clients, and resets it otherwise.
         float_buffers: ``"mix"`` BatchNorm statistics like parameters, or leave them ``"local"``.
         evaluate: what ``validate`` and ``test`` measure: the ``"consensus"`` model, every one of the ``"clients"``'
             own models (logged as mean, minimum and maximum), or ``"both"``.
@@ -138,7 +138,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         local_epochs: int = 1,
         local_steps: int | None = None,
         rounds_per_epoch: int | Literal["pass"] = 1,
-        optimizer_state: Literal["auto", "reset", "keep"] = "auto",
+        optimizer_state: Literal["reset", "keep"] | None = None,
         float_buffers: Literal["mix", "local"] = "mix",
         evaluate: Literal["consensus", "clients", "both"] = "consensus",
         ranks_per_client: int = 1,
@@ -173,7 +173,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         check_counts(0, **given(seed=seed))
         check_flags(log_clients=log_clients, save_client_models=save_client_models)
         check_parts(participation, clock)
-        check_choice("optimizer_state", optimizer_state, "auto", "reset", "keep")
+        if optimizer_state is not None:
+            check_choice("optimizer_state", optimizer_state, "reset", "keep")
         check_choice("schedule_by", schedule_by, "trainer_steps", "client_steps")
         check_choice("float_buffers", float_buffers, "mix", "local")
         check_choice("evaluate", evaluate, "consensus", "clients", "both")
@@ -184,8 +185,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         free = declared(self, "free_settings")
         self._settings = {name: value for name, value in constructor_settings(self).items() if name not in free}
         self._overridden_defaults = overridden_defaults(self, self._settings)
-        self._is_optimizer_state_auto = optimizer_state == "auto"
-        if optimizer_state == "auto":
+        self._is_optimizer_state_auto = optimizer_state is None
+        if optimizer_state is None:
             is_stateful = self._has_stateful_clients or isinstance(participation, FullParticipation | None)
             optimizer_state = "keep" if local_steps == 1 and is_stateful else "reset"
             self._settings["optimizer_state"] = optimizer_state

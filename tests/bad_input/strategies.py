@@ -147,7 +147,7 @@ CATALOGUE: Catalogue = {
             "local_epochs": COUNT,
             "local_steps": optional(COUNT),
             "rounds_per_epoch": (*COUNT, "all"),
-            "optimizer_state": CHOICE,
+            "optimizer_state": optional(CHOICE),
             "schedule_by": CHOICE,
             "float_buffers": CHOICE,
             "evaluate": CHOICE,
@@ -182,7 +182,7 @@ CATALOGUE: Catalogue = {
             "outer_lr": POSITIVE,
             "outer_momentum": SHARE_BELOW_ONE,
             "weighting": optional(CHOICE),
-            "optimizer_state": CHOICE,
+            "optimizer_state": optional(CHOICE),
             "server": SERVER,
         }
     ),
