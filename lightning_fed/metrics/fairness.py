@@ -77,7 +77,8 @@ class FairnessDecomposition(Float64Sums):
 def information(P: np.ndarray) -> float:
     """``I(Z; Y | S)`` in bits, of probabilities ``[Z, Y, S]``."""
     P_zs, P_ys, P_s = P.sum(axis=1, keepdims=True), P.sum(axis=0, keepdims=True), P.sum(axis=(0, 1))
-    return float(np.sum(P * np.log2(ratio(P * P_s, P_zs * P_ys), where=P > 0, out=np.zeros(P.shape))))
+    quotient = ratio(P * P_s, P_zs * P_ys)  # also 0 where a tiny probability underflows
+    return float(np.sum(P * np.log2(quotient, where=quotient > 0, out=np.zeros(P.shape))))
 
 
 def unique_information(P: np.ndarray, tolerance: float = 1e-11, most_turns: int = 10_000) -> float:
