@@ -103,7 +103,7 @@ def test_settings_are_found_by_their_value_or_by_their_name() -> None:
 
 
 def test_words_that_do_not_exist_are_refused() -> None:
-    with pytest.raises(ValueError, match=r"mine=1 speaks of \['unifrom_weights'\]"):
+    with pytest.raises(ValueError, match=r"mine=1 uses the unknown constraints or roles \['unifrom_weights'\]"):
         Member("mine=1", needs={"unifrom_weights": "a slip"})
     with pytest.raises(ValueError, match=r"\['clip'\]"):
         Member("mine=1", role="clip")

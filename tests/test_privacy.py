@@ -306,6 +306,7 @@ class Looks(pl.Callback):
 @pytest.mark.parametrize(
     "settings", [{}, {"clients_per_step": 3}, {"num_clients": 1}, {"rounds_per_epoch": 2, "optimizer_state": "keep"}]
 )
+@pytest.mark.filterwarnings("ignore:a checkpoint within a round")
 def test_callbacks_and_checkpoints_of_any_step_see_the_server_alone(settings: dict[str, Any], tmp_path: Path) -> None:
     privacy = UserLevelPrivacy(clip=0.5, noise_multiplier=2.0, delta=1e-3)
     private = Remembers(**{"num_clients": N, "weighting": "uniform", "privacy": privacy, **settings})

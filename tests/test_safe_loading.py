@@ -121,6 +121,7 @@ def test_trust_extends_to_the_client_files(saved: Path, mark: Path) -> None:
     assert mark.exists() and trainer.strategy.round == 2
 
 
+@pytest.mark.filterwarnings("ignore:Skipping the checkpoint")
 def test_a_checkpoint_whose_manifest_was_not_forged_is_refused_unread(saved: Path, mark: Path) -> None:
     torch.save(Bomb(mark), saved)
     with pytest.raises(ValueError, match="is damaged"):

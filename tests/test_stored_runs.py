@@ -78,6 +78,9 @@ def test_resumes_on_two_ranks(enter, monkeypatch):
 
 
 @pytest.mark.parametrize(("name", "step"), [("modest", 10), ("plugin", 10), ("unpartitioned", 26)])
+@pytest.mark.filterwarnings("ignore:Be aware that when using")
+@pytest.mark.filterwarnings("ignore:a checkpoint within a round")
+@pytest.mark.filterwarnings("ignore:the checkpoint .* is damaged")
 def test_a_migrated_run_saves_and_resumes_again(name, step, enter):
     folder = enter(1, name)
     _, first = fit(name, folder, CHECKPOINT, step=step)
@@ -185,6 +188,7 @@ def test_a_newer_checkpoint_is_reported_without_a_federation(enter):
 
 @pytest.mark.parametrize("file", ["last.ckpt", "manifest.json", "algorithm.pt"])
 @pytest.mark.parametrize("version", [1, FORMAT])
+@pytest.mark.filterwarnings("ignore:Skipping the checkpoint")
 def test_a_damaged_checkpoint_is_reported_and_kept(version, file, enter):
     folder = enter(version, "choco")
     (path,) = folder.rglob(file)
@@ -240,6 +244,7 @@ def test_a_new_argument_with_a_default_keeps_checkpoints_valid():
 
 
 @pytest.mark.parametrize("version", FORMATS[1:])
+@pytest.mark.filterwarnings("ignore:The stored runs of")
 def test_a_comparison_is_not_repeated_after_arguments_were_added(version, enter):
     (path,) = enter(version, "comparison").rglob("config.yaml")
     config, table = yaml.safe_load(path.read_text()), Path("out/table.md").read_text()

@@ -199,6 +199,7 @@ def test_a_nan_at_the_worst_point_takes_the_plain_gradient() -> None:
     assert torch.isfinite(trainer.callback_metrics["sam/sharpness"])
 
 
+@pytest.mark.filterwarnings("ignore:.*is not finite at SAM")
 def test_a_loss_that_is_left_out_at_the_worst_point_counts_as_nan() -> None:
     class LeavesOut(Cliff):
         def training_step(self, batch: Any, batch_idx: int) -> Any:

@@ -119,6 +119,7 @@ def test_files_of_users_and_their_file_managers_are_left_alone(saved: Path, tmp_
     assert all(map(Path.exists, theirs)) and newest_complete_checkpoint(tmp_path) == tmp_path / "epoch=2.ckpt"
 
 
+@pytest.mark.filterwarnings("ignore:Skipping the checkpoint")
 def test_a_run_does_not_go_back_in_silence(saved: Path, tmp_path: Path) -> None:
     shutil.copytree(saved, tmp_path, dirs_exist_ok=True)
     next(tmp_path.glob("epoch=2.*/algorithm.pt")).unlink()

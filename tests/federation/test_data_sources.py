@@ -85,6 +85,7 @@ LOADERS = {
 
 
 @pytest.mark.parametrize("name", LOADERS)
+@pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
 def test_a_round_is_fedavg_of_disjoint_clients(name):
     trainer = fit(fedavg(), LOADERS[name](), max_epochs=1)
     own, total = numbers(trainer), torch.zeros(2)
@@ -98,6 +99,7 @@ def test_a_round_is_fedavg_of_disjoint_clients(name):
 
 
 @pytest.mark.parametrize("budget", [0, 1 << 20])
+@pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
 def test_minibatch_k_belongs_to_client_k_mod_n_in_every_pass(budget, monkeypatch):
     monkeypatch.setattr(training_data, "READ_AHEAD_BYTES", budget)
     assert numbers(fit(fedavg(local_epochs=2), stream())) == {client: 4 * own for client, own in DEALT.items()}
@@ -114,17 +116,20 @@ def test_minibatch_k_belongs_to_client_k_mod_n_in_every_pass(budget, monkeypatch
         (partial(EControlStrategy, num_clients=3), 30),
     ],
 )
+@pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
 def test_an_endless_stream_is_read_without_gaps_until_max_steps(strategy, count):
     trainer = fit(strategy(), stream(None), max_epochs=-1, max_steps=5)
     assert sorted(np.concatenate([*numbers(trainer).values()])) == list(range(count))
 
 
+@pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
 def test_trainer_limits_end_the_rounds_of_an_endless_stream():
     assert numbers(fit(fedavg(), stream(None), limit_train_batches=2))[1] == 2 * [2, 3, 8, 9]
     with pytest.warns(UserWarning, match="communicate only once. Set local_steps"):
         assert numbers(fit(fedavg(), stream(None), max_steps=2))[1] == [2, 3, 8, 9]
 
 
+@pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
 def test_reloading_and_a_second_fit_continue_a_stream():
     trainer = fit(fedavg(local_steps=1), stream(None), reload_dataloaders_every_n_epochs=1)
     trainer.fit_loop.max_epochs = 3
@@ -158,6 +163,7 @@ def test_a_sampler_may_draw_other_samples_in_later_passes():
     assert sorted(n for own in seen.values() for n in own[6:]) == list(range(9, 18))
 
 
+@pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
 def test_resuming_a_reloaded_stream_that_grows(tmp_path):
     class Growing(pl.LightningDataModule):
         def train_dataloader(self):
@@ -240,6 +246,7 @@ integration = partial(pytest.param, marks=pytest.mark.integration)
         integration(by_steps, partial(stateful, Numbers(12))),
     ],
 )
+@pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
 def test_resuming_after_any_step_is_exact(strategy, data, tmp_path):
     whole = fit(strategy(), data(), save=tmp_path)
     for step in range(1, whole.global_step):
@@ -251,6 +258,7 @@ def test_resuming_after_any_step_is_exact(strategy, data, tmp_path):
         assert all(seen == numbers(whole)[client][-len(seen) :] for client, seen in numbers(resumed).items())
 
 
+@pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
 def test_a_stateful_stream_resumes_without_replay(tmp_path):
     whole = fit(by_steps(), DataLoader(Resumable(), 2))
     fit(by_steps(), DataLoader(Resumable(), 2), max_steps=3).save_checkpoint(tmp_path / "after.ckpt")
@@ -258,6 +266,7 @@ def test_a_stateful_stream_resumes_without_replay(tmp_path):
     assert weights(resumed) == weights(whole) and dataset.reads == 18
 
 
+@pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
 def test_minibatches_that_were_read_but_not_trained_on_are_not_lost(tmp_path):
     class Save(pl.Callback):
         def on_train_batch_start(self, trainer, *args):
@@ -268,6 +277,7 @@ def test_minibatches_that_were_read_but_not_trained_on_are_not_lost(tmp_path):
     assert weights(fit(by_steps(), DataLoader(Resumable(), 2), resume=tmp_path / "before.ckpt")) == weights(whole)
 
 
+@pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
 def test_resuming_with_other_data_is_reported(tmp_path):
     fit(by_steps(), stream(None), save=tmp_path, max_epochs=1)
     with pytest.warns(UserWarning, match="Resuming is not exact"):
@@ -295,6 +305,7 @@ def test_bad_input_names_the_client_and_the_fix(data, message, monkeypatch):
         fit(fedavg(), data)
 
 
+@pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
 def test_clients_validate_on_their_own_loaders():
     metrics = fit(fedavg(evaluate="both"), stream(), own_loaders()).callback_metrics
     assert [metrics[f"total{end}"] for end in ("", "/clients_min", "/clients_max")] == [171, 6, 126]

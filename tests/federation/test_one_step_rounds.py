@@ -32,6 +32,7 @@ def test_the_default_keeps_the_state(name):
 
 
 @pytest.mark.parametrize("policy", ["reset", "keep"])
+@pytest.mark.filterwarnings("ignore:Rounds have one step")
 def test_a_resumed_run_keeps_its_policy(tmp_path, policy):
     fit(fed.DSGTStrategy, 1, optimizer_state=policy).save_checkpoint(path := tmp_path / "first.ckpt")
     assert weights(fit(fed.DSGTStrategy, ckpt_path=path)) == weights(fit(fed.DSGTStrategy, optimizer_state=policy))

@@ -141,6 +141,7 @@ def test_updates_of_a_federation_never_exceed_the_norm(kind: type[FederatedStrat
     assert max(norms[0.2]) <= 0.2 and min(norms[0.2]) > 0.199999
 
 
+@pytest.mark.filterwarnings("ignore:.*are not finite and restart")
 def test_a_client_that_is_restarted_from_the_others_is_not_clipped() -> None:
     class Breaking(WatchedGossip):
         def after_joint_step(self, joint: Any) -> None:

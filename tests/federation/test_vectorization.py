@@ -216,6 +216,7 @@ def test_double_precision_is_compared_as_such() -> None:
         fit(MixesLittle, trainer={"precision": "64-true"})
 
 
+@pytest.mark.filterwarnings("ignore:.*has returned None")
 def test_the_first_wave_that_tells_something_is_compared() -> None:
     class MixesLater(MixesClients):
         def training_step(self, batch: Any, batch_idx: int) -> Any:

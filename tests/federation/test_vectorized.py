@@ -381,6 +381,7 @@ class Skips(Logging):
         return None if batch_idx % 3 == 0 else super().training_step(batch, batch_idx)
 
 
+@pytest.mark.filterwarnings("ignore:.*has returned None")
 def test_a_step_may_leave_minibatches_out() -> None:
     assert_equal(STRATEGIES["gossip"], 4, rounds=2, module=Skips)
 

@@ -174,6 +174,7 @@ def test_an_optimizer_that_keeps_tensors_in_attributes_is_refused() -> None:
 @pytest.mark.parametrize(
     "module", [RateByHand, StepsItsScheduler, StepsItOften, OwnScheduler, TakesTurns, FollowsItsLoss, Gated]
 )
+@pytest.mark.filterwarnings("ignore:Detected call of")
 def test_it_happens_once_a_client(module: type[Net]) -> None:
     assert_as_alone(module)
 

@@ -218,6 +218,7 @@ def test_an_average_of_weights_that_clients_would_share_is_refused() -> None:
     assert min(compares.sizes) > 0
 
 
+@pytest.mark.filterwarnings("ignore:a checkpoint within a round")
 def test_checkpoints_of_steps_monitor_what_is_logged_on_steps_and_epochs(tmp_path: Path) -> None:
     saved = []
     for name, strategy in (("plain", "auto"), ("federated", FedAvgStrategy(num_clients=1, optimizer_state="keep"))):

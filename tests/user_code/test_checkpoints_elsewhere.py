@@ -127,6 +127,7 @@ class Sealed(AsyncCheckpointIO):
 
 
 @pytest.mark.parametrize("plugin", [OwnFiles, Sealed, AsyncCheckpointIO, lambda: AsyncCheckpointIO(OwnFiles())])
+@pytest.mark.filterwarnings("ignore:AsyncCheckpointIO does not write")
 def test_a_plugin_may_write_the_files(plugin: Callable[[], CheckpointIO], tmp_path: Path) -> None:
     def fit(epochs: int, folder: Path, resume: Path | None = None) -> torch.Tensor:
         torch.manual_seed(0)

@@ -342,6 +342,7 @@ def test_the_table_names_every_installed_callback() -> None:
 
 
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
+@pytest.mark.filterwarnings("ignore:Be aware that when using")
 def test_callbacks_do_what_the_table_says(check: Check, in_tmp_path: Path) -> None:
     check(1)
 

@@ -68,6 +68,8 @@ def test_one_client_equals_plain_lightning():
 
 
 @pytest.mark.parametrize("kind", [fed.FedAvgStrategy, fed.DFedSAMStrategy])
+@pytest.mark.filterwarnings("ignore:Be aware that when using")
+@pytest.mark.filterwarnings("ignore:a checkpoint within a round")
 def test_resuming_is_exact(kind, tmp_path):
     make = partial(kind, num_clients=4, seed=0)
     saves = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=1, save_top_k=-1)

@@ -199,6 +199,7 @@ def test_what_lightning_does_not_log_is_refused(value: Any) -> None:
             run(strategy, LogsIt())
 
 
+@pytest.mark.filterwarnings("ignore:AsyncCheckpointIO does not write")
 def test_checkpoints_may_be_written_in_the_background(tmp_path: Path) -> None:
     strategy, module = FedAvgStrategy(num_clients=2), Classifier(norm=False)
     trainer = silent_trainer(strategy, max_epochs=1, plugins=[AsyncCheckpointIO()])
@@ -208,6 +209,7 @@ def test_checkpoints_may_be_written_in_the_background(tmp_path: Path) -> None:
     assert torch.load(tmp_path / "it.ckpt", weights_only=True)["state_dict"].keys() == module.state_dict().keys()
 
 
+@pytest.mark.filterwarnings("ignore:.*has returned None")
 def test_a_minibatch_that_collate_leaves_out_is_left_out() -> None:
     def collate(rows: Any) -> Any:
         features, labels = map(torch.stack, zip(*rows))

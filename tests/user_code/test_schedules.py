@@ -116,6 +116,8 @@ def saving(folder, step):
 
 
 @pytest.mark.parametrize("schedule_by", ["trainer_steps", "client_steps"])
+@pytest.mark.filterwarnings("ignore:Be aware that when using")
+@pytest.mark.filterwarnings("ignore:a checkpoint within a round")
 def test_resuming_within_a_round_is_exact(tmp_path, schedule_by):
     strategy = partial(fed.ScaffoldStrategy, num_clients=3, schedule_by=schedule_by)
     whole = fit(strategy(), **saving(tmp_path, 3))

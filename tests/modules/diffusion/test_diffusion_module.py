@@ -87,6 +87,7 @@ def test_a_resumed_run_goes_on_to_the_bit(accumulate: int, tmp_path: Path) -> No
         assert torch.equal(resumed.state_dict()[name], value), name
 
 
+@pytest.mark.filterwarnings("ignore:Be aware that when using")
 def test_a_checkpoint_after_any_step_has_the_average_of_it(tmp_path: Path) -> None:
     """Callbacks save before the module hears that the batch has ended."""
     whole, resumed = module_of(), module_of()

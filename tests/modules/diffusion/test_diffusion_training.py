@@ -81,6 +81,7 @@ def flat_samples() -> Tensor:
     return torch.randn(STEPS * BATCH, NUMBERS, generator=torch.Generator().manual_seed(2), dtype=torch.float64)
 
 
+@pytest.mark.filterwarnings("ignore:images lie in")
 def test_the_trajectory_is_that_of_the_transcription() -> None:
     module, data = linear_module(), flat_samples()
     plain = Transcription(LinearNetwork(NUMBERS), 0.7, 0.05, 4, 0.5)
@@ -115,6 +116,7 @@ def test_settings_reach_the_loss() -> None:
     assert module.noise == KarrasUniform() and module.weighting == ScoreWeighting()
 
 
+@pytest.mark.filterwarnings("ignore:images lie in")
 def test_validation_has_the_same_noise_in_every_epoch_and_leaves_no_trace() -> None:
     module = linear_module(lr=0.0)
     data = DataLoader(flat_samples(), BATCH)  # type: ignore[arg-type]
@@ -277,6 +279,7 @@ def test_a_module_of_a_network_object_comes_back_from_its_checkpoint(tmp_path: P
     assert dict(loaded.hparams) == dict(module.hparams)
 
 
+@pytest.mark.filterwarnings("ignore:images lie in")
 def test_a_network_that_is_not_of_diffusers_is_given_again(tmp_path: Path) -> None:
     module = linear_module()
     trainer = silent_trainer("auto", max_epochs=1, precision="64-true")

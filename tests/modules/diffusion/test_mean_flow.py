@@ -95,6 +95,7 @@ def drawn(step: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     return t, r, torch.randn(BATCH, NUMBERS, dtype=torch.float64).numpy()
 
 
+@pytest.mark.filterwarnings("ignore:images lie in")
 def test_the_trajectory_is_that_of_the_transcription() -> None:
     images = torch.randn(STEPS * BATCH, NUMBERS, generator=torch.Generator().manual_seed(2), dtype=torch.float64)
     module = MeanFlow(Linear(), lr=0.05, ema_decay=None)
@@ -211,6 +212,7 @@ def test_bad_settings_are_refused(settings: dict[str, Any], says: str) -> None:
         MeanFlow(**{"network": small, **made})
 
 
+@pytest.mark.filterwarnings("ignore:The moving average of the weights")
 def test_a_unet_in_another_precision_is_refused_before_the_first_step() -> None:
     with pytest.raises(ValueError, match=r"precision='bf16-true': .* Use '32-true' or 'bf16-mixed'"):
         silent_trainer("auto", max_epochs=1, precision="bf16-true").fit(MeanFlow(unet_config()), batches())
