@@ -281,7 +281,8 @@ def test_four_of_five_ranks_are_killed(repetition: int) -> None:
         ("evaluate", "both", "evaluate='both' requires .* on_peer_loss='drop': leave out evaluate"),
     ],
 )
-def test_settings_of_simulations_are_refused(setting: str, value: Any, message: str) -> None:
+def test_settings_of_simulations_are_refused(setting: str, value: Any, message: str, monkeypatch) -> None:
+    monkeypatch.setenv("LOCAL_RANK", "0")  # or the launcher would start pytest again as the second rank
     strategy = MoDeSTStrategy(num_clients=4, sample_size=2, on_peer_loss="drop", **{setting: value})
     with pytest.raises(ValueError, match=message):
         silent_trainer(strategy, devices=2).fit(Classifier(), *loaders(clients(4)))
