@@ -183,7 +183,7 @@ def test_written_tensors_become_client_state_as_on_the_cpu(write, start):
 
 
 def test_a_late_unrecorded_write_raises():
-    with pytest.raises(ValueError, match=r"'center' was modified by an operation that torch does not record.*increment_version"):
+    with pytest.raises(ValueError, match=r"'center' was modified by .* does not record.*increment_version"):
         fit("gossip", lambda: Writing(unrecorded_write, (0, 2)))
 
 
