@@ -49,7 +49,7 @@ class EpochLimit:
     def cap_validation_interval(self, trainer: Trainer, steps: int) -> None:
         """Validate once per epoch if ``val_check_interval`` exceeds the ``steps`` left after splitting the data."""
         self._restore_validation_interval(trainer)  # a reloaded loader may be longer
-        interval = trainer.val_check_interval
+        interval = getattr(trainer, "val_check_interval", None)  # Lightning does not set it for a time interval
         if not isinstance(interval, int) or interval <= steps or trainer.check_val_every_n_epoch is None:
             return
         self._validation_interval, trainer.val_check_interval = interval, 1.0
