@@ -57,6 +57,7 @@ class ElasticRanks:
             process.close()
         for pipe in self._pipes.values():
             pipe.close()
+        del self.store  # left to the garbage collector, it would crash a later test's forked worker
 
     def pid(self, rank: int) -> int:
         """The process of a rank."""

@@ -7,6 +7,7 @@ with one thread, which uses no pool, and joins a process group of its own.
 
 from __future__ import annotations
 
+import gc
 import json
 import multiprocessing
 import os
@@ -46,6 +47,7 @@ def on_ranks(number: int, function: Callable[[], Any], seconds: float = SECONDS)
         raise RuntimeError(
             "This process is already a distributed rank. Call check_algorithm in a process without a process group."
         )
+    gc.collect()  # a fork would crash when it finalizes garbage that owns threads, such as a TCPStore
     fork, port = multiprocessing.get_context("fork"), free_port()
     pipes: list[Connection] = []
     ranks: list[Any] = []
