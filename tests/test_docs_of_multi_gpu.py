@@ -17,7 +17,7 @@ def test_layouts(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("sys.argv", ["lightning-fed"])
     guide = (ROOT / "docs/guides/multi-gpu-and-multi-node.md").read_text().replace("gpu", "cpu")
-    examples = re.findall(r"```python\n(.*?)```\s+```yaml\n(.*?)```", guide, re.DOTALL)
+    examples = re.findall(r"```python\n(.*?)```\s+<!-- [^>]+ -->\n```yaml\n(.*?)```", guide, re.DOTALL)
     assert len(examples) == 3
     for code, config in examples:
         names = {"Trainer": Trainer, "FedAvgStrategy": FedAvgStrategy}

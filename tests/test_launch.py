@@ -210,6 +210,7 @@ def test_a_second_interrupt_kills_ranks_that_do_not_end(start: Callable[..., sub
     launcher = start(*ranks(2))
     for pid in await_pids(tmp_path, "0-0", "1-0"):
         os.kill(pid, signal.SIGSTOP)
+        wait_until(lambda pid=pid: psutil.Process(pid).status() == psutil.STATUS_STOPPED)  # or SIGTERM overtakes it
     launcher.send_signal(signal.SIGTERM)
     time.sleep(0.5)
     assert launcher.poll() is None
