@@ -97,8 +97,7 @@ class VectorizedStep:
         self._waves.bind(clients, steps_optimizers=gradient_step is None)
         try:
             with torch.enable_grad():
-                recompute = partial(self._recompute, self._snapshot()) if local_step.takes_second_pass else nothing
-                outputs = self._evaluate(self._logs)
+                outputs, recompute = self._first_pass()
                 if trial is not None:
                     self._is_tried = trial.compare(outputs.loss)
                 self._logs.publish(self._batch, clients)
@@ -203,11 +202,22 @@ class VectorizedStep:
         snapshot.add((self.bank.buffers.bound, self.bank.counters.bound, *self._batch.leaves))
         return snapshot
 
+    def _first_pass(self) -> tuple[Outputs, Callable[[], Any]]:
+        """Evaluate the minibatches; also returns the function that repeats this for SAM."""
+        if not self.local_step.takes_second_pass:
+            return self._evaluate(self._logs), nothing
+        before, start = self._snapshot(), self.bank.rows.bound.clone()
+        outputs = self._evaluate(self._logs)
+        return outputs, partial(self._recompute, before, start.sub_(self.bank.rows.bound))
+
     @torch.enable_grad()
-    def _recompute(self, before: Snapshot) -> None:
+    def _recompute(self, before: Snapshot, undo_writes: Tensor) -> None:
         """Evaluate the same minibatches at the present rows, leaving no other trace."""
         after = self._snapshot()
         before.restore()
+        self.bank.sync()
+        after.add(self.bank.rows.bound)
+        self.bank.rows.bound.add_(undo_writes)  # zero, unless the step writes its own weights
         self.bank.sync()
         self.bank.training.clear_gradients()
         losses = self._evaluate(WaveLogs(self.local_step.logs, is_quiet=True)).loss
