@@ -198,7 +198,9 @@ else:
 # The private attributes that the package reads, sets or overrides, by the class that defines them.
 PRIVATE_ATTRIBUTES = {
     "LightningModule": "_compiler_ctx _current_fx_name _on_before_batch_transfer _trainer",
-    "Trainer": "_accelerator_connector _evaluation_loop _logger_connector _signal_connector",
+    "Trainer": (
+        "_accelerator_connector _checkpoint_connector _evaluation_loop _logger_connector _results _signal_connector"
+    ),
     "callbacks.Callback": "_generate_state_key",
     "callbacks.EarlyStopping": "_should_skip_check",
     "callbacks.LearningRateFinder": (
@@ -221,6 +223,7 @@ PRIVATE_ATTRIBUTES = {
     "strategies.launchers._SubprocessScriptLauncher": "_call_children_scripts _check_can_spawn_children",
     "trainer.connectors.accelerator_connector._AcceleratorConnector": "_devices_flag _precision_flag",
     "trainer.connectors.logger_connector._LoggerConnector": "_callback_metrics",
+    "trainer.connectors.logger_connector.result._ResultCollection": "_get_cache",
     "trainer.connectors.signal_connector._SignalConnector": "_sigterm_notifier_fn _slurm_sigusr_handler_fn",
     "utilities.CombinedLoader": "_iterator _mode",
 }

@@ -80,7 +80,6 @@ SETTINGS = (
         "on_peer_loss='drop'",
         breaks={"all_ranks_live": "use on_peer_loss='raise'", "simulated_rounds": "leave out {it}"},
     ),
-    Member("server_optimizer", needs={"all_ranks_live": "a restarted rank would lack the optimizer's state"}),
     Member("max_update_norm", needs={"own_steps": "it clips the resulting update"}, role="clip updates"),
 )
 

@@ -7,7 +7,14 @@ One machine::
 
     lightning-fed launch --ranks 4 -- lightning-fed fit --config experiment.yaml --trainer.devices 4
 
-Several machines, with the same number of ranks on each. Lightning demands ``devices * num_nodes == ranks``::
+Sites with their own data (``data="own"``), here of 1, 1 and 2 ranks; each site runs one of these::
+
+    lightning-fed launch --sites 1,1,2 --site 0 --port 29400 -- python train.py
+    lightning-fed launch --sites 1,1,2 --site 1 --store hub:29400 -- python train.py
+    lightning-fed launch --sites 1,1,2 --site 2 --store hub:29400 -- python train.py
+
+Several machines with shared data, and the same number of ranks on each. Lightning demands
+``devices * num_nodes == ranks``::
 
     first:   lightning-fed launch --ranks 8 --ranks-of-this-machine 0-3 --port 29400 -- \\
                  lightning-fed fit --config experiment.yaml --trainer.devices 4 --trainer.num_nodes 2
@@ -29,17 +36,24 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from types import FrameType
 
 from lightning_fed.federation.elastic.secret import Signatures, SignedStore, drawn_secret
 from lightning_fed.federation.elastic.store import STORE_VARIABLE, connect_store
 from lightning_fed.federation.elastic.store_host import host_store, listen
+from lightning_fed.federation.plan.layout import Layout
+from lightning_fed.federation.trainer.site_groups import SITES_VARIABLE, parse_sites
 
 SECONDS_BETWEEN_LOOKS = 0.1
 # After a signal that asks ranks to end, as torchrun waits.
 SECONDS_TO_END = 30.0
+# Without a sign of life for so long, the launchers of other machines count as gone.
+SECONDS_OF_SILENCE = 15.0
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
@@ -52,15 +66,25 @@ class Launcher:
         num_ranks: ranks on all machines.
         address: host and port of the store.
         restarts: how often a rank is started again after a crash.
+        grace_period: seconds between a signal that asks ranks to end and their kill.
+        sites: the number of ranks of each site, if the ranks of this machine are one; they fail and restart together.
     """
 
     def __init__(
-        self, command: list[str], ranks: range, num_ranks: int, address: tuple[str, int], restarts: int
+        self,
+        command: list[str],
+        ranks: range,
+        num_ranks: int,
+        address: tuple[str, int],
+        restarts: int,
+        *,
+        grace_period: float = SECONDS_TO_END,
+        sites: tuple[int, ...] = (),
     ) -> None:
         self.command, self.ranks, self.num_ranks, self.address = command, ranks, num_ranks, address
         self.restarts_left = dict.fromkeys(ranks, restarts)
         self.run_id = uuid.uuid4().hex
-        self.restarts = restarts
+        self.restarts, self.grace_period, self.sites = restarts, grace_period, sites
         self.secret = drawn_secret() if len(ranks) == num_ranks else {}
         self.running: dict[int, subprocess.Popen] = {}
         self.succeeded: list[int] = []
@@ -91,13 +115,22 @@ class Launcher:
         if time.monotonic() > self._patience:
             self._kill()
         for rank, process in list(self.running.items()):
-            if (code := process.poll()) is None:
+            if process is not self.running.get(rank) or (code := process.poll()) is None:
                 continue
             del self.running[rank]
             _say(f"rank {rank} {_ending(code)}")
             if code == 0:
                 self.succeeded.append(rank)
-            elif self.restarts_left[rank] and not self.interrupted:
+            elif not self.interrupted:
+                self._recover(rank)
+
+    def _recover(self, failed: int) -> None:
+        """Restart a rank that has crashed, if it may be; the other ranks of a site cannot go on without it."""
+        if self.sites:
+            self._kill(patience=5.0)  # in which they may report the cause
+            self.running, self.succeeded = {}, []
+        for rank in self.ranks if self.sites else [failed]:
+            if self.restarts_left[rank]:
                 self.restarts_left[rank] -= 1
                 _say(f"rank {rank} starts again ({self.restarts_left[rank]} restarts left)")
                 self._start(rank)
@@ -111,16 +144,18 @@ class Launcher:
     def _environment(self, rank: int) -> dict[str, str]:
         """What torchrun sets, as far as Lightning and torch read it, and where the store is."""
         host, port = self.address
+        layout = Layout(len(self.sites), self.num_ranks, site_ranks=self.sites) if self.sites else None
         return {
             "OMP_NUM_THREADS": "1",
             **os.environ,
             **self.secret,
+            **({SITES_VARIABLE: ",".join(map(str, self.sites))} if self.sites else {}),
             STORE_VARIABLE: f"{host}:{port}",
             "MASTER_ADDR": host,
             "MASTER_PORT": str(port),
             "RANK": str(rank),
             "LOCAL_RANK": str(rank - self.ranks.start),
-            "GROUP_RANK": str(rank // len(self.ranks)),
+            "GROUP_RANK": str(rank // len(self.ranks) if layout is None else layout.host_of_rank(rank)),
             "WORLD_SIZE": str(self.num_ranks),
             "LOCAL_WORLD_SIZE": str(len(self.ranks)),
             "TORCHELASTIC_RUN_ID": self.run_id,
@@ -132,12 +167,15 @@ class Launcher:
 
     def _pass_on(self, number: int, frame: FrameType | None) -> None:
         """Tell the ranks of a signal; the second time they are killed."""
-        self._patience = 0.0 if self.interrupted else time.monotonic() + SECONDS_TO_END
+        self._patience = 0.0 if self.interrupted else time.monotonic() + self.grace_period
         for process in self.running.values():
             process.send_signal(number)
 
-    def _kill(self) -> None:
+    def _kill(self, patience: float = 0.0) -> None:
+        deadline = time.monotonic() + patience
         for process in self.running.values():
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(max(deadline - time.monotonic(), 0))
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)  # with its data loader workers
                 process.wait()
@@ -150,48 +188,95 @@ def main(argv: list[str] | None = None) -> int:
         argv: what follows the program's name; by default that of this process.
 
     Returns:
-        the exit code: 0 if at least one rank of this machine succeeded.
+        the exit code: 0 if at least one rank of this machine succeeded, or all ranks of this site.
     """
     settings = parse(sys.argv[1:] if argv is None else argv)
     store = None
     if settings.store is None:
         is_alone = len(settings.of_this_machine) == settings.ranks > 0
-        listener = listen("127.0.0.1" if is_alone else "", settings.port)
-        settings.store = "127.0.0.1", listener.getsockname()[1]
+        listener = listen(settings.listen or ("127.0.0.1" if is_alone else ""), settings.port)
+        settings.store = settings.listen or "127.0.0.1", listener.getsockname()[1]
         store = host_store(listener)
         _say(f"store on port {settings.store[1]}")
     if settings.ranks == 0:
         _sleep_until_told_to_end()
         return 0
-    host, port = settings.store
-    counts = SignedStore(store or connect_store(host, port, timeout=60.0), Signatures(b"", "launch"))
-    launcher = Launcher(settings.command, settings.of_this_machine, settings.ranks, settings.store, settings.restarts)
-    succeeded = launcher.run()
-    _say(f"{succeeded} of {len(settings.of_this_machine)} ranks succeeded")
-    ended = _count_ended(counts, len(settings.of_this_machine))
-    if store is not None and ended < settings.ranks and not launcher.interrupted:
-        _await_other_machines(counts, settings.ranks)
-    return 0 if succeeded else 1
+    mine = settings.of_this_machine
+    try:
+        client = store or connect_store(*settings.store, timeout=settings.start_timeout)
+    except ConnectionError:
+        who = f"site {settings.site}" if settings.sites else "this machine"
+        _say(
+            f"{who} cannot reach the store at {':'.join(map(str, settings.store))} within {settings.start_timeout:g} "
+            "s. Check the address, the firewall or VPN, and that its launcher is running; or raise --start-timeout."
+        )
+        return 1
+    counts = SignedStore(client, Signatures(b"", "launch"))
+    launcher = Launcher(
+        settings.command,
+        mine,
+        settings.ranks,
+        settings.store,
+        settings.restarts,
+        grace_period=settings.grace_period,
+        sites=settings.sites,
+    )
+    with _giving_signs(counts) if store is None else nullcontext():
+        succeeded = launcher.run()
+    _say(f"{succeeded} of {len(mine)} ranks succeeded")
+    if store is not None and len(mine) < settings.ranks and not launcher.interrupted:
+        _await_other_machines(counts, settings.ranks - len(mine))
+    elif store is None and succeeded:
+        with suppress(RuntimeError):  # the store may be gone
+            counts.add("launch/ended", len(mine))
+    return 0 if succeeded >= (len(mine) if settings.sites else 1) else 1
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
     """Read the command line; ends the program with a message if it makes no sense."""
     parser = argparse.ArgumentParser("lightning-fed launch", description="Launch fault-tolerant ranks.")
-    parser.add_argument(
-        "--ranks", type=int, required=True, help="total number of ranks on all machines; 0 hosts only the store"
-    )
+    size = parser.add_mutually_exclusive_group(required=True)
+    size.add_argument("--ranks", type=int, help="total number of ranks on all machines; 0 hosts only the store")
+    size.add_argument("--sites", metavar="N,N,...", help="number of ranks of each site, for data='own'")
+    parser.add_argument("--site", type=int, help="number of this site, from 0")
     parser.add_argument("--restarts", type=int, default=0, help="maximum restarts per rank after a crash (default: 0)")
     parser.add_argument("--port", type=int, default=0, help="port of the store hosted here (default: any free port)")
     parser.add_argument("--ranks-of-this-machine", metavar="FIRST-LAST", help="ranks to start here (default: all)")
     parser.add_argument("--store", type=_address, metavar="HOST:PORT", help="address of a store hosted elsewhere")
+    parser.add_argument("--listen", metavar="ADDRESS", help="only address of the store hosted here, such as a VPN's")
+    parser.add_argument(
+        "--start-timeout", type=float, default=60.0, metavar="SECONDS", help="time to reach --store (default: 60)"
+    )
+    parser.add_argument(
+        "--grace-period",
+        type=float,
+        default=SECONDS_TO_END,
+        metavar="SECONDS",
+        help=f"time that ranks have to save and exit after SIGTERM or SIGINT (default: {SECONDS_TO_END:g})",
+    )
     parser.add_argument("command", nargs="*", metavar="-- COMMAND", help="command that each rank runs")
     settings = parser.parse_args(argv)
+    if not (settings.start_timeout > 0 and settings.grace_period >= 0):
+        parser.error("--start-timeout must be positive, and --grace-period must not be negative")
+    if settings.store is not None and settings.listen is not None:
+        parser.error("--listen is for the machine that hosts the store, and --store for the others")
+    if (settings.sites is None) != (settings.site is None) or (settings.sites and settings.ranks_of_this_machine):
+        parser.error("give either --sites and --site, or --ranks and optionally --ranks-of-this-machine")
+    try:
+        settings.sites = () if settings.sites is None else parse_sites(settings.sites)
+    except ValueError as error:
+        parser.error(f"--sites {error}")
+    settings.ranks = sum(settings.sites) or settings.ranks
     if settings.ranks < 0 or settings.restarts < 0:
         parser.error("--ranks and --restarts must not be negative")
     if bool(settings.command) != bool(settings.ranks):
         parser.error("a command is needed after --, except with --ranks 0, which runs none")
     settings.of_this_machine = range(settings.ranks)
-    if settings.ranks_of_this_machine is not None:
+    if settings.sites:
+        if not 0 <= settings.site < len(settings.sites):
+            parser.error(f"--site {settings.site} must be from 0 to {len(settings.sites) - 1}")
+        settings.of_this_machine = range(sum(settings.sites[: settings.site]), sum(settings.sites[: settings.site + 1]))
+    elif settings.ranks_of_this_machine is not None:
         try:
             first, last = map(int, settings.ranks_of_this_machine.split("-"))
         except ValueError:
@@ -200,7 +285,8 @@ def parse(argv: list[str]) -> argparse.Namespace:
         count = len(settings.of_this_machine)
         if not count or last >= settings.ranks or settings.ranks % count or first % count:
             parser.error(
-                f"ranks {first} to {last} of {settings.ranks}: each machine must have the same number of ranks"
+                f"ranks {first} to {last} of {settings.ranks}: each machine must have the same number of ranks; "
+                "sites of unequal size use --sites"
             )
     return settings
 
@@ -212,19 +298,37 @@ def _address(text: str) -> tuple[str, int]:
     return host, int(port)
 
 
-def _count_ended(store: SignedStore, count: int) -> int:
-    """Tell the store that so many ranks have ended; returns how many have on all machines, -1 without a store."""
+@contextmanager
+def _giving_signs(store: SignedStore) -> Iterator[None]:
+    """Inside, the launcher that hosts the store can see that this one is running."""
+    is_over = threading.Event()
+
+    def give_signs() -> None:
+        with suppress(RuntimeError):  # the store is gone
+            while not is_over.wait(1.0):
+                store.add("launch/signs", 1)
+
+    thread = threading.Thread(target=give_signs, name="signs", daemon=True)
+    thread.start()
     try:
-        return store.add("launch/ended", count)
-    except RuntimeError:
-        return -1
+        yield
+    finally:
+        is_over.set()
+        thread.join(5.0)
 
 
 def _await_other_machines(store: SignedStore, num_ranks: int) -> None:
-    _say("hosting the store until the ranks on other machines finish")
+    """Wait until their ranks have succeeded, or no launcher of theirs is running."""
+    signs, last_sign = -1, 0.0
     try:
+        if store.add("launch/ended", 0) < num_ranks:
+            _say("hosting the store until the ranks on other machines finish")
         while store.add("launch/ended", 0) < num_ranks:
-            time.sleep(1)
+            if signs != (signs := store.add("launch/signs", 0)):
+                last_sign = time.monotonic()
+            elif time.monotonic() - last_sign > SECONDS_OF_SILENCE:
+                return
+            time.sleep(0.2)
     except KeyboardInterrupt:
         _say("interrupted")
 

@@ -20,6 +20,8 @@ def share_num_clients(config: Namespace, arguments: list[str], is_fit: bool) -> 
         _has_option(config.trainer.strategy, FederatedStrategy) and _has_option(config.get("data"), ClientDataModule)
     ):
         return
+    if config.trainer.strategy.get("init_args.data") == "own":  # each site is one client, whatever its data module says
+        return
     options = {argument.partition("=")[0].replace(".init_args", "") for argument in arguments}
     for_strategy, for_data = "--trainer.strategy.num_clients" in options, "--data.num_clients" in options
     if config[STRATEGY] is None:

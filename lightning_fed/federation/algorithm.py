@@ -127,6 +127,11 @@ class Algorithm(ABC):
         return True
 
     @property
+    def accumulates_state(self) -> bool:
+        """Whether shared state depends on all earlier rounds, so that a rank which has missed some must fetch it."""
+        return False
+
+    @property
     def hides_clients(self) -> bool:
         """Whether callbacks are shown the consensus model between joint steps, and never that of one client."""
         return False

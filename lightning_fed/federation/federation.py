@@ -17,6 +17,7 @@ field                                                  writer
 ``joint_batch``                                        ``trainer/between_steps.py``, when a batch has come
 ``looks_at_updates``                                   a callback sets it, before a round's last local step
 ``update_coherence``                                   ``rounds/ends.py``
+``first_round``                                        ``rounds/catching_up.py``
 ====================================================== ===============================================================
 
 Shapes: N = clients, C = clients on this rank that have rows at present, P = numbers in a row.
@@ -38,6 +39,7 @@ from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.state import DeclaredState
+from lightning_fed.federation.elastic.peers import Peers
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.plan.joint_batch import JointBatch
@@ -68,6 +70,7 @@ class Policy:
     own_parameters: Sequence[str] = ()
     schedule_by: Literal["trainer_steps", "client_steps"] = "trainer_steps"
     save_client_models: bool = True
+    data: Literal["shared", "own"] = "shared"
 
 
 class Federation:
@@ -84,6 +87,9 @@ class Federation:
         round: rounds that are over.
         joint_index: joint steps that are done in the present one.
         epoch_start: rounds that were over when the present epoch began.
+        first_round: before which a fault-tolerant rank skips rounds, since it has the state that they lead to.
+        is_seeded_alike: all ranks have called ``seed_everything`` with the same seed.
+        has_met_peers: a fault-tolerant fit has started.
         applied_rates: the learning rates of the current round so far.
         most_steps: local steps after which the present round has ended early; None: it has not.
         dropped: int64, clients that were left out of the present round, because they were not finite.
@@ -118,7 +124,8 @@ class Federation:
         self._seed = seed
         self.rules: list[Any] = []
         self.ranks = Ranks()
-        self.round = self.joint_index = self.epoch_start = 0
+        self.round = self.joint_index = self.epoch_start = self.first_round = 0
+        self.is_seeded_alike = self.has_met_peers = False
         self.most_steps: int | None = None
         self.applied_rates = AppliedRates()
         self.dropped: np.ndarray = np.array([], dtype=np.int64)
@@ -212,6 +219,11 @@ class Federation:
     def layout(self) -> Layout:
         """Which host has which clients."""
         return self.exchange.layout
+
+    @property
+    def peers(self) -> Peers | None:
+        """The other ranks of an elastic federation, during a fit, and at sites on their first ranks; else None."""
+        return getattr(self.ranks, "peers", None)
 
     @property
     def num_clients(self) -> int:

@@ -29,7 +29,7 @@ from lightning_fed._lightning import (
 from lightning_fed.checks import check_choice, check_counts, check_counts_or, check_flags, check_known, given
 from lightning_fed.company import Member, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
-from lightning_fed.federation.checkpoints.settings import constructor_settings, overridden_defaults
+from lightning_fed.federation.checkpoints.settings import constructor_settings, overridden_defaults, plain
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.state import DeclaredState, declared
@@ -41,12 +41,14 @@ from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.rounds.written import take_over_loaded
 from lightning_fed.federation.steps.joint_step import JointStep
 from lightning_fed.federation.steps.rules import LocalRule
+from lightning_fed.federation.trainer.agreement import SAME_MODEL, compare_optimizers, model_facts, require_agreement
 from lightning_fed.federation.trainer.companion import Companion
 from lightning_fed.federation.trainer.ddp_arguments import COMPONENTS, reject_wrapper_arguments
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.hooks import FederationHooks
-from lightning_fed.federation.trainer.initial_model import broadcast_module
+from lightning_fed.federation.trainer.initial_model import common_tensors, start_alike
 from lightning_fed.federation.trainer.lazy_layers import initialize_lazy_layers
+from lightning_fed.federation.trainer.leaders_results import saving_callbacks
 from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.trainer.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
 from lightning_fed.federation.trainer.settings import (
@@ -93,7 +95,13 @@ class FederatedStrategy(Algorithm, FederationHooks):
         clock: a virtual clock that simulates the duration of local steps and transfers; by default none.
         own_parameters: name patterns of personalized parameters, which never leave their client, such as ``"head.*"``
             (FedPer), or ``"*norm*"`` together with ``float_buffers="local"`` (FedBN). Algorithms do not see them; the
-            consensus model has their mean over clients.
+            consensus model has their mean over clients, and at a site the site's own.
+        data: ``"shared"``: all ranks load the same data and train on their clients' shards. ``"own"``: each site
+            passes only its own data and trains on all of it (docs/guides/sites.md).
+        min_sites: with ``on_peer_loss="drop"``, how many ranks or sites must be running in every round; by default
+            two at the start and one later.
+        start_timeout: seconds to wait for the other sites to start, or for ``min_sites`` to be reached again; by
+            default 60 with ``on_peer_loss="drop"``, else ``timeout``.
         save_client_models: whether checkpoints also hold client models that the next round overwrites, as a server
             strategy does. ``client_models`` reads them; resuming does not need them.
         schedule_by: what advances a per-step scheduler: ``"trainer_steps"``, in which all clients step together, or
@@ -125,6 +133,9 @@ class FederatedStrategy(Algorithm, FederationHooks):
         "timeout",
         "start_method",
         "ping_timeout",
+        "min_sites",
+        "start_timeout",
+        "data",  # a checkpoint records how its data was read
         "on_peer_loss",
         "clock",
         *COMPONENTS,
@@ -157,6 +168,9 @@ class FederatedStrategy(Algorithm, FederationHooks):
         *,
         schedule_by: Literal["trainer_steps", "client_steps"] = "trainer_steps",
         save_client_models: bool = True,
+        data: Literal["shared", "own"] = "shared",
+        min_sites: int | None = None,
+        start_timeout: float | None = None,
         accelerator: Accelerator | None = None,
         parallel_devices: list[torch.device] | None = None,
         cluster_environment: ClusterEnvironment | None = None,
@@ -176,6 +190,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         if optimizer_state is not None:
             check_choice("optimizer_state", optimizer_state, "reset", "keep")
         check_choice("schedule_by", schedule_by, "trainer_steps", "client_steps")
+        check_choice("data", data, "shared", "own")
         check_choice("float_buffers", float_buffers, "mix", "local")
         check_choice("evaluate", evaluate, "consensus", "clients", "both")
         check_choice("rows_device", rows_device, "device", "cpu")
@@ -204,6 +219,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             own_parameters=listed_patterns(own_parameters),
             schedule_by=schedule_by,
             save_client_models=save_client_models,
+            data=data,
         )
         federation = Federation(self, policy, participation or FullParticipation(), clock, seed)
         federation.rules = listed_rules(local_rule)
@@ -216,6 +232,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
             start_method,
             on_peer_loss,
             ping_timeout,
+            min_sites=min_sites,
+            start_timeout=start_timeout,
             accelerator=accelerator,
             parallel_devices=parallel_devices,
             cluster_environment=cluster_environment,
@@ -224,6 +242,13 @@ class FederatedStrategy(Algorithm, FederationHooks):
         )
         self.fit = Fit(federation, self._begin_algorithm)
         self._bank_of: tuple[LightningModule, Trainer] | None = None
+        self._given_seed = seed
+
+    @property
+    @override
+    def agreed_settings(self) -> dict[str, Any]:
+        free = {"seed": self._given_seed, "evaluate": self.evaluate, "on_nonfinite": self.on_nonfinite}
+        return {**super().agreed_settings, **self._settings, **free, "clock": plain(self.clock)}
 
     def company(self) -> list[Member]:
         """The constraints of the options (docs/reference/compatibility.md); an algorithm adds its own."""
@@ -272,14 +297,12 @@ class FederatedStrategy(Algorithm, FederationHooks):
         fitting = trainer.state.fn == TrainerFn.FITTING
         if fitting:
             initialize_lazy_layers(self.lightning_module, self.exchange.clients[0])
-        if self.peers is not None:
-            if not (self.peers.has_returned and self._resume):  # which may have found a newer checkpoint
-                self.peers.require_equal_start(self.lightning_module)
-        elif self.world_size > 1 and not self.is_elastic:
-            broadcast_module(self.lightning_module, self.federation.ranks)
+        if self.world_size > 1:
+            self._agree_on_model(self.lightning_module, fitting)
         self._setup_clients(trainer, fitting)
         if fitting:
             self.setup_optimizers(trainer)
+            compare_optimizers(self.federation, self.optimizers, self._needs_equal_optimizers)
         self.setup_precision_plugin()
         if fitting and self._num_clients is None and self.num_clients == 1:
             rank_zero_warn(
@@ -304,6 +327,26 @@ class FederatedStrategy(Algorithm, FederationHooks):
         if self.federation.has_bank:
             self.bank.own.stop_tracking()
         super().teardown()
+
+    @property
+    def _needs_equal_optimizers(self) -> bool:
+        """Whether the algorithm takes this rank's learning rates for those of all clients."""
+        return self.gathers_gradients or bool(declared(self, "own"))
+
+    def _agree_on_model(self, module: LightningModule, fitting: bool) -> None:
+        """Check that all ranks have the same kind of model, and give them the same weights."""
+        federation, resume = self.federation, self._resume
+        facts = {"module": type(module).__name__, **model_facts(common_tensors(module, federation))}
+        require_agreement(federation, "model", facts, SAME_MODEL)
+        if fitting and not self.is_elastic:
+            position = resume and (resume.header["round"], resume.header["joint_index"])
+            kept = [len(callback.best_k_models) for callback in saving_callbacks(module.trainer)]
+            facts = {"a checkpoint of the round and step": position, "checkpoints known to ModelCheckpoint": kept}
+            require_agreement(federation, "checkpoint", facts, "Resume from the same checkpoint in its own folder.")
+        is_continued = federation.has_bank and self._bank_of == (module, module.trainer)
+        start_alike(
+            module, federation, fitting, resumes=resume is not None or (is_continued and federation.ranks.are_sites)
+        )
 
     def _setup_clients(self, trainer: Trainer, fitting: bool) -> None:
         """Make the rows, keep those of an earlier fit that this one continues, or read them from a checkpoint."""
@@ -353,7 +396,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         )
         exchange.deals_evenly = self._leaves_nothing_behind()
         hold_rows(federation, np.arange(self.num_clients if self.keeps_rows else 0))
-        federation.round = federation.joint_index = federation.epoch_start = 0
+        federation.round = federation.joint_index = federation.epoch_start = federation.first_round = 0
         federation.applied_rates = AppliedRates()
         federation.consensus_is_shown = True
         federation.turns = np.zeros(self.num_clients, dtype=np.int64)

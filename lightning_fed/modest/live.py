@@ -249,7 +249,7 @@ class LiveFederation(Environment):
         self._outbox.clear()
 
     def _announce(self, message: AggregatedModel) -> None:
-        """Tell all ranks that a round has an aggregated model, once; show it to the leader, the last one to all."""
+        """Tell all ranks that a round has an aggregated model, once; show it to all ranks that evaluate it."""
         mine, newest = (message.round, self.host), self._aggregated.get()
         while newest is None or newest[0] < message.round:
             newest = self._aggregated.compare_set(newest, mine)
@@ -258,8 +258,8 @@ class LiveFederation(Environment):
         for rank in range(self.network.num_ranks):
             if rank != self.host:
                 self.network.note(rank, {"kind": "progress", "round": message.round})
-        is_last = message.round >= self.last_round
-        for rank in range(self.network.num_ranks) if is_last else [self.leader()]:
+        is_for_all = message.round >= self.last_round or self._peers.are_sites
+        for rank in range(self.network.num_ranks) if is_for_all else [self.leader()]:
             if rank != self.host and rank not in self._suspects:
                 self.network.send(rank, {"kind": "observed", "round": message.round}, [message.model])
         self._progressed(message.round)

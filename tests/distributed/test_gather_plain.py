@@ -6,12 +6,11 @@ import json
 from typing import Any
 
 import pytest
-import torch
 import torch.distributed as dist
 from ranks import run_ranks
 
 from lightning_fed.federation.exchange import ranks
-from lightning_fed.federation.exchange.ranks import SHORT_TEXT, gather_texts
+from lightning_fed.federation.exchange.ranks import SHORT_TEXT, Ranks
 
 pytestmark = pytest.mark.integration
 
@@ -38,7 +37,8 @@ def gather_all() -> dict[str, Any]:
     ranks.all_gather_single = counted
     found, counts = [], []
     for text in texts_of(dist.get_rank()):
-        found.append(gather_texts(text, torch.device("cpu")))
+        gathered = Ranks(dist.get_rank(), dist.get_world_size())._gather_bytes(text.encode())
+        found.append([theirs.decode() for theirs in gathered])
         counts.append(len(sent) - sum(counts))
     dist.destroy_process_group()
     return {"found": found, "counts": counts}

@@ -79,10 +79,11 @@ def samples_of(trainer: Trainer, data: str, batch_size: int | None = None, max_b
     if size is not None:  # otherwise the data set itself comes in batches
         size = batch_size or size
     numbers = np.asarray(range(len(dataset)) if indices is None else indices)
-    ranks = 1 if is_elastic(trainer) else trainer.world_size
-    shared = len(numbers) >= ranks
+    strategy = federation_in(trainer)
+    ranks: Any = trainer if strategy is None else strategy.federation.ranks.site
+    shared = len(numbers) >= ranks.world_size
     if shared:
-        numbers = numbers[trainer.global_rank % ranks :: ranks]
+        numbers = numbers[ranks.global_rank :: ranks.world_size]
     limit = len(numbers) if max_batches is None else max_batches * (size or 1)
     if limit < len(numbers):
         numbers = numbers[np.linspace(0, len(numbers), limit, endpoint=False).astype(int)]
@@ -129,9 +130,9 @@ def federation_in(trainer: Trainer) -> FederatedStrategy | None:
 
 
 def is_elastic(trainer: Trainer) -> bool:
-    """Whether ranks may die, so that one must not wait for another."""
+    """Whether ranks may die and share their data, so that the leader measures alone and waits for nobody."""
     strategy = federation_in(trainer)
-    return strategy is not None and strategy.is_elastic
+    return strategy is not None and strategy.is_elastic and not strategy.federation.ranks.are_sites
 
 
 def is_due(trainer: Trainer, every_n_epochs: int) -> bool:

@@ -281,8 +281,7 @@ def under(layer: str, name: str) -> str:
 def sums_over_ranks(trainer: Trainer, samples: Samples) -> bool:
     """Whether the ranks' sums are parts of one."""
     federation = federation_in(trainer)
-    one_process = trainer.world_size == 1 or (federation is not None and federation.is_elastic)
-    return samples.are_shared and not one_process
+    return samples.are_shared and (trainer if federation is None else federation.federation.ranks.site).world_size > 1
 
 
 def classifier_of(head: nn.Module, num_classes: int, num_features: int) -> tuple[Tensor | None, Tensor | None]:

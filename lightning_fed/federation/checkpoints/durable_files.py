@@ -189,6 +189,15 @@ def move(source: Path, target: Path) -> None:
     delete(source)
 
 
+def duplicate(source: Path, target: Path) -> None:
+    """Give a file a second name: a hard link where the disk has them, else a copy."""
+    if not isinstance(source, UrlPath):
+        with suppress(OSError):
+            os.link(source, target)
+            return
+    get_filesystem(source).copy([str(source)], [str(target)])
+
+
 class HashingWriter:
     """Counts and hashes what goes through to a file."""
 

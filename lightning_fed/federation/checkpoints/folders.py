@@ -21,24 +21,26 @@ SECONDS_TO_WAIT = 15.0
 
 
 class OwnFolders:
-    """Folders on local disks that this process has for itself; elsewhere nobody can be kept out."""
+    """Folders on local disks that this process has for itself; elsewhere nobody can be kept out.
+
+    Attributes:
+        is_writer: by folder, whether this rank saves there for its disk. Another rank only notes a folder, for
+            :meth:`take_over`.
+    """
 
     def __init__(self) -> None:
         self._locks: dict[str, FileLock] = {}
         self._claimed: list[Path] = []
+        self.is_writer: dict[Path, bool] = {}
 
-    def claim(self, folders: Iterable[str | Path], saves: bool = True) -> str:
+    def claim(self, folders: Iterable[str | Path]) -> str:
         """Take folders until :meth:`release`, and delete what was half written there when a run was killed.
-
-        Args:
-            folders: of the run.
-            saves: whether this rank does now; another one only notes them, for :meth:`take_over`.
 
         Returns:
             what is wrong with the first that cannot be had; empty if nothing is.
         """
         self._claimed = [path_of(folder) for folder in folders]
-        for folder in self._unlocked() if saves else ():
+        for folder in (folder for folder in self._unlocked() if self.is_writer.get(Path(folder), True)):
             try:
                 Path(folder).mkdir(parents=True, exist_ok=True)
             except OSError as error:

@@ -47,12 +47,16 @@ class Manifest:
         progress: the round and its joint step in which it was written.
         depth: folders between the one in which the run saves and the ordinary file, where a slash in the name of a
             metric (``filename="{val/loss:.3f}"``) has made some.
+        disks: the number of disks that each have a part of the checkpoint, with the clients of their ranks.
+        token: the same in all these parts.
     """
 
     ordinary: Digest
     files: dict[str, Digest]
     progress: tuple[int, int]
     depth: int = 0
+    disks: int = 1
+    token: str = ""
 
     def write(self, directory: Path) -> None:
         """Write it beside the files that it tells of, and its own hash behind it."""
@@ -78,10 +82,11 @@ class Manifest:
                 migration.manifest(content, lambda: stored_header(digest_from(content["ordinary"]), directory.parent))
             files = {name: digest_from(plain) for name, plain in content["files"].items()}
             (round, joint_index), depth = content["progress"], content["depth"]
-            counts = (round, joint_index, depth)
+            disks, token = content.get("disks", 1), str(content.get("token", ""))
+            counts = (round, joint_index, depth, disks)
             if any(Path(name).name != name for name in files) or any(type(count) is not int for count in counts):
                 return None
-            return cls(digest_from(content["ordinary"]), files, (round, joint_index), depth)
+            return cls(digest_from(content["ordinary"]), files, (round, joint_index), depth, disks, token)
         except NewerFormatError:
             raise
         except (AttributeError, FileNotFoundError, KeyError, RecursionError, TypeError, ValueError):
@@ -293,6 +298,14 @@ def manifests_below(folder: Path, depth: int = 0) -> Iterator[tuple[Path, Manife
             yield from manifests_below(path, depth + 1)
 
 
+def manifests_in(folder: Path) -> Iterator[tuple[Path, Manifest]]:
+    """Yields the clients' directories in a folder itself whose manifests this release can read."""
+    for path in directories_in(folder):
+        with suppress(NewerFormatError):
+            if manifest := Manifest.read(path):
+                yield path, manifest
+
+
 def files_of(manifest: Manifest, folder: Path) -> list[Path]:
     """The ordinary files of a folder that a manifest tells of: one, and copies of it."""
     return files_with(manifest.ordinary, folder)
@@ -347,6 +360,7 @@ def tidy(folder: Path) -> None:
             continue
         replaced = filesystem.cat_file(str(mark)).decode().splitlines()
         remove_unused([directory])
-        if Manifest.read(directory):  # the kill came when the checkpoint was complete
+        # If the kill came when the checkpoint was complete; of other disks' parts that is not known.
+        if (manifest := Manifest.read(directory)) and manifest.disks == 1:
             remove_unused(path for path in directories_in(folder) if path.name in replaced)
             delete(mark)

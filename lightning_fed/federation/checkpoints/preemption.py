@@ -59,8 +59,8 @@ class Preemption:
 
     def look(self, round_is_over: bool) -> None:
         """Do what signals have asked for, if this is the place. Every rank calls it after each of its joint steps."""
-        ranks = self.federation.ranks
-        if ranks.world_size > 1 and not ranks.is_elastic:
+        ranks = self.federation.ranks.lockstep
+        if ranks.world_size > 1:
             if not round_is_over:
                 return
             everybody = ranks.gather_plain((self._ends, self._requeues))
@@ -98,7 +98,7 @@ class Preemption:
             return
         if is_within_joint_step:
             reason = f"in the middle of {place}"
-        elif ranks.world_size == 1 or ranks.is_elastic or all_are_at(place, self.fit):
+        elif ranks.lockstep.world_size == 1 or all_are_at(place, self.fit):
             return
         else:
             reason = f"at {place}, out of step with the other ranks"

@@ -16,19 +16,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed._lightning import CheckpointIO, ModelCheckpoint, Strategy, get_filesystem, rank_zero_warn
-from lightning_fed.compat.storage import NewerFormatError, federation_migrations
+from lightning_fed._lightning import CheckpointIO, Strategy, get_filesystem, rank_zero_warn
+from lightning_fed.compat.storage import federation_migrations
 from lightning_fed.compression import Layer
-from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, path_of, read_mapped
+from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, read_mapped
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
-from lightning_fed.federation.checkpoints.manifest import (
-    DIRECTORY,
-    MANIFEST,
-    Manifest,
-    examine,
-    find_newest_complete,
-    has_manifest,
-)
+from lightning_fed.federation.checkpoints.manifest import DIRECTORY, MANIFEST, Manifest, has_manifest
 from lightning_fed.federation.checkpoints.references import resolved
 from lightning_fed.federation.checkpoints.saving import KEY, block_name, norm_layers
 from lightning_fed.federation.checkpoints.settings import require_equal
@@ -36,50 +29,10 @@ from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.values import copied
-from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
-from lightning_fed.federation.rounds.consensus import refresh_consensus
+from lightning_fed.federation.rounds.consensus import exchanged_part, refresh_consensus
 from lightning_fed.federation.rounds.ends import hold_rows
-
-
-def choose_checkpoint(ranks: Ranks, io: CheckpointIO, path: Path) -> tuple[Path, Path | None]:
-    """The checkpoint to load: the wanted one, or instead of a damaged ``last.ckpt`` the newest complete one.
-
-    One rank looks at all files, and the others hear of it; a collective call.
-
-    Returns:
-        the ordinary file, and its clients' directory, if a manifest tells which it is.
-
-    Raises:
-        ValueError: if the checkpoint is damaged, naming its damaged files and the newest complete one beside it.
-        NewerFormatError: if a later release wrote it.
-    """
-    path, is_last = followed(path), path.stem.startswith(ModelCheckpoint.CHECKPOINT_NAME_LAST)
-    wrong: list[str] = []
-    directory = complete = None
-    newer = ""
-    if (ranks.global_rank == 0 or ranks.is_elastic) and isinstance(io, DurableCheckpointIO):
-        try:
-            directory, wrong = examine(path)
-            complete = find_newest_complete(path.parent) if wrong else None
-        except NewerFormatError as error:
-            newer = str(error)
-    wrong, found, instead, newer = ranks.gather_plain((wrong, str(directory or ""), str(complete or ""), newer))[0]
-    if newer:
-        raise NewerFormatError(newer)
-    if not wrong:
-        return path, path_of(found) if found else None
-    what = f"the checkpoint {str(path)!r} is damaged ({'; '.join(wrong)})"
-    if instead and is_last:
-        rank_zero_warn(f"{what}. Resuming from {instead!r}, the newest complete checkpoint in the same folder.")
-        return choose_checkpoint(ranks, io, path_of(instead))
-    way_out = (
-        f"resume from the newest complete checkpoint in the same folder, ckpt_path={instead!r}"
-        if instead
-        else ("the folder has no complete checkpoint, so restore it from a backup, or fit without ckpt_path")
-    )
-    raise ValueError(f"{what}: {way_out}.")
 
 
 def require_directory(directory: Path, path: Path) -> None:
@@ -232,6 +185,7 @@ class FederationCheckpoint:
         exchange.sent_bytes[:] = np.array(self.header["sent_bytes"], dtype=np.int64)
         exchange.deals_evenly &= self.header.get("sources") is None
         exchange.server_bytes = self.header["server_bytes"]
+        self._require_own_clients(federation)
         if federation.clock is not None:
             self._restore_clock(federation.clock)
         for (name, _), parameter in zip(self.header["layers"]["rows"], bank.parameters):  # names may have changed
@@ -276,14 +230,34 @@ class FederationCheckpoint:
     @refusing_by_name
     def restore_written(self, federation: Federation) -> None:
         """What hooks had written into the consensus model, and no client had yet; a collective call."""
-        if not self.header["written"]:
-            return
-        refresh_consensus(federation)
+        if self.header["written"] or (federation.ranks.are_sites and not federation.ranks.is_elastic):
+            refresh_consensus(federation)  # at all sites, if any may have written
         # Other ranks round a mean otherwise, and that is nothing that was written.
-        rounding = 0.0 if len(self.header["blocks"]) == federation.layout.num_hosts else 1e-6
-        for vector, written in zip(federation.bank.consensus, self.header["written"]):
+        rounding = 0.0 if self.header.get("hosts", len(self.header["blocks"])) == federation.layout.num_hosts else 1e-6
+        vectors, saved = federation.bank.consensus, self.header["written"]
+        if saved and self.is_of_another_site(federation):
+            vectors, saved = exchanged_part(federation, vectors), exchanged_part(federation, saved)
+        for vector, written in zip(vectors, saved):
             changed = ~torch.isclose(vector, written.to(vector), rtol=rounding, atol=rounding)
             vector[changed] = written.to(vector)[changed]
+
+    def is_of_another_site(self, federation: Federation) -> bool:
+        """Whether another site has written the ordinary file, with its personalized values, into a common folder."""
+        return federation.ranks.are_sites and self.header["blocks"][0][0] != federation.exchange.clients.start
+
+    def _require_own_clients(self, federation: Federation) -> None:
+        """Raise a ValueError if this is one disk's part of a checkpoint, and this rank's clients are in another."""
+        blocks, hosts, exchange = self.header["blocks"], self.header.get("hosts"), federation.exchange
+        if hosts is None or (exchange.deals_evenly and not federation.joint_index):
+            return
+        saved = {client for start, stop in blocks for client in range(start, stop)}
+        if not saved >= {*exchange.clients} or (exchange.deals_evenly and hosts != federation.layout.num_hosts):
+            raise ValueError(
+                f"The checkpoint {str(self.path)!r} has only clients {sorted(saved)[:10]}, because its run saved on "
+                f"several disks, but {federation.ranks.name(federation.ranks.global_rank)} needs clients "
+                f"{[*exchange.clients][:10]}. Resume with the same ranks on the same disks, or load only its weights "
+                "with `load_from_checkpoint`."
+            )
 
     def _check_order(self, layers: Sequence[Layer]) -> None:
         """Refuse a module whose parameters come in another order: rows are read by place, so that names may change.

@@ -5,14 +5,18 @@ beside it holds one file a rank with its clients' rows and optimizer states, one
 manifest. The ordinary file names its directory, and appears after it: a crash at any moment leaves a pair that belongs
 together. Files are keyed by client, so a run can resume on another number of ranks.
 
+If ranks do not share the folder, each disk gets all of this, with the files of its own ranks. A checkpoint that is
+replaced then stays, as ``<name>.<token>.previous``, until all disks have the new one.
+
 A ``CheckpointIO`` of the user's own gets one file, as without a federation: what it keeps, and where, it alone knows.
 """
 
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,13 +25,15 @@ import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from lightning_fed._lightning import CheckpointIO, rank_zero_warn
+from lightning_fed._lightning import CheckpointIO, get_filesystem, rank_zero_warn
 from lightning_fed.compat.storage import NewerFormatError, versioned
+from lightning_fed.federation.checkpoints.disks import Disk
 from lightning_fed.federation.checkpoints.durable_files import (
     Digest,
     DurableCheckpointIO,
     StagedFile,
     delete,
+    duplicate,
     remember,
 )
 from lightning_fed.federation.checkpoints.manifest import (
@@ -37,6 +43,7 @@ from lightning_fed.federation.checkpoints.manifest import (
     Manifest,
     begin_change,
     directories_for,
+    files_in,
     remove_unused,
 )
 from lightning_fed.federation.checkpoints.protection import protect
@@ -46,6 +53,8 @@ from lightning_fed.federation.clients.stacked_states import stacked
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 
+PREVIOUS = ".previous"
+
 
 def write_checkpoint(
     federation: Federation,
@@ -54,6 +63,7 @@ def write_checkpoint(
     io: CheckpointIO,
     checkpoint: dict[str, Any],
     path: Path,
+    disk: Disk,
     depth: int = 0,
     storage_options: Any = None,
 ) -> None:
@@ -66,6 +76,7 @@ def write_checkpoint(
         io: of the Trainer.
         checkpoint: the content of the ordinary file.
         path: of the ordinary file.
+        disk: this rank's part in saving there.
         depth: see :class:`Manifest`.
         storage_options: for ``io``.
 
@@ -75,43 +86,56 @@ def write_checkpoint(
         RuntimeError: likewise, if a device fails or runs out of memory.
         ValueError: if the algorithm has state that it does not declare.
     """
-    ranks = federation.ranks
+    ranks = federation.ranks.lockstep
     federation.state.check_complete()
-    prepare_target(ranks, path)
-    checkpoint[KEY] = versioned(header_of(federation, settings))
+    prepare_target(ranks, path, disk)
+    checkpoint[KEY] = versioned(header_of(federation, settings, disk))
     if not isinstance(io, DurableCheckpointIO):
-        write_by_plugin(federation, running, io, checkpoint, path, storage_options)
+        write_by_plugin(federation, running, io, checkpoint, path, disk, storage_options)
         return
     io.check_options(storage_options)
-    directory = path.with_name(f"{path.stem}{DIRECTORY}{ranks.gather_plain(random_word())[0]}")
-    replaced = directories_for(path) if ranks.is_global_zero else []
+    token = ranks.gather_plain(random_word())[0]
+    directory = path.with_name(f"{path.stem}{DIRECTORY}{token}")
+    replaced = directories_for(path) if disk.is_writer else []
     checkpoint[KEY]["directory"] = directory.name
+    together = partial(failing_together, federation.ranks, path, disk, directory)
     digests: dict[str, Digest] = {}
-    with failing_together(ranks, path, directory):
-        if ranks.is_global_zero:
+    with together():
+        if disk.is_writer:
             begin_change(directory, replaced)
-        for name, content in contents_of(federation, running, checkpoint.get("state_dict", {})).items():
+        for name, content in contents_of(federation, running, checkpoint.get("state_dict", {}), disk).items():
             file = StagedFile(content, directory / name)
             file.commit()
             digests[name] = file.digest
-    files = {name: digest for of_rank in ranks.gather_plain(digests) for name, digest in of_rank.items()}
-    with failing_together(ranks, path, directory):
-        if ranks.is_global_zero:
-            file = StagedFile(checkpoint, path)
-            try:
-                Manifest(file.digest, files, (federation.round, federation.joint_index), depth).write(directory)
-                file.commit()
-            except OSError:
-                file.discard()
-                raise
-            remember(path, file.digest)
-    if ranks.is_global_zero:
+    of_disk = [found for writer, found in ranks.gather_plain((disk.writer, digests)) if writer == disk.writer]
+    files = {name: digest for of_rank in of_disk for name, digest in of_rank.items()}
+    progress = federation.round, federation.joint_index
+    with ExitStack() as undo:
+        with together():
+            if disk.is_writer:
+                file = StagedFile(checkpoint, path)
+                undo.callback(file.discard)
+                Manifest(file.digest, files, progress, depth, disk.count, token).write(directory)
+                if disk.count == 1:
+                    file.commit()
+                elif get_filesystem(path).isfile(str(path)):
+                    duplicate(path, path.with_name(f"{path.name}.{token}{PREVIOUS}"))
+        if disk.count > 1:  # only now that no disk has turned out to be full
+            with together():
+                if disk.is_writer:
+                    file.commit()
+        undo.pop_all()
+    if disk.is_writer:
+        remember(path, file.digest)
         with going_on(f"what {str(path)!r} has replaced"):
+            for other in files_in(path.parent) if disk.count > 1 else ():
+                if other.name.startswith(f"{path.name}.") and other.suffix == PREVIOUS:
+                    delete(other)
             remove_unused(replaced)
             delete(directory / UNFINISHED)
 
 
-def prepare_target(ranks: Ranks, path: Path) -> None:
+def prepare_target(ranks: Ranks, path: Path, disk: Disk) -> None:
     """Make sure that writing to a path destroys no unreadable checkpoint; a collective call.
 
     Raises:
@@ -120,31 +144,48 @@ def prepare_target(ranks: Ranks, path: Path) -> None:
     """
     newer = failure = ""
     try:
-        if ranks.is_global_zero:
+        if disk.is_writer:
             protect(path)
     except NewerFormatError as error:
         newer = str(error)
     except Exception as error:  # the other ranks are waiting
         failure = f"{type(error).__name__}: {error}"
-    newer, failure = ranks.gather_plain((newer, failure))[0]
-    if newer:
-        raise NewerFormatError(f"{newer} It was not overwritten.")
-    if failure:
-        raise OSError(f"the checkpoint {str(path)!r} could not be written ({failure}): save elsewhere.")
+    for rank, (newer, failure) in enumerate(ranks.gather_plain((newer, failure))):  # noqa: B020
+        if newer:
+            raise NewerFormatError(f"{newer} It was not overwritten.")
+        if failure:
+            where = f" by {ranks.name(rank)}" if disk.count > 1 else ""
+            raise OSError(f"the checkpoint {str(path)!r} could not be written{where} ({failure}): save elsewhere.")
 
 
 def write_by_plugin(
-    federation: Federation, running: Any, io: CheckpointIO, checkpoint: dict[str, Any], path: Path, storage_options: Any
+    federation: Federation,
+    running: Any,
+    io: CheckpointIO,
+    checkpoint: dict[str, Any],
+    path: Path,
+    disk: Disk,
+    storage_options: Any,
 ) -> None:
-    """Give a plugin of the user's one file with all clients; arguments as of :func:`write_checkpoint`."""
+    """Give a plugin of the user's one file with all clients, or a site's own; see :func:`write_checkpoint`."""
     ranks = federation.ranks
-    with failing_together(ranks, path):
-        contents = contents_of(federation, running, checkpoint.get("state_dict", {}))
-    checkpoint[KEY]["files"] = ranks.gather_files(contents)
-    with failing_together(ranks, path):
-        if ranks.is_global_zero:
+    if ranks.are_sites and 1 < disk.count < federation.layout.num_hosts:
+        raise ValueError(
+            "With a CheckpointIO plugin, sites must either all share the checkpoint folder or each have their own. "
+            "Give each site its own `dirpath`."
+        )
+    with failing_together(ranks, path, disk):
+        contents = contents_of(federation, running, checkpoint.get("state_dict", {}), disk)
+    if ranks.are_sites and len(disk.hosts) == 1:
+        checkpoint[KEY]["files"] = contents
+    else:
+        checkpoint[KEY]["files"] = ranks.gather_files(contents)
+        if disk.count > 1:
+            checkpoint[KEY]["blocks"] = blocks_of(federation, range(federation.layout.num_hosts))
+    with failing_together(ranks, path, disk):
+        if disk.is_writer:
             io.save_checkpoint(checkpoint, str(path), storage_options)
-    if ranks.is_global_zero:  # an earlier run may have had no plugin
+    if disk.is_writer:  # an earlier run may have had no plugin
         remove_replaced(path)
 
 
@@ -175,12 +216,10 @@ def going_on(what: str) -> Iterator[None]:
         rank_zero_warn(f"{what} could not be deleted, and stays: {type(error).__name__}: {error}")
 
 
-def header_of(federation: Federation, settings: Mapping[str, Any]) -> dict[str, Any]:
+def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -> dict[str, Any]:
     """What the ordinary file says about the federation."""
-    layout, ranks, clock = federation.layout, federation.ranks, federation.clock
-    hosts = [ranks.global_rank] if ranks.is_elastic else range(layout.num_hosts)
-    blocks = [layout.clients_of(host) for host in hosts]
-    bank = federation.bank
+    bank, ranks, clock = federation.bank, federation.ranks, federation.clock
+    is_part = disk.count > 1 or (ranks.are_sites and ranks.is_elastic)  # other hosts' clients are on other disks
     all_layers = {"rows": bank.layers, "buffers": bank.buffer_layers, "counters": bank.counter_layers}
     is_chosen = federation.joint_index and federation.participation.looks  # by what was seen before the round
     is_written = federation.consensus_is_shown and bank.is_written()  # which clients get before their next step
@@ -204,8 +243,14 @@ def header_of(federation: Federation, settings: Mapping[str, Any]) -> dict[str, 
         "layers": {name: [(layer.name, list(layer.shape)) for layer in layers] for name, layers in all_layers.items()},
         "written": [vector.to("cpu", copy=True) for vector in bank.consensus] if is_written else [],
         "tied": further_names(bank.module),
-        "blocks": [(block.start, block.stop) for block in blocks],
+        "blocks": blocks_of(federation, disk.hosts),
+        **({"hosts": federation.layout.num_hosts} if is_part else {}),
     }
+
+
+def blocks_of(federation: Federation, hosts: Iterable[int]) -> list[tuple[int, int]]:
+    """The first client of each host, and the one after its last."""
+    return [(block.start, block.stop) for block in map(federation.layout.clients_of, hosts)]
 
 
 def norm_layers(module: nn.Module) -> dict[str, _NormBase]:
@@ -223,11 +268,13 @@ def further_names(module: nn.Module) -> dict[str, str]:
     return {name: known for name, tensor in named if (known := first.setdefault(id(tensor), name)) != name}
 
 
-def contents_of(federation: Federation, running: Any, weights: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+def contents_of(
+    federation: Federation, running: Any, weights: Mapping[str, Any], disk: Disk
+) -> dict[str, dict[str, Any]]:
     """What this rank writes, by the names of the files; ``weights`` is the ``state_dict`` of the ordinary file."""
-    bank, ranks, contents = federation.bank, federation.ranks, {}
+    bank, contents = federation.bank, {}
     own_state = federation.state.of_clients()
-    if federation.layout.replica_of_rank(ranks.global_rank) == 0:
+    if disk.writes_clients:
         clients, sources = federation.exchange.clients, federation.sources
         kept = sorted({*clients, *bank.present})
         contents[block_name(clients.start, clients.stop)] = {
@@ -238,7 +285,7 @@ def contents_of(federation: Federation, running: Any, weights: Mapping[str, Any]
             "running": running,
             "positions": {} if sources is None else sources.positions(federation.round, federation.joint_index),
         }
-    if not ranks.is_global_zero:  # only rank 0 knows which weights are saved
+    if not disk.is_writer:  # only the writer knows which weights are saved
         return contents
     contents["algorithm.pt"] = federation.state.of_all()
     layouts = [[layer.name for layer in layers] for layers in (bank.shared_layers, bank.buffer_layers)]
@@ -261,12 +308,13 @@ def models_of(federation: Federation) -> dict[str, Any]:
 
 
 @contextmanager
-def failing_together(ranks: Ranks, path: Path, directory: Path | None = None) -> Iterator[None]:
+def failing_together(ranks: Ranks, path: Path, disk: Disk, directory: Path | None = None) -> Iterator[None]:
     """If a rank cannot write what it writes inside, all ranks give up the checkpoint, and raise.
 
     Args:
         ranks: of the run.
         path: of the ordinary file.
+        disk: this rank's part in saving there.
         directory: of the clients; None if a plugin of the user's writes.
     """
     failure, cause = "", None
@@ -274,11 +322,13 @@ def failing_together(ranks: Ranks, path: Path, directory: Path | None = None) ->
         yield
     except Exception as error:  # clients of object stores raise all kinds, and the other ranks wait to hear of it
         failure, cause = f"{type(error).__name__}: {error}", error
-    failures = {rank: words for rank, words in enumerate(ranks.gather_plain(failure)) if words}
+    first = ranks.global_rank - ranks.lockstep.global_rank
+    failures = {first + rank: words for rank, words in enumerate(ranks.lockstep.gather_plain(failure)) if words}
     if failures:
-        what = f"the checkpoint {str(path)!r} could not be written ({failures}, by rank)"
-        is_of_device = any(ranks.gather_plain(cause is not None and is_device_error(cause)))
-        if directory is not None and ranks.is_global_zero:
+        named = "; ".join(f"{ranks.name(rank)}: {words}" for rank, words in failures.items())
+        what = f"the checkpoint {str(path)!r} could not be written ({named})"
+        is_of_device = any(ranks.lockstep.gather_plain(cause is not None and is_device_error(cause)))
+        if directory is not None and disk.is_writer:
             with suppress(Exception):  # a store that takes nothing may not delete either
                 remove_unused([directory])
         if is_of_device:

@@ -7,7 +7,7 @@ the user's. Ranks may have logged different things, or nothing: what is publishe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from numbers import Number
 from operator import attrgetter
@@ -86,6 +86,18 @@ class LogEntry:
 
 Logs = dict[str, LogEntry]
 StepValues = dict[str, tuple[dict[int, Tensor], LogEntry]]  # of each client, by name
+
+
+def merge_logs(ranks: Iterable[Logs]) -> Logs:
+    """What several ranks have logged, reduced by name; their entries are unchanged."""
+    merged: Logs = {}
+    for entries in ranks:
+        for name, entry in entries.items():
+            if name in merged:
+                merged[name].merge(entry)
+            else:
+                merged[name] = replace(entry)
+    return merged
 
 
 @dataclass
@@ -242,17 +254,18 @@ class ClientLogs:
                     if client in of_clients:
                         yield name, of_clients[client], entry
 
-    def settle_metrics(self, value_of: Callable[[Metric], Any]) -> None:
+    def settle_metrics(self, value_of: Callable[[Metric], Any], weight: float = 1.0) -> None:
         """Let what torchmetrics objects are now be what was logged, whatever they count later.
 
         Args:
             value_of: computes one.
+            weight: of this rank's value in a mean over ranks.
         """
         for entry in self.entries.values():
             if entry.metric_attribute is not None:
                 value = value_of(attrgetter(entry.metric_attribute)(self.module))
                 if isinstance(value, Tensor):
-                    entry.metric_attribute, entry.value, entry.weight = None, value.double(), 1.0
+                    entry.metric_attribute, entry.value, entry.weight = None, value.double() * weight, weight
 
     def publish_step(self) -> None:
         """Log this joint step's values: means over the clients of this rank."""
@@ -280,14 +293,7 @@ class ClientLogs:
             forked(name, "step") if entry.also_on_step else name: (of_clients, replace(entry, also_on_step=False))
             for name, (of_clients, entry) in self._earlier_values.items()
         }
-        merged: Logs = {}
-        for entries in ranks:
-            for name, entry in entries.items():
-                if name in merged:
-                    merged[name].merge(entry)
-                else:
-                    merged[name] = entry
-        for name, entry in merged.items():
+        for name, entry in merge_logs(ranks).items():
             value: Any = attrgetter(entry.metric_attribute)(self.module) if entry.metric_attribute else entry.result()
             if entry.also_on_step:
                 self._publish(forked(name, "epoch"), value, entry, on_step=False)

@@ -48,10 +48,28 @@ class PeerEvents(threading.Thread):
         self._calls: dict[int, Callable[[], None]] = {}
         self._count = itertools.count()
         self._stopped = False
+        self._backlog: list[Received] | None = None
 
     def on(self, kind: str, handler: Callable[[Received], None]) -> None:
-        """Handle messages whose header has this ``kind``; before the thread starts."""
+        """Handle messages whose header has this ``kind``; before :meth:`handle_all`."""
         self._handlers[kind] = handler
+
+    def start_early(self) -> None:
+        """Start before all handlers are known; messages that have none wait for :meth:`handle_all`."""
+        self._backlog = []
+        self.start()
+
+    def handle_all(self) -> None:
+        """All handlers are known: start the thread, or handle what has waited for them."""
+        if self.is_alive():
+            self.call(self._handle_backlog)
+        else:
+            self.start()
+
+    def _handle_backlog(self) -> None:
+        backlog, self._backlog = self._backlog or [], None
+        for message in backlog:
+            self._dispatch(message)
 
     def call(self, callback: Callable[[], None]) -> None:
         """Run something on this thread, soon; from any thread."""
@@ -136,6 +154,8 @@ class PeerEvents(threading.Thread):
             except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
                 # What another rank sends must not end this one.
                 self.network.signatures.refuse(f"a message {kind!r} of rank {message.sender}: {error!r}")
+        elif self._backlog is not None:
+            self._backlog.append(message)
 
     def _stop(self) -> None:
         self._stopped = True

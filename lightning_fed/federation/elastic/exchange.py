@@ -39,6 +39,9 @@ class ElasticExchange(Exchange):
     Args:
         layout: which host has which clients.
         peers: of this rank.
+
+    Attributes:
+        has_missed_rounds: this round's communication has returned the average of a later round.
     """
 
     def __init__(self, layout: Layout, peers: Peers) -> None:
@@ -53,10 +56,14 @@ class ElasticExchange(Exchange):
         self._excluded: frozenset[int] = frozenset()
         self._pairs: dict[int, PairRecord] = {}
         self._remote: list[Tensor] = []
+        self.has_missed_rounds = False
+        self._site_sums: dict[int, Received] = {}  # the newest of each site
+        self._num_sums = 0
         self._realised: OrderedDict[tuple[Any, ...], tuple[np.ndarray, np.ndarray]] = OrderedDict()
         for kind, handler in (
             ("rows", self.mail.keep),
             ("sum", self.mail.keep),
+            ("site sum", self._keep_site_sum),
             ("settled", self.mail.heard),
             ("alive", self.mail.heard),
         ):
@@ -72,7 +79,7 @@ class ElasticExchange(Exchange):
             excluded: clients of this rank whose rows nobody should see; gossip gives them their neighbours' mean.
         """
         self._step = self._evaluation = (round, 0)
-        self._excluded = frozenset(excluded)
+        self._excluded, self.has_missed_rounds = frozenset(excluded), False
 
     def takes_part(self, round: int) -> bool:
         """Whether the others have not finished a round without this rank."""
@@ -230,6 +237,7 @@ class ElasticExchange(Exchange):
     @torch.no_grad()
     def upload_mean(self, rows_CP: Tensor, weights_N: np.ndarray, dtype: torch.dtype | None = None) -> Tensor:
         average = self._agree(rows_CP, weights_N)
+        self.has_lost_cohort = not average.ranks
         uploaded = np.zeros(self.layout.num_clients, dtype=bool)
         for rank in average.ranks:
             uploaded[list(self.layout.clients_of(rank))] = True
@@ -243,18 +251,28 @@ class ElasticExchange(Exchange):
     def _agree(self, rows_CP: Tensor, weights_N: np.ndarray) -> Average:
         mine = self._own(weights_N)
         part = [self._weighted_sum(rows_CP, mine, torch.float64)] if mine.any() else []
-        return self._server.agree(self._next_step(), part, float(mine.sum()), like=rows_CP[0])
+        step = self._next_step()
+        average = self._server.agree(step, part, float(mine.sum()), like=rows_CP[0])
+        self.has_missed_rounds |= average.round > step[0]
+        return average
 
     # --------------------------------------------------------------------------------------------------- evaluation
 
     @torch.no_grad()
     def mean(self, rows_CP: Tensor, weights_N: np.ndarray | None = None) -> Tensor:
-        """The weighted mean for evaluation: on the leader of all that answer in time, elsewhere of the own clients."""
+        """The weighted mean for evaluation: on the leader of all that answer in time, elsewhere of the own clients.
+
+        Every site validates, so each one gets the mean of all sites that are running.
+        """
         weights_N = self._mean_weights(weights_N)
         mine = self._own(weights_N)
         total, weight = self._weighted_sum(rows_CP, mine, rows_CP.dtype), float(mine.sum())
         # A sanity check comes before the ranks meet.
-        if np.count_nonzero(weights_N) > np.count_nonzero(mine) and self.events.is_alive():
+        needs_others = np.count_nonzero(weights_N) > np.count_nonzero(mine)
+        if needs_others and self.peers.are_sites:
+            if self.peers.has_started:
+                total, weight = self._sum_over_sites(total, weight)
+        elif needs_others and self.events.is_alive():
             step, self._evaluation = self._evaluation, (self._evaluation[0], self._evaluation[1] + 1)
             self.survivors.update()
             own_bytes = self.sent_bytes[self.clients.start : self.clients.stop].tolist()
@@ -268,6 +286,42 @@ class ElasticExchange(Exchange):
                     clients = self.layout.clients_of(message.sender)
                     self.sent_bytes[clients.start : clients.stop] = message.header["bytes"]
         return total / weight if weight else rows_CP.mean(dim=0)
+
+    def _keep_site_sum(self, message: Received) -> None:
+        self.mail.heard(message)
+        self._site_sums[message.sender] = message
+
+    def _sum_over_sites(self, total: Tensor, weight: float) -> tuple[Tensor, float]:
+        """Add up the weighted sums of the sites that meet here, in the same order on each."""
+        self._num_sums += 1
+        number = [self.network.incarnation, self._num_sums]
+        own_bytes = self.sent_bytes[self.clients.start : self.clients.stop].tolist()
+        header = {"kind": "site sum", "number": number, "weight": weight, "bytes": own_bytes}
+        numbers = self.peers.meetings.gather("mean", number)
+        for site in sorted(numbers.keys() - {self.host}):
+            self.network.send(site, header, [total])
+        receivers = self.peers.meetings.gather("mean receivers", [*numbers])  # a site may have come too late for some
+        others = {site for site in receivers.keys() & numbers.keys() if self.host in receivers[site]} - {self.host}
+
+        def arrived() -> dict[int, Received]:
+            sums = self._site_sums
+            return {
+                site: sums[site] for site in others & sums.keys() if sums[site].header.get("number") == numbers[site]
+            }
+
+        def is_complete() -> bool:
+            return arrived().keys() >= others - self.mail.cut_off
+
+        deadline = time.monotonic() + self.network.send_timeout
+        while time.monotonic() < deadline and not self.events.wait_for(is_complete, self.mail.look_interval):
+            others &= self.network.ping(others, self.survivors.ping_timeout)
+        with self.events.changed:
+            sums = {site: message for site, message in arrived().items() if self._is_sum(message, total)}
+        for site, message in sums.items():
+            clients = self.layout.clients_of(site)
+            self.sent_bytes[clients.start : clients.stop] = message.header["bytes"]
+        parts = [message for _, message in sorted((sums | {self.host: Received(self.host, header, [total])}).items())]
+        return torch.stack([part.tensors[0].to(total) for part in parts]).sum(0), sum(p.header["weight"] for p in parts)
 
     def _sums(self, step: Step, like: Tensor) -> list[Received]:
         """What the other ranks have sent for a step, or send soon."""

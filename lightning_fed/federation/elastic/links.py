@@ -24,8 +24,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_fed.federation.elastic.addresses import INTERFACE_VARIABLE
 from lightning_fed.federation.elastic.secret import Signatures
-from lightning_fed.federation.elastic.store import is_loopback, store_address
 
 SENDER, RECEIVER = 0, 1  # the ranks within a link's group
 DATA, ACKNOWLEDGEMENT, CLOSING = 0, 1, 2  # the tags of what a link carries
@@ -223,6 +223,7 @@ class Link:
         signatures: of the fit.
         name: of this link alone.
         most_bytes: tells how many bytes of tensors a message may have.
+        address: at which this side listens.
 
     Raises:
         ConnectionError: if a stranger has written where its address should be.
@@ -237,13 +238,14 @@ class Link:
         signatures: Signatures,
         name: str,
         most_bytes: Callable[[], float],
+        address: str = "127.0.0.1",
     ) -> None:
         self._signatures, self._name, self._most_bytes = signatures, name, most_bytes
         self._messages = itertools.count()
         gloo: Any = dist.ProcessGroupGloo  # whose stub lacks most of it
         options = gloo._Options()
         options._timeout = timedelta(seconds=timeout / GLOOS_PATIENCE)
-        options._devices = [_device()]
+        options._devices = [_device(address)]
         options._threads = 1  # they run collectives, of which there are none
         self._group = gloo(AddressStore(store, signatures, name), side, 2, options)
         self._other = 1 - side
@@ -312,15 +314,12 @@ class Link:
 
 
 @cache
-def _device() -> Any:
+def _device(address: str) -> Any:
     """What all links of this process share: a network interface and the thread that serves it."""
     gloo: Any = dist.ProcessGroupGloo
-    if interface := os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]:  # as in an ordinary process group
+    if interface := os.environ.get(INTERFACE_VARIABLE, "").split(",")[0]:  # as in an ordinary process group
         return gloo.create_device(interface=interface)
-    address = store_address()
-    if address is not None and is_loopback(address[0]):
-        return gloo.create_device(hostname=address[0])  # all ranks are on this machine, and nobody else need reach them
-    return gloo.create_default_device()
+    return gloo.create_device(hostname=address)
 
 
 def _bytes_of(tensor: Tensor) -> Tensor:

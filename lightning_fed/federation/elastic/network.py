@@ -28,6 +28,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_fed.federation.elastic.addresses import own_address
 from lightning_fed.federation.elastic.links import FOREVER, RECEIVER, SENDER, Inbox, Link, PeerLost, Received, pack
 from lightning_fed.federation.elastic.secret import Signatures, SignedStore, asking_store, secret_of_run
 from lightning_fed.federation.elastic.store import connect_store
@@ -64,6 +65,7 @@ class PeerNetwork:
         signatures: of all that is sent.
         store: a client for small reads and writes of the thread that made this object.
         most_bytes: of tensors in one message; a larger one is refused before there is memory for it.
+        has_linked: whether a link to or from another rank has ever been made.
 
     Raises:
         ConnectionError: if the store cannot be reached.
@@ -87,10 +89,14 @@ class PeerNetwork:
         self.send_timeout, self.connect_timeout = send_timeout, connect_timeout
         self.inbox: Inbox = queue.SimpleQueue()
         # A client serves one call at a time, so whoever may wait in it needs one alone. These two never wait.
-        self._client = dist.PrefixStore(prefix, connect_store(host, port, connect_timeout))
+        client = connect_store(host, port, connect_timeout)
+        self._client = dist.PrefixStore(prefix, client)
+        self._own_address = partial(own_address, host, client)
+        self._own_address()  # tells the store's machine at which address others reach it
+        self.has_linked = False
         self.signatures = Signatures(secret_of_run(), prefix)
         self.store = SignedStore(self._client.clone(), self.signatures)
-        self.store.require_equal_secret()
+        self.store.require_equal_secret(rank)
         self.most_bytes = math.inf
         # For links, one after the other: each new connection to a store looks up names, which takes seconds where the
         # name server is slow. More are made when more links are made at once.
@@ -314,7 +320,9 @@ class PeerNetwork:
 
     def _link(self, client: dist.Store, generation: int, side: int, name: str) -> Link:
         store = dist.PrefixStore(f"link/{generation}", client)
-        link = Link(store, side, self.connect_timeout, self.signatures, name, lambda: self.most_bytes)
+        address = self._own_address()
+        link = Link(store, side, self.connect_timeout, self.signatures, name, lambda: self.most_bytes, address)
+        self.has_linked = True
         self._idle_clients.put(client)  # one that failed is not used again
         return link
 

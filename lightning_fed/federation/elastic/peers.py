@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-import hashlib
 import time
 import warnings
+from collections.abc import Iterable
 from typing import Any, NoReturn
 
 import torch
-from torch import nn
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.logs import LogEntry, Logs
-from lightning_fed.federation.clients.values import strided_parts
+from lightning_fed.federation.elastic.addresses import INTERFACE_VARIABLE
 from lightning_fed.federation.elastic.events import PeerEvents
 from lightning_fed.federation.elastic.leaders_model import LeadersModel
+from lightning_fed.federation.elastic.meetings import Meetings
 from lightning_fed.federation.elastic.network import PeerNetwork, Received
-from lightning_fed.federation.elastic.secret import MOST_COUNT, SECRET_VARIABLE, integer, secret_of_run
-from lightning_fed.federation.elastic.store import STORE_VARIABLE, is_loopback, next_fit_name, store_address
+from lightning_fed.federation.elastic.secret import SECRET_VARIABLE, secret_of_run
+from lightning_fed.federation.elastic.shared_state import SharedState
+from lightning_fed.federation.elastic.store import is_loopback, next_fit_name, required_store_address
 from lightning_fed.federation.elastic.survivors import Survivors
 from lightning_fed.federation.exchange.ranks import Ranks
 
@@ -29,27 +30,38 @@ LOOK_INTERVAL = 0.02
 class Peers:
     """What one rank has of the others: the wires, the thread that listens, and who is alive.
 
+    Sites take part through their first ranks, which are numbered by site here.
+
     Args:
         rank: this one.
         num_ranks: how many there are.
         ping_timeout: seconds in which a living rank answers.
         message_timeout: seconds that a message may take.
+        start_timeout: seconds to wait for the others to start, or to return if too few are left.
+        minimum: how many must be running in every round; by default two at the start, and one later.
+        global_rank: of this process, if the peers are sites.
 
     Attributes:
         model: for gossip, see there.
+        state: see there.
+        meetings: of sites, see there.
 
     Raises:
         RuntimeError: if there is no store that outlives the ranks.
     """
 
-    def __init__(self, rank: int, num_ranks: int, ping_timeout: float, message_timeout: float) -> None:
-        address = store_address()
-        if address is None:
-            raise RuntimeError(
-                "on_peer_loss='drop' needs a store that outlives every rank, but this launcher provides none. Start "
-                "with `lightning-fed launch`, with torchrun, or with plain `python` (start_method='popen'), or set "
-                f"{STORE_VARIABLE} to the host:port of a store."
-            )
+    def __init__(
+        self,
+        rank: int,
+        num_ranks: int,
+        ping_timeout: float,
+        message_timeout: float,
+        *,
+        start_timeout: float = START_TIMEOUT,
+        minimum: int | None = None,
+        global_rank: int | None = None,
+    ) -> None:
+        address = required_store_address()
         if not (secret_of_run() or is_loopback(address[0])):
             rank_zero_warn(
                 f"Anyone who can reach {address[0]}:{address[1]} can take part in this run. To authenticate peers, "
@@ -59,14 +71,19 @@ class Peers:
             *address,
             rank=rank,
             num_ranks=num_ranks,
-            prefix=f"lightning_fed/{next_fit_name(*address, rank)}",
+            prefix=f"lightning_fed/{next_fit_name(*address, rank if global_rank is None else global_rank)}",
             send_timeout=message_timeout,
         )
+        self.are_sites, self.start_timeout, self.minimum = global_rank is not None, start_timeout, minimum
         self.events = PeerEvents(self.network)
         self.survivors = Survivors(self.network, ping_timeout)
         self.model = LeadersModel(self.network, self.events, self.survivors)
+        self.state = SharedState(self.network, self.events, self.survivors)
+        self.meetings = Meetings(self.network, ping_timeout)
         self._refusal = self.network.store.value("refusal", str.strip)  # empty once ranks train
-        self._was_stopped = False
+        self._is_remote = not is_loopback(address[0])
+        self._running: set[int] = set()  # as far as known; empty before the start
+        self.has_started = self._was_stopped = False
         self.events.on("stop", lambda message: self._stop())
         self._logs: list[Logs] = []
         self.events.on("logs", self._on_logs)
@@ -81,42 +98,31 @@ class Peers:
         """Whether the leader has ended the fit, early or while this rank lagged behind."""
         return self._was_stopped or self.survivors.is_over
 
-    def require_equal_start(self, module: nn.Module) -> None:
-        """Refuse a module that other ranks have initialized otherwise.
+    def names(self, ranks: Iterable[int]) -> str:
+        """What messages call some peers."""
+        return ", ".join(f"{'site' if self.are_sites else 'rank'} {rank}" for rank in sorted(ranks))
 
-        Raises:
-            ValueError: naming the way out.
-        """
-        digest = hashlib.sha256()
-        for name, tensor in module.state_dict().items():
-            digest.update(name.encode())
-            for part in strided_parts(tensor) if isinstance(tensor, torch.Tensor) else ():
-                digest.update(part.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().tobytes())
-        mine = digest.hexdigest()
-        start = self.network.store.value("start", lambda digest: bytes.fromhex(digest).hex())
-        if start.compare_set(None, mine) != mine:
-            self.refuse(
-                f"rank {self.network.rank} has a different initial model from the first rank. Call "
-                "seed_everything(...) before creating the module, and use the same ckpt_path on all ranks."
-            )
+    def first_to_tell(self, key: str, value: Any) -> tuple[int, Any]:
+        """The rank that has first entered a value under a key, and that value."""
+        rank, first = self.network.store.value(f"first/{key}", tuple).compare_set(None, (self.network.rank, value))
+        return rank, first
 
-    def require_equal_round(self, round: int) -> None:
-        """Refuse to begin in another round than the others, who would wait for each other.
+    def tell(self, key: str, value: Any) -> None:
+        """Enter this rank's value under a key, for :meth:`told`."""
+        self.network.store.value(f"told/{key}/{self.network.rank}", list).set([value])
 
-        Raises:
-            ValueError: naming the way out.
-        """
-        first = self.network.store.value("first round", integer(0, MOST_COUNT)).compare_set(None, round)
-        if first != round:
-            self.refuse(
-                f"rank {self.network.rank} would begin in round {round}, but another rank in round {first}, which can "
-                "happen after a fit was stopped early. Use a new Trainer and strategy, and the same ckpt_path on all "
-                "ranks."
-            )
+    def told(self, key: str) -> dict[int, Any]:
+        """The values that ranks have entered under a key so far, by rank."""
+        store, ranks = self.network.store, range(self.network.num_ranks)
+        return {rank: found[0] for rank in ranks if (found := store.value(f"told/{key}/{rank}", list).get())}
+
+    def object_to(self, why: str) -> None:
+        """Unless the others train already, make them raise a ValueError: else they would go on without this rank."""
+        self._refusal.compare_set(None, why)
 
     def refuse(self, why: str) -> NoReturn:
-        """Raise a ValueError here and, unless they train already, on all others: else they would go on alone."""
-        self._refusal.compare_set(None, why)
+        """Raise a ValueError here and, unless they train already, on all others."""
+        self.object_to(why)
         raise ValueError(why)
 
     def start(self) -> None:
@@ -124,25 +130,78 @@ class Peers:
 
         Raises:
             ValueError: if one of them has refused the fit.
+            ConnectionError: if too few have started, or none of them can be reached.
         """
-        self.events.start()
-        if not self.has_returned:
-            self._await_others()
+        self.events.handle_all()
+        self.await_others()
         if why := self._refusal.compare_set(None, ""):
             raise ValueError(why)
+        self.has_started = True
 
-    def _await_others(self) -> None:
-        store, deadline = self.network.store, time.monotonic() + START_TIMEOUT
-        store.add("started", 1)
-        while (started := store.add("started", 0)) < self.network.num_ranks and not self._refusal.get():
+    def await_others(self) -> None:
+        """Wait until all ranks have started or the start timeout has passed; raises like :meth:`start`."""
+        if self._running:
+            return
+        everyone, deadline = {*range(self.network.num_ranks)}, time.monotonic() + self.start_timeout
+        self.tell("started", True)
+        while (started := {*self.told("started")}) != everyone and self._refusal.get() is None:
             if time.monotonic() > deadline:
-                # Said by each of them: rank 0 may be the one that is missing.
-                warnings.warn(
-                    f"Only {started} of {self.network.num_ranks} ranks have started. Continuing without the others.",
-                    stacklevel=2,
-                )
-                return
+                break
             time.sleep(LOOK_INTERVAL)
+        if why := self._refusal.get():
+            raise ValueError(why)
+        self._require(started, self.minimum or min(2, len(everyone)), "has not started")
+        if started != everyone:  # said by each of them: rank 0 may be the one that is missing
+            warnings.warn(
+                f"Only {len(started)} of {len(everyone)} ranks have started. Continuing without "
+                f"{self.names(everyone - started)}.",
+                stacklevel=2,
+            )
+        self._running = started
+        if self._is_remote and not self.has_returned:
+            self._require_link()
+
+    def await_minimum(self) -> None:
+        """Before a round's communication: if fewer than the minimum are running, wait for others to return.
+
+        Raises:
+            ConnectionError: if they do not within the start timeout.
+        """
+        if self.minimum is None or self.is_stopped:
+            return
+        deadline = time.monotonic() + self.start_timeout
+        self._running = self.network.ping(self._running, self.survivors.ping_timeout)
+        while len(self._running) < self.minimum and time.monotonic() < deadline:
+            self._running = {*self.survivors.living()}
+        self._require(self._running, self.minimum, "has failed and not returned")
+
+    def _require(self, present: set[int], minimum: int, problem: str) -> None:
+        if len(present) < minimum:
+            raise ConnectionError(
+                f"{self.names({*range(self.network.num_ranks)} - present)} {problem} within start_timeout="
+                f"{self.start_timeout:g} s, which leaves {len(present)} of the {minimum} that are needed (min_sites). "
+                "Check its output, its store address and its secret, then restart the run."
+            )
+
+    def _require_link(self) -> None:
+        """Fail now, not after hours of training alone, if the store is reachable but no other rank is."""
+        others = sorted(self._running - {self.network.rank})
+        for rank in others:
+            if not self.network.has_linked:
+                self.network.send(rank, {"kind": "hello"}, [])
+                self.network.flush(2 * self.network.connect_timeout)
+        if others and not self.network.has_linked:
+            self.object_to(self.isolation)
+            raise ConnectionError(self.isolation)
+
+    @property
+    def isolation(self) -> str:
+        """The message of a rank that has reached no other one."""
+        return (
+            f"{self.names([self.network.rank])} could not connect to any other, so it has exchanged no model. Check "
+            f"that they are running and can reach each other on all ports, for example through a VPN; "
+            f"{INTERFACE_VARIABLE} selects the network interface (docs/guides/sites.md)."
+        )
 
     def gather_logs(self, mine: Logs) -> list[Logs]:
         """What ranks have logged, on the leader; of the others as much as has arrived by now, without any waiting.
@@ -183,7 +242,7 @@ class ElasticRanks(Ranks):
     """See :class:`~lightning_fed.federation.exchange.ranks.Ranks`.
 
     Attributes:
-        peers: the other ranks, during a fit; else None.
+        peers: the other ranks, during a fit; else None, and always on a site's further ranks.
     """
 
     is_elastic = True
@@ -192,6 +251,11 @@ class ElasticRanks(Ranks):
         super().__init__(global_rank, world_size, device)
         self.peers: Peers | None = None
         self._leads = global_rank == 0  # and who has led a fit also evaluates after it
+        self._site = Ranks(device=device)
+
+    @property
+    def lockstep(self) -> Ranks:
+        return self.site
 
     @property
     def is_global_zero(self) -> bool:
@@ -201,6 +265,11 @@ class ElasticRanks(Ranks):
 
     def gather_plain(self, value: Any) -> list[Any]:
         return [value]
+
+    def gather_sites(self, name: str, value: Any) -> dict[int, Any]:
+        """Of the sites that are running; outside a fit of this one alone."""
+        peers, alone = self.peers, {self.site_of[self.global_rank]: value}
+        return self.site.of_first(lambda: peers.meetings.gather(name, value) if peers and peers.has_started else alone)
 
     def gather_files(self, contents: dict[str, Any]) -> dict[str, Any]:
         return contents

@@ -201,7 +201,7 @@ class SignedStore:
         """The same with a connection of its own."""
         return SignedStore(self.client.clone(), self._signatures)
 
-    def require_equal_secret(self) -> None:
+    def require_equal_secret(self, rank: int) -> None:
         """Refuse to take part with another secret than the other ranks.
 
         Raises:
@@ -210,8 +210,8 @@ class SignedStore:
         mine = self._signatures.sign(b"secret", "secret")
         if self.client.compare_set("secret", b"", mine or b"none") != (mine or b"none"):
             raise ValueError(
-                f"The other ranks use a different secret. Set {SECRET_VARIABLE} (or {SECRET_FILE_VARIABLE}) to the "
-                "same value on all machines, or on none."
+                f"The other ranks use a different secret than rank or site {rank}. Set {SECRET_VARIABLE} (or "
+                f"{SECRET_FILE_VARIABLE}) to the same value on all machines, or on none."
             )
 
     def value(self, key: str, read: Callable[[Any], T]) -> SharedValue[T]:

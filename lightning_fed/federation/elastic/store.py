@@ -43,6 +43,21 @@ def store_address() -> tuple[str, int] | None:
     return None
 
 
+def required_store_address() -> tuple[str, int]:
+    """As :func:`store_address`, for fault tolerance.
+
+    Raises:
+        RuntimeError: if there is no such store.
+    """
+    if (address := store_address()) is None:
+        raise RuntimeError(
+            "on_peer_loss='drop' needs a store that outlives every rank, but this launcher provides none. Start "
+            "with `lightning-fed launch`, with torchrun, or with plain `python` (start_method='popen'), or set "
+            f"{STORE_VARIABLE} to the host:port of a store."
+        )
+    return address
+
+
 def is_loopback(host: str) -> bool:
     """Whether only this machine reaches an address, so that all ranks must be on it."""
     if host == "localhost":

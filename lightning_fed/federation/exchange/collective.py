@@ -78,8 +78,8 @@ class CollectiveExchange(Exchange):
         message, factors = self._message_of(rows_CP, weights_N)
         columns = -(-len(message) // len(factors))
         parts = nn.functional.pad(message, (0, columns * len(factors) - len(message))).view(len(factors), columns)
-        mean = weighted_sum(self._begin_swap([*parts], self.group)(), factors).to(dtype or rows_CP.dtype)
-        return torch.cat(self._begin_swap([mean] * len(factors), self.group)())[: len(message)].to(rows_CP.device)
+        mean = weighted_sum(self._begin_swap([*parts])(), factors).to(dtype or rows_CP.dtype)
+        return torch.cat(self._begin_swap([mean] * len(factors))())[: len(message)].to(rows_CP.device)
 
     def begin_mean(
         self, rows_CP: Tensor, weights_N: np.ndarray, dtype: torch.dtype | None = None
@@ -89,7 +89,7 @@ class CollectiveExchange(Exchange):
         if len(factors) * message.element_size() >= 2 * torch.float64.itemsize:
             return super().begin_mean(rows_CP, weights_N, dtype)
         self._count_upload(rows_CP, weights_N)
-        receive = self._begin_swap([message.clone()] * len(factors), self._background)
+        receive = self._begin_swap([message.clone()] * len(factors), in_background=True)
         return lambda: weighted_sum(receive(), factors).to(rows_CP.device, dtype or rows_CP.dtype)
 
     def _message_of(self, rows_CP: Tensor, weights_N: np.ndarray) -> tuple[Tensor, list[float]]:
@@ -105,11 +105,12 @@ class CollectiveExchange(Exchange):
         row = rows_CP[mine[0]] if len(mine) else rows_CP.new_zeros(rows_CP.shape[1])
         return row, [float(share.sum()) for share in shares]
 
-    def _begin_swap(self, parts: Sequence[Tensor], group: dist.ProcessGroup) -> Callable[[], list[Tensor]]:
+    def _begin_swap(self, parts: Sequence[Tensor], in_background: bool = False) -> Callable[[], list[Tensor]]:
         """Begin to send each host its part, all of one size; the result waits, and returns those that come.
 
         Gloo has collectives for this, but its all-to-all first sends and then receives, in twice the time of a link.
         """
+        group = self._background if in_background else self.group
         distinct = {id(part): part for part in parts}  # a message for all hosts is staged once
         staged = {key: part.to(self._wire(group)) for key, part in distinct.items()}
         sent = [staged[id(part)] for part in parts]

@@ -80,6 +80,7 @@ class Exchange(ABC):
         wire_bytes: bytes that really left this rank for mixing.
         message_dtype: what :meth:`mix_` rounds rows to on their way to other clients, on any rank; None: not.
         clock: what the communication takes; None if no time is counted.
+        has_lost_cohort: no client of the last :meth:`upload_mean` was running, so its result is not new.
         riders: rows (float buffers) that travel in the messages of others, so that the clock sees one message.
     """
 
@@ -95,6 +96,7 @@ class Exchange(ABC):
         self.message_dtype: torch.dtype | None = None
         self.clock: VirtualClock | None = None
         self.riders: Rows | None = None
+        self.has_lost_cohort = False
         self._plans: OrderedDict[tuple[Any, ...], tuple[np.ndarray, MixingPlan]] = OrderedDict()
 
     def hold(self, holders: np.ndarray) -> None:

@@ -38,6 +38,18 @@ def federation_groups(
     return hosts, replicas
 
 
+def site_groups(layout: Layout, backend: str, timeout: timedelta | None) -> tuple[dist.ProcessGroup, dist.ProcessGroup]:
+    """The group of the sites' first ranks, and the group of this rank's site, on ``backend``; collective.
+
+    Only first ranks may use the former.
+    """
+    sites = [list(layout.ranks_of(site)) for site in range(layout.num_hosts)]
+    known, key = _subgroups.setdefault(_default_group(), {}), ("first ranks", layout.site_ranks, timeout)
+    if key not in known:
+        known[key] = dist.new_group([ranks[0] for ranks in sites], timeout=timeout, backend="gloo")
+    return known[key], _own_subgroup(sites, timeout, backend)
+
+
 def background_group(group: dist.ProcessGroup, timeout: timedelta | None) -> dist.ProcessGroup:
     """A second group of the same ranks, for transfers that overlap with other collectives; collective on ``group``.
 
@@ -59,7 +71,9 @@ def destroy_groups() -> None:
         dist.destroy_process_group()
 
 
-def _own_subgroup(partition: list[list[int]], timeout: timedelta | None) -> dist.ProcessGroup:
+def _own_subgroup(
+    partition: list[list[int]], timeout: timedelta | None, backend: str | None = None
+) -> dist.ProcessGroup:
     """Create one group per part and return this rank's.
 
     Every rank creates every group, in the same order: Lightning binds the default group to a device, so NCCL splits
@@ -67,7 +81,7 @@ def _own_subgroup(partition: list[list[int]], timeout: timedelta | None) -> dist
     """
     known, key = _subgroups.setdefault(_default_group(), {}), (*map(tuple, partition), timeout)
     if key not in known:
-        groups = [dist.new_group(ranks, timeout=timeout) for ranks in partition]
+        groups = [dist.new_group(ranks, timeout=timeout, backend=backend) for ranks in partition]
         known[key] = next(group for group in groups if isinstance(group, dist.ProcessGroup))
     return known[key]
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from io import BytesIO
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -13,6 +13,8 @@ from torch import Tensor, nn
 
 from lightning_fed.federation.clients.logs import LogEntry, Logs
 from lightning_fed.federation.exchange.process_groups import communication_device
+
+Result = TypeVar("Result")
 
 SHORT_TEXT = 2048  # bytes
 # Where torch has this name, its older one warns.
@@ -27,9 +29,12 @@ class Ranks:
         world_size: how many there are.
         device: on which this one trains.
         replicas: the ranks that train one client with this one; None if a client has one rank.
+        group: the process group of these ranks; by default that of all.
 
     Attributes:
         is_elastic: whether ranks may die without the others.
+        site_of: the site of each rank, if sites have their own data; else empty.
+        machine_of: for each rank, the first rank of its node and site, with which it shares a disk.
     """
 
     is_elastic = False
@@ -40,11 +45,42 @@ class Ranks:
         world_size: int = 1,
         device: torch.device = torch.device("cpu"),  # noqa: B008
         replicas: dist.ProcessGroup | None = None,
+        *,
+        group: dist.ProcessGroup | None = None,
     ) -> None:
         self.global_rank = global_rank
         self.world_size = world_size
         self.device = device
         self.replicas = replicas
+        self.group = group
+        self.site_of: Sequence[int] = ()
+        self.machine_of: Sequence[int] = [0] * world_size
+        self._site: Ranks | None = None
+
+    def divide_into_sites(self, site_of: Sequence[int], group: dist.ProcessGroup | None) -> None:
+        """Make the ranks members of sites; ``group`` is that of this rank's site."""
+        first, size = site_of.index(site_of[self.global_rank]), site_of.count(site_of[self.global_rank])
+        self.site_of, self.replicas = site_of, group if size > 1 else None
+        self._site = Ranks(self.global_rank - first, size, self.device, group=group)
+
+    @property
+    def are_sites(self) -> bool:
+        """Whether the ranks belong to sites, which share neither data nor personalized state."""
+        return bool(self.site_of)
+
+    @property
+    def site(self) -> Ranks:
+        """The ranks that evaluate the same data together: those of this site, or all if the data is shared."""
+        return self._site or self
+
+    @property
+    def lockstep(self) -> Ranks:
+        """The ranks that take part in this rank's collective calls."""
+        return self
+
+    def name(self, rank: int) -> str:
+        """What messages call a rank."""
+        return f"site {self.site_of[rank]} (rank {rank})" if self.are_sites else f"rank {rank}"
 
     @property
     def is_global_zero(self) -> bool:
@@ -59,8 +95,44 @@ class Ranks:
         """
         if self.world_size == 1:
             return [value]
-        device = communication_device(self.device)
-        return [json.loads(text) for text in gather_texts(json.dumps(value), device)]
+        return [json.loads(text) for text in self._gather_bytes(json.dumps(value).encode())]
+
+    def gather_sites(self, name: str, value: Any) -> dict[int, Any]:
+        """The value of each site's first rank, by site; collective. ``name`` tells such calls apart."""
+        values = self.gather_plain(value if self.site.global_rank == 0 else None)
+        return {site: values[self.site_of.index(site)] for site in sorted({*self.site_of})}
+
+    def broadcast_bytes(self, content: bytes, source: int = 0) -> bytes:
+        """The bytes of one rank; collective."""
+        device, is_source = communication_device(self.device, self.group), self.global_rank == source
+        sender = source if self.group is None else dist.get_global_rank(self.group, source)
+        size = torch.tensor([len(content)], device=device)
+        dist.broadcast(size, sender, group=self.group)
+        message = torch.frombuffer(bytearray(content if is_source else int(size)), dtype=torch.uint8).to(device)
+        dist.broadcast(message, sender, group=self.group)
+        return content if is_source else message.cpu().numpy().tobytes()
+
+    def of_first(self, function: Callable[[], Result]) -> Result:
+        """Call a function on the first rank only; the others get its tensors and plain values, on the CPU.
+
+        Raises:
+            RuntimeError: on the other ranks, if the function has failed.
+        """
+        if self.world_size == 1:
+            return function()
+        if self.global_rank > 0:
+            failure, received = decode(self.broadcast_bytes(b""))
+            if failure:
+                raise RuntimeError(f"The first rank of this site has failed. {failure}")
+            result: Result = received
+            return result
+        try:
+            result = function()
+        except Exception as error:
+            self.broadcast_bytes(encode((f"{type(error).__name__}: {error}", None)))
+            raise
+        self.broadcast_bytes(encode(("", result)))
+        return result
 
     def gather_files(self, contents: dict[str, Any]) -> dict[str, Any]:
         """What all ranks would write into files, by their names; of an elastic federation this rank's alone.
@@ -70,12 +142,9 @@ class Ranks:
         """
         if self.world_size == 1:
             return contents
-        written = BytesIO()
-        torch.save(contents, written)
-        device = communication_device(self.device)
         files: dict[str, Any] = {}
-        for content in gather_bytes(written.getvalue(), device):
-            files |= torch.load(BytesIO(content), map_location="cpu", weights_only=True)
+        for content in self._gather_bytes(encode(contents)):
+            files |= decode(content)
         return files
 
     def gather_logs(self, logs: Logs) -> list[Logs]:
@@ -89,28 +158,34 @@ class Ranks:
         """The same of a training epoch, of which the leader of an elastic federation hears from the others too."""
         return self.gather_logs(logs)
 
+    def _gather_bytes(self, content: bytes) -> list[bytes]:
+        """Those of all ranks. Few take a single message, many two."""
+        mine = torch.frombuffer(bytearray(content), dtype=torch.uint8)
+        length = SHORT_TEXT
+        while True:
+            sizes, everyone = self._gather_padded(mine, length)
+            if max(sizes) <= length:
+                return [theirs[:size].numpy().tobytes() for theirs, size in zip(everyone, sizes)]
+            length = max(sizes)
 
-def gather_texts(text: str, device: torch.device) -> list[str]:
-    """The texts of all ranks; a collective call."""
-    return [theirs.decode() for theirs in gather_bytes(text.encode(), device)]
+    def _gather_padded(self, message: Tensor, length: int) -> tuple[list[int], Tensor]:
+        """The sizes of all ranks' messages, and their first ``length`` bytes ``[ranks, length]``, padded."""
+        device = communication_device(self.device, self.group)
+        head, part = torch.tensor([len(message)]).view(torch.uint8), message[:length]
+        mine = torch.cat([head, nn.functional.pad(part, (0, length - len(part)))]).to(device, non_blocking=True)
+        everyone = mine.new_empty(self.world_size * len(mine))
+        all_gather_single(everyone, mine, group=self.group)
+        heads, parts = everyone.cpu().view(-1, len(mine)).split([len(head), length], dim=1)
+        return heads.contiguous().view(torch.int64).flatten().tolist(), parts
 
 
-def gather_bytes(content: bytes, device: torch.device) -> list[bytes]:
-    """Those of all ranks; a collective call. Few take a single message, many two."""
-    mine = torch.frombuffer(bytearray(content), dtype=torch.uint8)
-    length = SHORT_TEXT
-    while True:
-        sizes, everyone = gather_padded(mine, length, device)
-        if max(sizes) <= length:
-            return [theirs[:size].numpy().tobytes() for theirs, size in zip(everyone, sizes)]
-        length = max(sizes)
+def encode(value: Any) -> bytes:
+    """A value as ``torch.save`` writes it."""
+    file = BytesIO()
+    torch.save(value, file)
+    return file.getvalue()
 
 
-def gather_padded(message: Tensor, length: int, device: torch.device) -> tuple[list[int], Tensor]:
-    """The sizes of all ranks' messages, and their first ``length`` bytes ``[ranks, length]``, padded."""
-    head, part = torch.tensor([len(message)]).view(torch.uint8), message[:length]
-    mine = torch.cat([head, nn.functional.pad(part, (0, length - len(part)))]).to(device, non_blocking=True)
-    everyone = mine.new_empty(dist.get_world_size() * len(mine))
-    all_gather_single(everyone, mine)
-    heads, parts = everyone.cpu().view(-1, len(mine)).split([len(head), length], dim=1)
-    return heads.contiguous().view(torch.int64).flatten().tolist(), parts
+def decode(content: bytes) -> Any:
+    """Inverse of :func:`encode` for tensors and plain values; it runs no code of the sender."""
+    return torch.load(BytesIO(content), map_location="cpu", weights_only=True)

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from dataclasses import dataclass
+from itertools import accumulate
 
 from lightning_fed.checks import check_counts
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Clients in contiguous blocks over *hosts*; a host is one rank, or ``ranks_per_client`` replicas.
+    """Clients in contiguous blocks over *hosts*; a host is one rank, ``ranks_per_client`` replicas, or a site.
 
     Attributes:
         num_clients: clients of the federation, N.
         num_ranks: processes.
         ranks_per_client: ranks that train one client together, on slices of its batches.
+        site_ranks: the number of ranks of each site, if hosts are sites with their own data.
 
     Raises:
         ValueError: if the clients cannot be spread that way.
@@ -23,6 +26,7 @@ class Layout:
     num_clients: int
     num_ranks: int = 1
     ranks_per_client: int = 1
+    site_ranks: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         check_counts(num_clients=self.num_clients, num_ranks=self.num_ranks, ranks_per_client=self.ranks_per_client)
@@ -30,6 +34,11 @@ class Layout:
             raise ValueError(
                 f"ranks_per_client={self.ranks_per_client} does not divide the {self.num_ranks} ranks of this run: "
                 "choose a divisor, or change `devices`/`num_nodes` of the Trainer."
+            )
+        if self.num_clients < len(self.site_ranks):
+            raise ValueError(
+                f"num_clients={self.num_clients} is smaller than the {self.num_hosts} sites. Remove num_clients: with "
+                "data='own' each site is one client."
             )
         if self.num_clients < self.num_hosts:
             raise ValueError(
@@ -40,13 +49,21 @@ class Layout:
 
     @property
     def num_hosts(self) -> int:
-        return self.num_ranks // self.ranks_per_client
+        return len(self.site_ranks) or self.num_ranks // self.ranks_per_client
 
     def host_of_rank(self, rank: int) -> int:
+        if self.site_ranks:
+            return bisect_right([*accumulate(self.site_ranks)], rank)
         return rank // self.ranks_per_client
 
     def replica_of_rank(self, rank: int) -> int:
-        return rank % self.ranks_per_client
+        return rank - self.ranks_of(self.host_of_rank(rank)).start
+
+    def ranks_of(self, host: int) -> range:
+        """The ranks that train the clients of one host."""
+        if self.site_ranks:
+            return range(sum(self.site_ranks[:host]), sum(self.site_ranks[: host + 1]))
+        return range(host * self.ranks_per_client, (host + 1) * self.ranks_per_client)
 
     def clients_of(self, host: int) -> range:
         """The block of clients on one host; the first ``N % num_hosts`` blocks are one client longer."""

@@ -19,6 +19,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.clients.placement import moved
+from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.federation import Federation
 
 POWER_ITERATIONS = 30
@@ -97,11 +98,13 @@ def compute_in_training(part: nn.Module, name: str, chain: nn.Module) -> None:
 
 
 def means_of_frozen(federation: Federation) -> dict[str, Tensor]:
-    """Of frozen parameters that training changes (a momentum teacher): the means over all clients that have some."""
+    """Of frozen parameters that training changes (a momentum teacher): the means over the clients that have some."""
     own, exchange = federation.bank.own, federation.exchange
     if not own.may_change:
         return {}
     here, means = own.frozen(), {}
+    if federation.ranks.are_sites:
+        return {name: total / count for name, (total, count) in here.items()}
     shapes: dict[str, list[int]] = {}
     for known in federation.ranks.gather_plain({name: list(total.shape) for name, (total, _) in here.items()}):
         shapes |= known
@@ -116,27 +119,48 @@ def numbers_of_all(federation: Federation) -> dict[str, list[float]]:
     """What clients have in attributes that are numbers, by name."""
     ranks, numbers = federation.ranks, defaultdict[str, list[float]](list)
     mine = federation.bank.own.numbers() if federation.layout.replica_of_rank(ranks.global_rank) == 0 else {}
-    for of_rank in ranks.gather_plain(mine):
+    for of_rank in ranks.site.gather_plain(mine):
         for name, values in of_rank.items():
             numbers[name] += values
     return dict(numbers)
 
 
 def consensus_of_rows(federation: Federation) -> tuple[Tensor, Tensor]:
-    """The algorithm's model, with the mean of what clients keep to themselves (``own_parameters``); its buffers."""
-    bank, exchange = federation.bank, federation.exchange
-    model = federation.algorithm.consensus(federation.rows, exchange)
+    """The algorithm's model, with the mean of what clients keep to themselves (``own_parameters``); its buffers.
+
+    At a site, that mean and the mean of local buffers are over the site's own clients.
+    """
+    bank, exchange, ranks, algorithm = federation.bank, federation.exchange, federation.ranks, federation.algorithm
+
+    def of_exchange(function: Callable[[Tensor, Exchange], Tensor], rows: Tensor) -> Tensor:
+        if not ranks.is_elastic:
+            return function(rows, exchange)
+        return ranks.site.of_first(partial(function, rows, exchange)).to(rows.device)
+
+    model, buffers = of_exchange(algorithm.consensus, federation.rows), bank.buffers.matrix
     if bank.num_shared < bank.rows.width:
-        own = exchange.mean(bank.rows.matrix[:, bank.num_shared :])
+        personal = bank.rows.matrix[:, bank.num_shared :]
+        own = personal.mean(dim=0) if ranks.are_sites else exchange.mean(personal)
         model = torch.cat([model.to(own), own])
-    return model, federation.algorithm.consensus_buffers(bank.buffers.matrix, exchange)
+    if ranks.are_sites and (federation.policy.float_buffers == "local" or not bank.buffers.width):
+        return model, ranks.site.of_first(partial(buffers.mean, dim=0)).to(buffers.device)
+    return model, of_exchange(algorithm.consensus_buffers, buffers)
+
+
+def exchanged_part(federation: Federation, vectors: list[Tensor]) -> list[Tensor]:
+    """Views of what other ranks may see of a model's three vectors: at sites nothing personalized or local."""
+    if not federation.ranks.are_sites:
+        return vectors
+    rows, buffers, _ = vectors
+    return [rows[: federation.bank.num_shared], *([buffers] if federation.policy.float_buffers == "mix" else [])]
 
 
 def counters_of_first(federation: Federation) -> Tensor:
-    """The integer buffers of the consensus model: those of client 0, where ranks may die of this rank's first."""
+    """The consensus model's integer buffers: those of client 0, or of a fault-tolerant rank's or a site's first."""
     bank, exchange = federation.bank, federation.exchange
-    first = exchange.clients.start if federation.ranks.is_elastic else 0
-    counters = bank.counters_of(first) if first in bank.clients else torch.zeros_like(bank.consensus[2])
+    if federation.ranks.is_elastic or federation.ranks.are_sites:
+        return bank.counters_of(exchange.clients.start).clone()
+    counters = bank.counters_of(0) if 0 in bank.clients else torch.zeros_like(bank.consensus[2])
     return exchange.sum(counters.clone()) if len(counters) else counters
 
 

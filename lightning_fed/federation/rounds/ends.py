@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import torch
 
 from lightning_fed.federation.clients.applied_rates import AppliedRates
-from lightning_fed.federation.elastic.exchange import ElasticExchange
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.rounds.catching_up import mix_with_survivors
 from lightning_fed.federation.rounds.consensus import refresh_consensus, update_coherence
-from lightning_fed.federation.rounds.nonfinite import nonfinite_slots, settle_nonfinite, settle_nonfinite_here
+from lightning_fed.federation.rounds.nonfinite import nonfinite_slots, settle_nonfinite
 
 
 @torch.no_grad()
@@ -87,18 +89,12 @@ def finish_round(federation: Federation, is_last: bool) -> None:
     if federation.clock is not None:
         algorithm.pass_time(federation.clock, federation.cohort, federation.local_steps)
     algorithm.corrupt_rows(federation.rows, exchange)
-    if isinstance(exchange, ElasticExchange):
-        exchange.begin_round(federation.round, excluded=settle_nonfinite_here(federation))
-    elif not algorithm.settles_nonfinite:
-        settle_nonfinite(federation)
-    federation.update_coherence = update_coherence(federation) if federation.looks_at_updates else None
-    federation.looks_at_updates = False
-    algorithm.mix(federation.rows, exchange)
-    if bank.buffers.width and federation.policy.float_buffers == "mix":
-        bank.unit_vectors.look(bank.buffers.matrix, federation.ranks.gather_plain)
-        algorithm.mix_buffers(bank.buffers.matrix, exchange)
-        bank.unit_vectors.restore(bank.buffers.matrix)
-    federation.state.store()
+    if federation.ranks.is_elastic:
+        mix_with_survivors(federation, partial(mix, federation))
+    else:
+        if not algorithm.settles_nonfinite:
+            settle_nonfinite(federation)
+        mix(federation)
     if federation.policy.optimizer_state == "reset":
         bank.training.reset()
     federation.turns += 1 if federation.legacy_data_order else federation.turns_in(federation.round).sum(axis=0)
@@ -107,6 +103,19 @@ def finish_round(federation: Federation, is_last: bool) -> None:
     federation.applied_rates = AppliedRates()
     if is_last:
         algorithm.finish(federation.rows, exchange)
+
+
+def mix(federation: Federation) -> None:
+    """Run the algorithm's communication, of parameters and then of float buffers."""
+    algorithm, bank, exchange = federation.algorithm, federation.bank, federation.exchange
+    federation.update_coherence = update_coherence(federation) if federation.looks_at_updates else None
+    federation.looks_at_updates = False
+    algorithm.mix(federation.rows, exchange)
+    if bank.buffers.width and federation.policy.float_buffers == "mix":
+        bank.unit_vectors.look(bank.buffers.matrix, federation.ranks.gather_plain)
+        algorithm.mix_buffers(bank.buffers.matrix, exchange)
+        bank.unit_vectors.restore(bank.buffers.matrix)
+    federation.state.store()
 
 
 def hold_rows(federation: Federation, clients: np.ndarray) -> None:

@@ -19,7 +19,9 @@ from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
+from lightning_fed.federation.plan.sources.loaders import batch_size_of
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, has_plain_order
+from lightning_fed.federation.rounds.site_logs import SiteLogs
 
 
 class RankShard(Sampler[int]):
@@ -71,6 +73,7 @@ class Evaluation:
 
     Attributes:
         of_clients: each client's value, by the name under which their mean was logged last.
+        sites: combines the values of sites with their own data.
     """
 
     def __init__(self, federation: Federation, module: LightningModule, to_device: Callable[[Any], Any]) -> None:
@@ -80,6 +83,8 @@ class Evaluation:
         self.logs = ClientLogs(module, on_step=False, on_epoch=True)
         self.metrics = [metric for metric in module.modules() if isinstance(metric, Metric)]
         self.of_clients: dict[str, dict[int, float]] = {}
+        self.sites = SiteLogs(federation.ranks, module, "evaluation")
+        self._samples = self._earlier_samples = 0  # that a site has evaluated, of this loader and of the others
         self._client_logs: dict[int, ClientLogs] = {}
         self._metric_states: dict[int, list[dict[str, Any]]] = {}
         self._step: Callable[..., Any] | None = None
@@ -104,6 +109,7 @@ class Evaluation:
                 self.logs.capture(batch, suffix),
             ):
                 output = step(batch, *args, **kwargs)
+            self._samples += batch_size_of(batch) if self.federation.ranks.are_sites else 0
             self.logs.publish_step()
         if evaluate != "consensus":
             for client in (client for client in self.federation.exchange.clients if owner in (None, client)):
@@ -120,7 +126,11 @@ class Evaluation:
             if own is not None and self._step is not None:
                 self._evaluate_own_splits(own)
                 self._publish_clients("/own_split_mean", "/own_split_min", "/own_split_max")
-        self.logs.publish_epoch(self.federation.ranks.gather_logs)
+        if self.federation.ranks.are_sites:
+            self.sites.publish(self.logs, self._samples, self._samples + self._earlier_samples)
+            self._samples = self._earlier_samples = 0
+        else:
+            self.logs.publish_epoch(self.federation.ranks.gather_logs)
         self._results = self.module.trainer._evaluation_loop._logged_outputs
 
     def sort_results(self) -> None:
@@ -133,8 +143,10 @@ class Evaluation:
 
     def _end_loader(self) -> None:
         """Another one follows, for which the same torchmetrics objects may be logged; a collective call."""
-        if self.federation.policy.evaluate == "consensus" or self.federation.ranks.world_size == 1:
-            self.logs.settle_metrics(methodcaller("compute"))  # else some ranks may have had no batch of it
+        # Else some ranks may have had no batch of it.
+        if self.federation.policy.evaluate == "consensus" or self.federation.ranks.site.world_size == 1:
+            self.logs.settle_metrics(methodcaller("compute"), self._samples or 1)
+        self._samples, self._earlier_samples = 0, self._earlier_samples + self._samples
         for client, logs in self._client_logs.items():
             with self._as_client(client):
                 logs.settle_metrics(value_here)
@@ -151,7 +163,7 @@ class Evaluation:
 
     def _is_my_turn(self, args: tuple[Any, ...]) -> bool:
         """Whether this rank evaluates the consensus model on this batch: of whole loaders, ranks take turns."""
-        ranks = self.federation.ranks
+        ranks = self.federation.ranks.site
         if ranks.world_size == 1 or self.federation.policy.evaluate == "consensus":
             return True
         batch_index = int(args[0]) if args else 0
@@ -193,7 +205,9 @@ class Evaluation:
     def _publish_clients(self, mean: str, minimum: str, maximum: str) -> None:
         """Log mean, minimum and maximum over clients under the user's names with these endings."""
         mine = [(client, self._client_values(client)) for client in self._client_logs]
-        everyone = {client: values for rank in self.federation.ranks.gather_plain(mine) for client, values in rank}
+        ranks = self.federation.ranks
+        gathered = ranks.gather_sites("clients", mine).values() if ranks.are_sites else ranks.gather_plain(mine)
+        everyone = {client: values for rank in gathered for client, values in rank}
         names = dict.fromkeys(name for client in sorted(everyone) for name in everyone[client])
         for name in names:
             of_clients = {client: everyone[client][name] for client in sorted(everyone) if name in everyone[client]}

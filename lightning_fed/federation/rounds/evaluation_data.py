@@ -31,8 +31,8 @@ class HostedLoaders:
         ranks = federation.ranks
         self.loaders = {}
         with isolate_rng(include_cuda=False):
-            # With fault tolerance, only the leader validates.
-            for client in range(federation.num_clients) if ranks.is_elastic else federation.exchange.clients:
+            validates_alone = ranks.is_elastic and not ranks.are_sites  # as the leader
+            for client in range(federation.num_clients) if validates_alone else federation.exchange.clients:
                 seed_generators(derive_seed(Stream.SPLIT, federation.seed, client, 0), CPU)  # as for training
                 self.loaders[client] = data.loader(client)
         self.owners: deque[int] = deque()
@@ -63,13 +63,24 @@ def has_plain_order(loader: Any) -> bool:
     return type(loader.sampler) in (SequentialSampler, DistributedSampler)
 
 
+def require_site_data(loader: Any, federation: Federation) -> None:
+    """Raise a ValueError at all sites if one has nothing to evaluate, since it would not take part; collective."""
+    ranks = federation.ranks
+    empty = ranks.gather_plain(ranks.global_rank if length_of(loader) == 0 else None)
+    if (rank := next((rank for rank in empty if rank is not None), None)) is not None:
+        raise ValueError(
+            f"{ranks.name(rank)} has an empty evaluation loader. Give every site data to evaluate on, or pass no such "
+            "loader at any site."
+        )
+
+
 def divide_minibatches(loader: Any, federation: Federation) -> Any:
     """Let the ranks take turns on a loader that is the same on all of them; a collective call.
 
     A loader stays whole if it shards itself, has a random order, or has fewer minibatches than there are ranks.
     """
-    ranks = federation.ranks
-    if ranks.world_size == 1 or ranks.is_elastic:
+    ranks = federation.ranks.site
+    if ranks.world_size == 1:
         return loader
     if isinstance(loader, (Iterator, Strided, HostedLoaders)):  # a CombinedLoader keeps divided members
         return loader

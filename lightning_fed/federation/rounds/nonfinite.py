@@ -7,6 +7,7 @@ import torch
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.rounds.consensus import exchanged_part
 
 
 def settle_nonfinite(federation: Federation) -> None:
@@ -31,9 +32,11 @@ def settle_nonfinite(federation: Federation) -> None:
     federation.dropped = clients
     weights = np.zeros(federation.num_clients)
     weights[rest] = 1 / len(rest)
-    for rows in (bank.rows, bank.buffers):
-        mean = exchange.mean(rows.matrix, weights)
-        exchange.download(mean, rows.matrix, clients)
+    widths = [*map(len, exchanged_part(federation, bank.consensus)), 0]
+    for rows, width, last in zip((bank.rows, bank.buffers), widths, bank.consensus):
+        # What a site keeps to itself goes back to what it was at the end of the last epoch.
+        mean = exchange.mean(rows.matrix if width == rows.width else rows.matrix[:, :width], weights)
+        exchange.download(torch.cat([mean, last[width:].to(mean)]), rows.matrix, clients)
     for client in clients.tolist():
         forget(federation, client)
 

@@ -12,7 +12,12 @@ import torch
 from torch import Tensor
 
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.rounds.consensus import consensus_of_rows, counters_of_first, refresh_consensus
+from lightning_fed.federation.rounds.consensus import (
+    consensus_of_rows,
+    counters_of_first,
+    exchanged_part,
+    refresh_consensus,
+)
 
 
 @torch.no_grad()
@@ -41,7 +46,7 @@ def take_over_written(federation: Federation, begin: Callable[[], None]) -> None
             "0. Write the same weights on every rank."
         )
     if len(is_written) > 1:
-        for vector in bank.consensus:  # the weights of rank 0, as under DDP
+        for vector in exchanged_part(federation, bank.consensus):  # the weights of rank 0, as under DDP
             vector.copy_(exchange.sum(vector.clone() if exchange.host == 0 else torch.zeros_like(vector)))
     if is_first:
         for rows, vector in zip((bank.rows, bank.buffers), bank.consensus):

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import warnings
 from collections import OrderedDict
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
 
-from lightning_fed._lightning import Callback, LightningModule, ModelCheckpoint, Trainer, rank_zero_warn
+from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_warn
 from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
+from lightning_fed.federation.rounds.site_logs import SiteLogs
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback, is_in_use
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
+from lightning_fed.federation.trainer.checkpoint_folders import adapt_checkpointing, claim_folders
+from lightning_fed.federation.trainer.collectives import metrics_within
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.leader_only import leave_to_leader, log_apart
 from lightning_fed.federation.trainer.lightning_callbacks import adapt_callbacks
-from lightning_fed.federation.trainer.module_patches import patchable
+from lightning_fed.federation.trainer.module_patches import EPOCH_ENDS, patchable
 from lightning_fed.federation.trainer.probes import protect_batch_norm
 from lightning_fed.federation.trainer.runtime_checks import check_monitors, check_unchanged
 from lightning_fed.federation.trainer.schedules import federated_schedules
@@ -33,6 +37,8 @@ class Companion(EngineCallback):
     Args:
         fit: the parts of the engine that run the present fit.
     """
+
+    _site_logs: SiteLogs  # of training
 
     def __init__(self, fit: Fit) -> None:
         self.fit, self.federation = fit, fit.federation
@@ -71,6 +77,12 @@ class Companion(EngineCallback):
 
         self._patches.enter_context(patchable(pl_module))
         pl_module.__dict__["_on_before_batch_transfer"] = of_each_client
+        self._patches.enter_context(adapt_checkpointing(self.federation, trainer))
+        if self.federation.ranks.are_sites:
+            self._site_logs = SiteLogs(self.federation.ranks, pl_module, "training")
+            self._patches.enter_context(metrics_within(self.federation.ranks.site))
+            for hook in EPOCH_ENDS:
+                pl_module.__dict__[hook] = partial(self._end_epoch_at_site, hook, getattr(pl_module, hook))
 
         if stage == "fit":
             self._schedules.enter_context(federated_schedules(trainer, self.fit))
@@ -81,22 +93,14 @@ class Companion(EngineCallback):
             adapt_callbacks(trainer, pl_module, self.federation)
             self._preemption = Preemption(self.federation, trainer)
 
+    def _end_epoch_at_site(self, name: str, hook: Callable[[], None]) -> None:
+        """The module's hook is the last one before callbacks read what they monitor."""
+        hook()
+        (self._site_logs if name == "on_train_epoch_end" else self.fit.evaluation.sites).combine_hooks()
+
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Refuse to save where another run does: each would delete what it takes for its own."""
-        if trainer.fast_dev_run:  # type: ignore[attr-defined]  # which saves nothing
-            return
-        ranks, callbacks = self.federation.ranks, trainer.checkpoint_callbacks
-        saving = [callback for callback in callbacks if isinstance(callback, ModelCheckpoint)]
-        folders = [callback.dirpath for callback in saving if callback.save_top_k or callback.save_last]
-        wrong = self.fit.folders.claim(filter(None, folders), saves=ranks.is_global_zero)
-        if wrong := ranks.gather_plain(wrong)[0]:
-            why = (
-                f"{wrong}: give this one a folder of its own (the `dirpath` of ModelCheckpoint, or the Trainer's "
-                "`default_root_dir`)."
-            )
-            if self.fit.peers is not None:
-                self.fit.peers.refuse(why)
-            raise ValueError(why)
+        if not trainer.fast_dev_run:  # type: ignore[attr-defined]  # which saves nothing
+            claim_folders(self.fit, trainer)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._schedules.close()
@@ -164,18 +168,23 @@ class Companion(EngineCallback):
             self._preemption.look(self.federation.joint_batch.is_last_of_round)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        peers = self.fit.peers
+        peers = self.federation.peers
         if peers is not None:
             peers.survivors.end()
             if self.federation.ranks.is_global_zero and trainer.should_stop and not peers.is_stopped:
                 peers.stop()
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        federation, peers = self.federation, self.fit.peers
-        if peers is not None and peers.is_stopped:
+        federation, ranks, peers = self.federation, self.federation.ranks, self.federation.peers
+        if ranks.is_elastic and ranks.site.of_first(lambda: peers is not None and peers.is_stopped):
             trainer.should_stop = True
         self.fit.running.take()
-        self.fit.joint_step.local.logs.publish_epoch(federation.ranks.gather_training_logs)
+        if ranks.are_sites:
+            samples = sum(len(federation.shards[client]) for client in federation.exchange.clients)
+            samples *= ranks.site.is_global_zero
+            self._site_logs.publish(self.fit.joint_step.local.logs, samples, samples)
+        else:
+            self.fit.joint_step.local.logs.publish_epoch(ranks.gather_training_logs)
         self.fit.running.end_epoch()
         self._end_round(trainer)
         begin_epoch(federation)

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 from lightning_fed.federation.checkpoints.folders import OwnFolders
 from lightning_fed.federation.checkpoints.running_values import RunningValues
-from lightning_fed.federation.elastic.peers import ElasticRanks, Peers
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.rounds.ends import start_phase, start_round
@@ -104,9 +103,3 @@ class Fit:
     @evaluation.setter
     def evaluation(self, evaluation: Evaluation) -> None:
         self._evaluation = evaluation
-
-    @property
-    def peers(self) -> Peers | None:
-        """The other ranks of an elastic federation, during a fit; else None."""
-        ranks = self.federation.ranks
-        return ranks.peers if isinstance(ranks, ElasticRanks) else None

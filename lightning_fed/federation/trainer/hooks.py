@@ -1,10 +1,10 @@
-"""What Lightning calls during a run, once the federation is set up: data, local steps, evaluation, checkpoints."""
+"""What Lightning calls during a run, once the federation is set up: data, local steps and evaluation."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -13,18 +13,10 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
-from lightning_fed._lightning import Trainer, TrainerFn, _augment_message, move_data_to_device, rank_zero_warn
-from lightning_fed.compat.storage import upgrade_checkpoint, versioned
+from lightning_fed._lightning import Trainer, TrainerFn, _augment_message, move_data_to_device
 from lightning_fed.data.client_loaders import ClientLoaders
-from lightning_fed.federation.checkpoints.durable_files import path_of
-from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
-from lightning_fed.federation.checkpoints.protection import protect
-from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint, choose_checkpoint
-from lightning_fed.federation.checkpoints.saving import remove_checkpoint, remove_replaced, write_checkpoint
-from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
-from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY, finish_epoch
-from lightning_fed.federation.clients.optimizer_state import plain_optimizer
-from lightning_fed.federation.clients.rows import trainable_parameters
+from lightning_fed.federation.checkpoints.settings import require_equal
+from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
 from lightning_fed.federation.clients.values import copied
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.loader import (
@@ -38,31 +30,27 @@ from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 from lightning_fed.federation.plan.sources.loaders import nominal_size
+from lightning_fed.federation.rounds.catching_up import catch_up_at_start, takes_part
 from lightning_fed.federation.rounds.consensus import consensus_distance, refresh_consensus, warn_of_last_model
 from lightning_fed.federation.rounds.evaluation import shard_for_evaluation
-from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, divide_minibatches, has_plain_order
+from lightning_fed.federation.rounds.evaluation_data import (
+    HostedLoaders,
+    divide_minibatches,
+    has_plain_order,
+    require_site_data,
+)
 from lightning_fed.federation.rounds.leaders_model import end_as_leader, meet_peers
-from lightning_fed.federation.trainer.facts import FederationFacts
+from lightning_fed.federation.trainer.checkpoint_hooks import CheckpointHooks
+from lightning_fed.federation.trainer.data_checks import require_common_dataset, require_same_classes, require_same_plan
 from lightning_fed.federation.trainer.leaders_results import results_of, take_results
-from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.trainer.out_of_memory import explain_out_of_memory
-from lightning_fed.federation.trainer.probes import probe_tensors
+from lightning_fed.federation.trainer.site_data import site_loaders
+from lightning_fed.federation.trainer.site_groups import failure_of, name_failed_site
 from lightning_fed.federation.trainer.training_data import SourceSetup, unwrap, uses_indices
 
-# A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
-LEFT_OUT = (
-    "the federated strategy that saved this: without it the clients' models, their optimizers and the server's state "
-    "are left out, and training goes on from the consensus model"
-)
 
-
-class FederationHooks(FederationFacts):
+class FederationHooks(CheckpointHooks):
     """Lightning's hooks of a strategy, each handed on to the room that does the work."""
-
-    _resume: FederationCheckpoint | None = None  # until all of it is restored
-    _resumed: FederationCheckpoint | None = None  # until the training data are known
-    _order: str  # of training samples, as the user's loader says
-    _settings: dict[str, Any]  # that a run must share with the checkpoint from which it resumes
 
     # ------------------------------------------------------------------------------------------------------------- data
 
@@ -73,13 +61,18 @@ class FederationHooks(FederationFacts):
         trainer = self.lightning_module.trainer
         if trainer.predicting:
             return dataloader
+        ranks, has_own_data = self.federation.ranks, self.federation.policy.data == "own"
         if trainer.training:
-            return self._training_loader(unwrap(dataloader, self.num_clients), trainer)
+            data = unwrap(dataloader, self.num_clients, joins=not has_own_data)
+            return self._training_loader(site_loaders(data, self.federation) if has_own_data else data, trainer)
         if isinstance(dataloader, ClientLoaders):
             return HostedLoaders(dataloader, self.federation)
+        if ranks.are_sites:
+            require_site_data(dataloader, self.federation)
         if isinstance(dataloader, DataLoader) and has_plain_order(dataloader):
-            sharers = 1 if self.is_elastic else self.world_size
-            return shard_for_evaluation(dataloader, sharers, self.global_rank, self.evaluate)
+            if len({*ranks.site.gather_plain(len(dataloader.dataset))}) > 1:  # type: ignore[arg-type]
+                return dataloader  # the user has divided the samples
+            return shard_for_evaluation(dataloader, ranks.site.world_size, ranks.site.global_rank, self.evaluate)
         return divide_minibatches(dataloader, self.federation)
 
     def _training_loader(self, dataloader: Any, trainer: Trainer) -> object:
@@ -96,13 +89,15 @@ class FederationHooks(FederationFacts):
             accumulate=trainer.accumulate_grad_batches,
             shuffle=shuffle,
             drop_last=drop_last,
-            ranks_per_client=self.ranks_per_client,
+            ranks_per_client=len(self.layout.ranks_of(self.exchange.host)),
             replica=self.layout.replica_of_rank(self.global_rank),
             phases=len(self.federation.algorithm.phases),
         )
         legacy_order = self.federation.legacy_data_order
         planned: list[Any]  # for each client, a sequence of as many samples as its minibatches are planned for
         if indexed:
+            require_common_dataset(self.federation, dataloader.dataset)
+            require_same_classes(self.federation, dataloader)
             planned = client_shards(dataloader.dataset, self.num_clients, self.seed, sort=not legacy_order)
             check_shards(planned, work)
             sources, self.shards = None, planned
@@ -114,11 +109,13 @@ class FederationHooks(FederationFacts):
         self.federation.sources = sources
         rounds = self.rounds_per_epoch if isinstance(self.rounds_per_epoch, int) else work.rounds_per_pass(planned)
         work, rounds = self.fit.epoch_limit.apply(trainer, work, rounds, max(map(len, planned)))
+        mine = self._data_settings(work, rounds)
+        require_same_plan(self.federation, {name: mine[name] for name in mine if not name.startswith("minibatches")})
         if self._resumed is not None:
-            mine = self._data_settings(work, rounds)
             require_equal(self._resumed.header["settings"], mine, str(self._resumed.path))
             self.federation.epoch_start = self._resumed.epoch_start(rounds)
             self._resumed = None
+        catch_up_at_start(self.federation)
         self.sampler = self.make_sampler(
             dataloader,
             shards=planned,
@@ -128,7 +125,7 @@ class FederationHooks(FederationFacts):
             seed=self.seed,
             rounds_per_epoch=rounds,
             next_position=self.next_position,
-            takes_part=self.exchange.takes_part,
+            takes_part=partial(takes_part, self.federation),
             share_of=self.exchange.share_of,
             foresees=not self.participation.looks,
             epoch_start=partial(getattr, self.federation, "epoch_start"),
@@ -139,20 +136,14 @@ class FederationHooks(FederationFacts):
         )
         self.sampler.advances_idle_clients = legacy_order
         self.fit.epoch_limit.cap_validation_interval(trainer, self.sampler.max_steps_per_epoch)
-        if self.peers is not None:
-            meet_peers(self.federation, self.peers)
+        if self.is_elastic:
+            meet_peers(self.federation)
         if sources is not None:
             self._training_data, self._labels = sources.dataset, None
             return PlanLoader(dataloader, sources, self.sampler)
         loader = federated_loader(dataloader, self.sampler, self.seed)
         self._training_data, self._labels = loader.dataset, None
         return loader
-
-    def _data_settings(self, work: LocalWork, rounds: int) -> dict[str, Any]:
-        if (sources := self.federation.sources) is None:
-            return data_settings(work, rounds, self.shards, self._order)
-        counts = {"minibatches per client": sources.batches, "ranks per loader": work.ranks_per_client}
-        return data_settings(work, rounds, [], self._order) | counts
 
     def make_sampler(self, loader: DataLoader[Any], **plan: Any) -> ClientBatchSampler:
         """What draws the clients' minibatches, instead of the sampler of the user's loader."""
@@ -223,6 +214,11 @@ class FederationHooks(FederationFacts):
     def on_exception(self, exception: BaseException) -> None:
         if self.lightning_module is not None:
             explain_out_of_memory(exception, self.federation, self.lightning_module)
+        if self.federation.ranks.are_sites and not self.is_elastic:
+            name_failed_site(self.federation.ranks, exception)
+        elif self.peers is not None and self.peers.are_sites and not self.peers.has_started:
+            with suppress(RuntimeError):  # the store may be gone
+                self.peers.object_to(failure_of(self.federation.ranks, exception))
         _augment_message(
             exception,
             pattern="Expected more than 1 value per channel when training",
@@ -251,11 +247,13 @@ class FederationHooks(FederationFacts):
     @override
     def on_train_end(self) -> None:
         self.refresh_consensus()  # an elastic fit may end in the middle of a round
-        if self.peers is not None:
+        if self.is_elastic and self.federation.ranks.are_sites:  # each has its own metrics and checkpoints
+            end_as_leader(self.federation)
+        elif self.peers is not None:
             assert self.lightning_module is not None
             trainer, told = self.lightning_module.trainer, self.peers.model
             told.results = results_of(trainer)
-            end_as_leader(self.federation, self.peers)
+            end_as_leader(self.federation)
             if not self.is_global_zero:
                 take_results(trainer, told.results)
 
@@ -301,100 +299,3 @@ class FederationHooks(FederationFacts):
         self.fit.epoch_limit.give_back()
         self.fit.folders.release()
         super().teardown()
-
-    # -------------------------------------------------------------------------------------------------- checkpoints
-
-    @property
-    def fixed_settings(self) -> dict[str, Any]:
-        """Settings, as plain values, that a run must share with the checkpoint from which it resumes.
-
-        All that the constructors were given, but for :attr:`free_settings`.
-        """
-        module = self.lightning_module
-        assert module is not None
-        in_rows = trainable_parameters(module, may_unfreeze(module.trainer))
-        probes = probe_tensors(self.federation, module)
-        parameters = sum(parameter.numel() for parameter in in_rows.values() if id(parameter) not in probes)
-        identity = {"algorithm": type(self).__name__, "num_clients": self.num_clients, "parameters": parameters}
-        return {**identity, **self._settings}
-
-    @override
-    def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
-        """Hyperparameters only: the clients' states are saved with their rows."""
-        return plain_optimizer(optimizer).state_dict()
-
-    @override
-    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
-        """The ordinary file holds the consensus model; the clients' states are written beside it, sharded by rank."""
-        versioned(checkpoint)
-        if self.federation.is_set_aside and "optimizer_states" in checkpoint:
-            rank_zero_warn(
-                "save_checkpoint: the module's weights differ from the trained ones, for example after "
-                "`test(ckpt_path='best')`. This file has no client state, so a federated fit cannot resume from it."
-            )
-        if "optimizer_states" not in checkpoint or not self.federation.has_bank:
-            if self.is_global_zero:
-                protect(path_of(filepath))
-            super().save_checkpoint(checkpoint, filepath, storage_options)
-            if self.is_global_zero:
-                remove_replaced(path_of(filepath))
-            return
-        if self.is_elastic and not self.is_global_zero:
-            return
-        if not self.fit.has_joint_step:
-            raise ValueError(
-                "save_checkpoint: this Trainer has trained nothing, so there is no federated state to save. Keep the "
-                "checkpoint that was loaded, or call save_checkpoint(path, weights_only=True)."
-            )
-        data = self._data_settings(self.sampler.work, self.sampler.rounds_per_epoch)
-        settings = {**self.fixed_settings, **data, **self._optimizer_names()}
-        running, io = self.fit.running.saved(), self.checkpoint_io
-        assert self.lightning_module is not None
-        published = self.lightning_module.trainer.callback_metrics
-        checkpoint["callbacks"] = {**checkpoint.get("callbacks", {}), LEFT_OUT: {}}
-        checkpoint[METRICS_KEY] = {name: value.detach().cpu() for name, value in published.items()}
-        if self.peers is not None:
-            self.fit.folders.take_over()
-        depth = self.fit.folders.depth_of(path := path_of(filepath))
-        write_checkpoint(self.federation, settings, running, io, checkpoint, path, depth, storage_options)
-
-    def _optimizer_names(self) -> dict[str, str]:
-        return {"optimizer": ", ".join(type(optimizer).__name__ for optimizer in self.optimizers)}
-
-    @override
-    def load_checkpoint(self, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:
-        path, clients = choose_checkpoint(self.federation.ranks, self.checkpoint_io, path_of(checkpoint_path))
-        weights_only = weights_only is not False
-        checkpoint = super().load_checkpoint(str(path), weights_only=weights_only)
-        upgrade_checkpoint(checkpoint, path)
-        checkpoint.get("callbacks", {}).pop(LEFT_OUT, None)
-        assert self.lightning_module is not None
-        fitting = self.lightning_module.trainer.state.fn == TrainerFn.FITTING
-        self._resume = FederationCheckpoint.read(checkpoint, path, clients, self.checkpoint_io, required=fitting)
-        if self._resume is not None and (fitting or self.evaluate != "consensus"):
-            self._resume.open_files(checkpoint, self, weights_only)
-        if fitting:
-            guard(checkpoint)
-        return checkpoint
-
-    @override
-    def load_optimizer_state_dict(self, checkpoint: dict[str, Any]) -> None:  # type: ignore[override]
-        keeps_states = unguard(checkpoint, len(self.optimizers))
-        if keeps_states and self._resume is not None:
-            require_equal(self._resume.header["settings"], self._optimizer_names(), str(self._resume.path))
-        for optimizer, saved in zip(self.optimizers, checkpoint["optimizer_states"]):
-            plain = plain_optimizer(optimizer)
-            plain.load_state_dict(saved)
-            for group, settings in zip(optimizer.param_groups, plain.param_groups):
-                group.update(settings)
-        if self._resume is not None:
-            self._resume.restore_training(self.bank, keeps_states)
-            self.fit.running.published = checkpoint[METRICS_KEY]
-            for logged in self._resume.logged:
-                self.fit.running.resume(logged)
-            self._resume = None
-
-    @override
-    def remove_checkpoint(self, filepath: str | Path) -> None:
-        if self.is_global_zero:
-            remove_checkpoint(path_of(filepath), self.checkpoint_io)

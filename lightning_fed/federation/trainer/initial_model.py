@@ -1,14 +1,85 @@
-"""Gives every rank the initial model of rank 0."""
+"""Gives every rank the same initial model, or checks that they have it."""
 
 from __future__ import annotations
 
+import hashlib
+
 import torch
-from torch import nn
+import torch.distributed as dist
+from torch import Tensor, nn
 
 from lightning_fed._lightning import _sync_module_states
+from lightning_fed.federation.clients.rows import ModuleBuffers, names_like
+from lightning_fed.federation.clients.values import strided_parts
+from lightning_fed.federation.exchange.process_groups import communication_device
 from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.trainer.agreement import require_agreement
 
 IGNORED = "_ddp_params_and_buffers_to_ignore"
+SAME_START = (
+    "These ranks have a different initial model. Call seed_everything(...) before creating the module, and use the "
+    "same ckpt_path on all ranks."
+)
+
+
+def common_tensors(module: nn.Module, federation: Federation) -> dict[str, Tensor]:
+    """The parameters and buffers that all ranks must have; at sites, without the personalized and local ones."""
+    policy, are_sites = federation.policy, federation.ranks.are_sites
+    tensors: dict[str, Tensor] = dict(module.named_parameters())
+    personal = names_like(policy.own_parameters, list(tensors), "own_parameters") if are_sites else ()
+    kinds = (True, False) if not are_sites else (True,) if policy.float_buffers == "mix" else ()
+    in_rows = {id(buffer) for floating in kinds for buffer in ModuleBuffers(module, floating).tensors}
+    tensors |= {name: buffer for name, buffer in module.named_buffers() if id(buffer) in in_rows}
+    left_out = {*personal, *getattr(module, IGNORED, ())}
+    return {name: each for name, each in tensors.items() if name not in left_out and not nn.parameter.is_lazy(each)}
+
+
+def start_alike(module: nn.Module, federation: Federation, fitting: bool, resumes: bool) -> None:
+    """Copy rank 0's model to all ranks, or compare the models with fault tolerance; a collective call.
+
+    Raises:
+        ValueError: if fault-tolerant ranks differ.
+    """
+    ranks, peers = federation.ranks, federation.peers
+    if ranks.are_sites:
+        everything = {**dict(module.named_parameters()), **dict(module.named_buffers())}
+        broadcast_differences(everything, ranks.site)
+        if not fitting or resumes:  # a frozen momentum teacher is then the site's own
+            return
+        if not ranks.is_elastic:
+            broadcast_differences(common_tensors(module, federation), ranks)
+        else:
+            digest = digest_of(*common_tensors(module, federation).values())
+            require_agreement(federation, "initial model", {"a model with the checksum": digest}, SAME_START)
+    elif peers is not None:
+        if not (peers.has_returned and resumes):  # which may have found a newer checkpoint
+            digest = digest_of(*(value for value in module.state_dict().values() if isinstance(value, Tensor)))
+            require_agreement(federation, "initial model", {"a model with the checksum": digest}, SAME_START)
+    elif ranks.world_size > 1 and not ranks.is_elastic:
+        broadcast_module(module, ranks)
+
+
+def digest_of(*tensors: Tensor) -> str:
+    """A short hash of the tensors' bytes."""
+    digest = hashlib.sha256()
+    for part in (part for tensor in tensors for part in strided_parts(tensor)):
+        digest.update(part.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+    return digest.hexdigest()[:16]
+
+
+@torch.no_grad()
+def broadcast_differences(tensors: dict[str, Tensor], ranks: Ranks) -> None:
+    """Copy those dense tensors of the first rank that differ elsewhere, so a pretrained model is not sent."""
+    if ranks.world_size == 1:
+        return
+    dense = [each for each in tensors.values() if not nn.parameter.is_lazy(each) and each.layout == torch.strided]
+    device = communication_device(ranks.device, ranks.group)
+    for tensor, digests in zip(dense, zip(*ranks.gather_plain([*map(digest_of, dense)]))):
+        if len({*digests}) > 1:
+            message = tensor.detach().to(device).contiguous()
+            dist.broadcast(message.view(-1).view(torch.uint8), group=ranks.group, group_src=0)
+            tensor.copy_(message)
 
 
 @torch.no_grad()

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from typing import Any
 
 from lightning_fed._lightning import Callback, EarlyStopping, ModelCheckpoint, Trainer
 from lightning_fed.federation.federation import Federation
@@ -19,22 +17,26 @@ def log_apart(federation: Federation, trainer: Trainer) -> None:
 
 
 def leave_to_leader(federation: Federation, trainer: Trainer) -> None:
-    """In an elastic federation one rank validates, and only there callbacks find the metrics that they monitor."""
+    """Let only the leader stop early, validate and save; sites do the latter two themselves, unless catching up."""
     ranks, loop = federation.ranks, trainer.fit_loop.epoch_loop
+
+    def leads() -> bool:
+        return ranks.site.of_first(lambda: ranks.is_global_zero)
+
+    def validates() -> bool:
+        return federation.round >= federation.first_round and (ranks.are_sites or ranks.is_global_zero)
+
     is_due = loop._should_check_val_fx
-    loop._should_check_val_fx = lambda data_fetcher: (  # type: ignore[method-assign]
-        ranks.is_global_zero and is_due(data_fetcher)
-    )
+    loop._should_check_val_fx = lambda data_fetcher: validates() and is_due(data_fetcher)  # type: ignore[method-assign]
     callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
     for callback in callbacks:
-        for skips in ("_should_skip_check", "_should_skip_saving_checkpoint"):
-            if isinstance(callback, (EarlyStopping, ModelCheckpoint)) and hasattr(type(callback), skips):
-                callback.__dict__[skips] = partial(
-                    _skips_unless_leader, federation, getattr(type(callback), skips), callback
-                )
+        if isinstance(callback, EarlyStopping):
+            skip_unless(callback, "_should_skip_check", lambda: validates() and leads())
+        if isinstance(callback, ModelCheckpoint):
+            skip_unless(callback, "_should_skip_saving_checkpoint", validates)
 
 
-def _skips_unless_leader(
-    federation: Federation, skips: Callable[[Any, Trainer], bool], callback: Callback, trainer: Trainer
-) -> bool:
-    return not federation.ranks.is_global_zero or skips(callback, trainer)
+def skip_unless(callback: Callback, method: str, condition: Callable[[], bool]) -> None:
+    """Add a condition to the method by which a callback decides to do nothing."""
+    skips = getattr(type(callback), method)
+    callback.__dict__[method] = lambda trainer: not condition() or skips(callback, trainer)

@@ -9,7 +9,8 @@ from typing import Any
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.steps.module_hooks import HOOKS
 
-PATCHED = (*HOOKS, "_on_before_batch_transfer", "log", "__getstate__")
+EPOCH_ENDS = ("on_train_epoch_end", "on_validation_epoch_end", "on_test_epoch_end")
+PATCHED = (*HOOKS, "_on_before_batch_transfer", "log", "__getstate__", *EPOCH_ENDS)
 
 
 @contextmanager

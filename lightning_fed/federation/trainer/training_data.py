@@ -25,6 +25,8 @@ from lightning_fed.federation.plan.sources.loaders import Strided, independent, 
 from lightning_fed.federation.plan.sources.sizes import Horizon, Size, measure
 from lightning_fed.federation.plan.sources.source import CPU, READ_AHEAD_BYTES, Source
 from lightning_fed.federation.plan.sources.split import SplitLoader, can_split, is_partitioned
+from lightning_fed.federation.trainer.data_checks import require_common_dataset, require_same_classes
+from lightning_fed.federation.trainer.site_data import sizes_of_sites
 
 Result = TypeVar("Result")
 
@@ -52,10 +54,12 @@ def request_whole(request: Callable[[], Any]) -> Any:
     return WholeData(data if any(member is data for member in combined.flattened) else combined)
 
 
-def unwrap(data: Any, num_clients: int) -> Any:
-    """The user's data. A list of map-style client datasets becomes one indexed loader, whose workers they share."""
+def unwrap(data: Any, num_clients: int, joins: bool = True) -> Any:
+    """The user's data. With ``joins``, map-style client datasets become one indexed loader and share its workers."""
     data = data.data if isinstance(data, WholeData) else data
-    if not isinstance(data, ClientLoaders) or callable(data.clients) or not data.loader_options or data.sizes:
+    if not joins or not isinstance(data, ClientLoaders):
+        return data
+    if callable(data.clients) or not data.loader_options or data.sizes:
         return data
     data.check_count(num_clients)
     if "sampler" in data.loader_options or not all(is_indexed(data.loader(client)) for client in range(num_clients)):
@@ -152,13 +156,16 @@ class SourceSetup:
             loader.check_count(num_clients)
             return loader
         if is_partitioned(loader) or (is_alone and num_clients > 1 and can_split(loader)):
+            if self.federation.policy.data == "shared":
+                require_common_dataset(self.federation, loader.dataset)
             return SplitLoader(loader, num_clients, self.federation.seed)
         return None
 
     def _own(self, loader_of: Callable[[int], Any], shares_seed: bool = False) -> ClientSources:
         federation, hosted = self.federation, self.federation.exchange.clients
-        # Fault-tolerant ranks have no collectives, so each finds all sizes itself.
-        clients = range(federation.num_clients) if federation.ranks.is_elastic else hosted
+        # Fault-tolerant ranks have no collectives, so with shared data each finds all sizes itself.
+        ranks = federation.ranks
+        clients = range(federation.num_clients) if ranks.is_elastic and not ranks.are_sites else hosted
         feeds: list[Feed] = []
 
         def measure_all() -> list[Size]:
@@ -169,7 +176,12 @@ class SourceSetup:
             return [self._measure(feed, feed.clients.start, len(feeds)) for feed in feeds]
 
         self._check_kind("own", federation.num_clients)
-        sizes = [size for of_host in self._of_hosts(measure_all) for size in of_host]
+        if ranks.are_sites:
+            mine = self._of_ranks(measure_all)[0 if ranks.is_elastic else ranks.global_rank]
+            require_same_classes(federation, feeds[0].source.loader)
+            sizes = sizes_of_sites(federation, mine)
+        else:
+            sizes = [size for of_host in self._of_hosts(measure_all) for size in of_host]
         return ClientSources("own", [feed for feed in feeds if feed.clients.start in hosted], sizes, loader_of)
 
     def _shared(self, data: Any) -> ClientSources:
@@ -238,7 +250,7 @@ class SourceSetup:
 
     def _of_ranks(self, function: Callable[[], Result]) -> list[Result]:
         """A function's result on each rank. If it raises on one rank, all ranks raise."""
-        gather = self.federation.ranks.gather_plain
+        gather, name = self.federation.ranks.gather_plain, self.federation.ranks.name
         try:
             result = function()
         except Exception as error:
@@ -247,7 +259,7 @@ class SourceSetup:
         results = gather((result, None))
         for rank, (_, failure) in enumerate(results):
             if failure is not None:
-                raise ValueError(f"Rank {rank} cannot open its training data. {failure}")
+                raise ValueError(f"{name(rank).capitalize()} cannot open its training data. {failure}")
         return [result for result, _ in results]
 
 

@@ -25,7 +25,7 @@ def start_nodes(strategy: FederatedStrategy, rules: Rules) -> LiveFederation:
         strategy.layout,
         rules,
         strategy.seed,
-        round=strategy.round + 1,
+        round=max(strategy.round, strategy.federation.first_round) + 1,
         model=model_of_module(strategy),
         sent_bytes=strategy.exchange.sent_bytes,
         last_round=epochs + 1 if epochs is not None and epochs >= 0 else math.inf,
@@ -33,14 +33,21 @@ def start_nodes(strategy: FederatedStrategy, rules: Rules) -> LiveFederation:
     )
 
 
-def receive_tasks(strategy: FederatedStrategy, live: LiveFederation, round: int) -> list[int] | None:
-    """Wait for clients to be sampled and load their starting models; None once the round is over."""
-    assert strategy.peers is not None
-    if round + 2 < live.last_round:
-        strategy.peers.survivors.update_soon()
-    else:  # somebody must validate the result
-        strategy.peers.survivors.update()
-    tasks = live.take(round + 1)
+def receive_tasks(strategy: FederatedStrategy, live: LiveFederation | None, round: int) -> list[int] | None:
+    """Wait for clients to be sampled and load their starting models; None once the round is over.
+
+    Only the first rank of a site has ``live``.
+    """
+
+    def take() -> dict[int, Tensor] | None:
+        assert strategy.peers is not None and live is not None
+        if round + 2 < live.last_round:
+            strategy.peers.survivors.update_soon()
+        else:  # somebody must validate the result
+            strategy.peers.survivors.update()
+        return live.take(round + 1)
+
+    tasks = strategy.federation.ranks.site.of_first(take)
     if tasks is None:
         return None
     strategy.bank.bind_nothing()
@@ -72,7 +79,7 @@ def send_trained(strategy: FederatedStrategy, live: LiveFederation, joint: Joint
 
 def adopt_newest(strategy: FederatedStrategy, live: LiveFederation, models: Models, exchange: Exchange) -> None:
     """End a round with its aggregated model, which the leader receives, or else the newest one on this rank."""
-    awaits = strategy.is_global_zero or strategy.round + 2 == live.last_round
+    awaits = strategy.is_global_zero or strategy.federation.ranks.are_sites or strategy.round + 2 == live.last_round
     patience = strategy.ping_timeout if awaits else 0.0
     model = live.await_model(strategy.round + 2, patience)
     exchange.sent_bytes[:] = live.count_bytes()
@@ -82,13 +89,14 @@ def adopt_newest(strategy: FederatedStrategy, live: LiveFederation, models: Mode
 
 def model_of_module(strategy: FederatedStrategy) -> Tensor:
     """The module's model as the vector that nodes exchange."""
-    return torch.cat(strategy.bank.consensus[: len(_widths(strategy))]).cpu()
+    return torch.cat([vector[:width] for vector, width in zip(strategy.bank.consensus, _widths(strategy))]).cpu()
 
 
 def _parts_of(strategy: FederatedStrategy, client: int) -> list[Tensor]:
-    """What of a client travels: parameters, and float buffers unless they are local."""
-    matrices = (strategy.bank.rows, strategy.bank.buffers) if strategy.float_buffers == "mix" else (strategy.bank.rows,)
-    return [matrix.matrix[strategy.bank.slot(client)] for matrix in matrices]
+    """What of a client travels: shared parameters, and float buffers unless they are local."""
+    bank = strategy.bank
+    matrices = (bank.shared_rows, bank.buffers.matrix) if strategy.float_buffers == "mix" else (bank.shared_rows,)
+    return [matrix[bank.slot(client)] for matrix in matrices]
 
 
 def _widths(strategy: FederatedStrategy) -> list[int]:

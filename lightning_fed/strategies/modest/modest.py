@@ -124,6 +124,7 @@ class MoDeSTStrategy(FederatedStrategy):
                 fewest, f"that is what an aggregator waits for; raise {setting}, or expect fewer Byzantine clients"
             )
         self._simulation: Simulation | None = None
+        self._is_live = False  # the protocol runs between processes; at a site, on its first rank
         self._live: LiveFederation | None = None
         self._trained_here: dict[int, set[int]] = {}
 
@@ -190,13 +191,20 @@ class MoDeSTStrategy(FederatedStrategy):
 
     def trained_in(self, round: int) -> Collection[int]:
         """The clients that train in a round; between real processes, those of this rank that have begun to."""
-        return self.plan(round).starts if self._live is None else self._trained_here.get(round, ())
+        return self._trained_here.get(round, ()) if self._is_live else self.plan(round).starts
 
     def setup_distributed(self) -> None:
         if self.is_elastic and self.federation.policy.schedule_by == "client_steps":
             raise ValueError(
                 "schedule_by='client_steps' needs each round's cohort, which no MoDeST rank knows with "
                 "on_peer_loss='drop'. Remove the setting, and schedule by epoch."
+            )
+        assert self.lightning_module is not None
+        interval = getattr(self.lightning_module.trainer, "val_check_interval", None)
+        if self.is_elastic and self.layout.site_ranks and (type(interval), interval) != (float, 1.0):
+            raise ValueError(
+                "Fault-tolerant MoDeST sites take different numbers of Trainer steps, so they cannot validate together "
+                "within a round. Remove val_check_interval."
             )
         self.availability.validate(self.num_clients)
         check_company(self.company())  # again: only now it is known whether there are several ranks
@@ -218,7 +226,7 @@ class MoDeSTStrategy(FederatedStrategy):
         self.models = Models([model[: rows.shape[1]].clone(), buffers.clone()])
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
-        if self._live is not None:
+        if self._is_live:
             self._trained_here = {at: clients for at, clients in self._trained_here.items() if at + 1 >= self.round}
             return
         self.simulation.forget_before(self.round)  # which keeps the round before this one: its numbers count from 1
@@ -273,7 +281,7 @@ class MoDeSTStrategy(FederatedStrategy):
                 vectors.append(self._average(buffers, model, exchange))
 
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
-        if self._live is not None:
+        if self._is_live:
             raise ValueError(UNDER_WAY)
         for known, *_ in self.models.vectors.values():
             known.copy_(torch.where(changed, model.to(known), known))
@@ -309,8 +317,8 @@ class MoDeSTStrategy(FederatedStrategy):
     # --------------------------------------------------------------------------------------------------------- facts
 
     def round_facts(self, round: int) -> RoundFacts:
-        if self._live is not None:
-            return RoundFacts(self._live.counts_of_round())
+        if self._is_live:
+            return RoundFacts({} if self._live is None else self._live.counts_of_round())
         plan = self.plan(round)
         numbers = {
             "live_nodes": plan.live,
@@ -325,9 +333,10 @@ class MoDeSTStrategy(FederatedStrategy):
     # ---------------------------------------------------------------------------------------------- real processes
 
     def make_sampler(self, loader: DataLoader[Any], **plan: Any) -> ClientBatchSampler:
-        if self.peers is None:
+        if not self.is_elastic:
             return super().make_sampler(loader, **plan)
-        if not self._is_under_way():
+        self._is_live = True
+        if self.peers is not None and not self._is_under_way():
             self._live = live_rounds.start_nodes(self, self.rules)
         lookahead = 1 + (loader.num_workers * (loader.prefetch_factor or 0) if plan["indexed"] else 0)
         return TaskSampler(self._take, lookahead, **plan)
@@ -338,7 +347,6 @@ class MoDeSTStrategy(FederatedStrategy):
 
     def _take(self, round: int) -> list[int] | None:
         """Wait for clients of this rank to train in a round, and give them the models from which they start."""
-        assert self._live is not None
         clients = live_rounds.receive_tasks(self, self._live, round)
         if clients is not None:
             self._trained_here.setdefault(round, set()).update(clients)

@@ -29,7 +29,7 @@ class Aggregation(ABC):
         Args:
             messages: of this rank's clients, ``[C, L]``.
             start: what a client would send that has not moved, ``[L]``.
-            weights: ``[N]``, 0 for who does not contribute, of sum 1.
+            weights: ``[N]``, 0 for who does not contribute; of sum 1, but for fault tolerance.
             federation: whose messages.
         """
 
@@ -45,7 +45,8 @@ class WeightedMean(Aggregation):
     """``sum_k p_k m_k``."""
 
     def of(self, messages: Tensor, start: Tensor, weights: np.ndarray, federation: Federation) -> Tensor:
-        return federation.exchange.upload_mean(messages, weights, start.dtype)
+        mean = federation.exchange.upload_mean(messages, weights, start.dtype)
+        return start if federation.exchange.has_lost_cohort else mean
 
 
 class RobustMean(Aggregation):

@@ -26,6 +26,8 @@ class DiLoCoStrategy(ServerStrategy):
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
+    bears_lost_peers = True
+
     def __init__(
         self,
         local_steps: int = 500,

@@ -152,7 +152,6 @@ class ServerStrategy(FederatedStrategy):
             *members_of(
                 weighting=None if self.client_weights.are_uniform else self.weighting,
                 rounds_per_epoch=self.rounds_per_epoch,
-                server_optimizer=self.server_optimizer if self.is_elastic else None,  # one rank alone loses nobody
                 max_update_norm=self.max_update_norm,
                 privacy=self.privacy,
                 robust=self.robust,
@@ -276,7 +275,7 @@ class ServerStrategy(FederatedStrategy):
             start = torch.cat([received, x.new_zeros(whole.shape[1] - len(x))])
         self.clip_updates(whole, start)
         weights = self._weights_in(phase) if weights is None else weights
-        result = self.aggregation.of(whole, start, weights / weights.sum(), self.federation)
+        result = self.aggregation.of(whole, start, self._shares(weights), self.federation)
         if not self.client_weights.are_shares:
             result = start + weights.sum() * (result - start)
         results = [*result.split([message.shape[1] for message in messages])]
@@ -306,6 +305,10 @@ class ServerStrategy(FederatedStrategy):
         weights = self._weights_in(phase)
         return weights / weights.sum()
 
+    def _shares(self, weights: np.ndarray) -> np.ndarray:
+        """Weights that sum to 1. With fault tolerance the leader divides, since a site may not know all sizes."""
+        return weights if self.is_elastic else weights / weights.sum()
+
     def _weights_in(self, phase: str | None) -> np.ndarray:
         contributors = self.contributors
         if phase is not None:
@@ -331,6 +334,15 @@ class ServerStrategy(FederatedStrategy):
     def hides_clients(self) -> bool:
         """Whether client models are withheld because they carry no privacy noise."""
         return self.privacy is not None
+
+    @property
+    def accumulates_state(self) -> bool:
+        return self.server_optimizer is not None
+
+    @property
+    @override
+    def agreed_settings(self) -> dict[str, Any]:
+        return {**super().agreed_settings, **optimizer_settings(self.server_optimizer, self.server_scheduler)}
 
     @property
     @override
@@ -408,7 +420,8 @@ class ServerStrategy(FederatedStrategy):
     def mix_buffers(self, buffers: Tensor, exchange: Exchange) -> None:
         """Float buffers are averaged, whatever the algorithm does with its model."""
         mean: Aggregation = WeightedMean() if self.robust is None else RobustMean(self.robust)
-        self.server_buffers = mean.of(buffers, self.server_buffers, self.aggregation_weights(), self.federation)
+        weights = self._shares(self._weights_in(None))
+        self.server_buffers = mean.of(buffers, self.server_buffers, weights, self.federation)
 
     def consensus(self, rows: Tensor, exchange: Exchange) -> Tensor:
         return self.x.to(rows.dtype)

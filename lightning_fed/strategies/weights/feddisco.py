@@ -14,7 +14,8 @@ from lightning_fed.strategies.weights.client_weights import ClientWeights
 class FedDisco(ClientWeights):
     """``p_k`` in proportion to ``max(0, n_k / n - a d_k + b)``, ``d_k`` the client's share of all discrepancies.
 
-    A client's discrepancy is the Kullback-Leibler divergence of its labels from the target.
+    A client's discrepancy is the Kullback-Leibler divergence of its labels from the target. Sites with their own data
+    send each other their label counts.
 
     Args:
         a: penalty on the discrepancy. The published code uses 0.5.
@@ -35,15 +36,19 @@ class FedDisco(ClientWeights):
     def check_data(self, federation: Federation) -> None:
         if self._shards is not federation.shards:
             strategy: Any = federation.algorithm
+            ranks = federation.ranks
+            clients = federation.exchange.clients if ranks.are_sites else range(federation.num_clients)
             try:
-                labels = [strategy.labels_of(client) for client in range(federation.num_clients)]
+                counts = [np.bincount(strategy.labels_of(client)).tolist() for client in clients]
             except ValueError as error:
                 raise ValueError(
                     f"weighting={self!r} needs labels, but the training data has none ({error}). Use "
                     "weighting='samples'."
                 ) from error
-            classes = 1 + max(int(each.max()) for each in labels)
-            self._counts = np.stack([np.bincount(each, minlength=classes) for each in labels])
+            if ranks.are_sites:
+                counts = [each for of_site in ranks.gather_sites("label counts", counts).values() for each in of_site]
+            classes = max(map(len, counts))
+            self._counts = np.stack([np.pad(each, (0, classes - len(each))) for each in counts])
             self._shards = federation.shards
 
     def of(self, contributors: np.ndarray, federation: Federation) -> np.ndarray:

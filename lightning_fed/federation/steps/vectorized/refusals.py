@@ -44,7 +44,7 @@ def check_vectorized(local_step: LocalStep) -> None:
         CannotVectorize: naming the setting.
     """
     federation, module = local_step.federation, local_step.module
-    ranks_per_client = federation.layout.ranks_per_client
+    ranks_per_client = len(federation.layout.ranks_of(federation.exchange.host))
     if not module.automatic_optimization:
         raise CannotVectorize(f"{type(module).__name__} has automatic_optimization=False, which cannot be vectorized")
     if getattr(module, "_compiler_ctx", None) is not None:

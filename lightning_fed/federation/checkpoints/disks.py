@@ -1,0 +1,93 @@
+"""Finds out which ranks see the same checkpoint folder; each disk gets a complete checkpoint for its ranks."""
+
+from __future__ import annotations
+
+import uuid
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from lightning_fed._lightning import get_filesystem
+from lightning_fed.federation.checkpoints.durable_files import UrlPath
+from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.federation import Federation
+
+OWNER = ".site"  # in the folder of a fault-tolerant site; holds its number
+
+
+@dataclass(frozen=True)
+class Disk:
+    """This rank's part in saving into a folder.
+
+    Attributes:
+        is_writer: it writes the ordinary file, the shared state and the manifest, and deletes old checkpoints.
+        writes_clients: it writes the file of its host's clients.
+        hosts: those whose clients are saved on this disk.
+        count: the number of disks that save together.
+        writer: the rank that is the writer of this disk, among those that save together.
+    """
+
+    is_writer: bool
+    writes_clients: bool
+    hosts: list[int]
+    count: int = 1
+    writer: int = 0
+
+
+def find_disk(federation: Federation, folder: Path) -> Disk:
+    """Where this rank saves; a collective call. Fault-tolerant ranks and sites save alone."""
+    ranks = federation.ranks
+    if not federation.is_set_up:  # a module is saved without a fit
+        return Disk(ranks.is_global_zero, False, [])
+    if ranks.is_elastic:
+        is_writer = ranks.site.is_global_zero if ranks.are_sites else ranks.is_global_zero
+        return Disk(is_writer, ranks.site.is_global_zero, [federation.exchange.host])
+    writers, layout = writer_of_each_rank(ranks, folder), federation.layout
+    here = [rank for rank, writer in enumerate(writers) if writer == writers[ranks.global_rank]]
+    first_of_host = {layout.host_of_rank(rank): rank for rank in reversed(here)}
+    is_writer, writes_clients = ranks.global_rank == here[0], ranks.global_rank in first_of_host.values()
+    return Disk(is_writer, writes_clients, sorted(first_of_host), len({*writers}), here[0])
+
+
+def writer_of_each_rank(ranks: Ranks, folder: Path) -> list[int]:
+    """For each rank, the first rank that sees the same folder: each machine leaves a file that the others look for."""
+    machines = sorted({*ranks.machine_of})
+    if len(machines) == 1:
+        return [0] * ranks.world_size
+    is_remote, looks = isinstance(folder, UrlPath), ranks.global_rank in machines
+    # A new name, which no network file system remembers as missing.
+    mark = uuid.uuid5(uuid.NAMESPACE_URL, str(folder)).hex if is_remote else f".probe-{uuid.uuid4().hex}"
+    if looks and not is_remote:
+        with suppress(OSError):  # the save then reports it
+            folder.mkdir(parents=True, exist_ok=True)
+            (folder / mark).touch()
+    marks, found = ranks.gather_plain(mark), ranks.global_rank
+    if looks:
+        earlier = (rank for rank in machines if rank < ranks.global_rank)
+        found = next((rank for rank in earlier if marks[rank] == mark or is_file(folder / marks[rank])), found)
+    writers = ranks.gather_plain(found)
+    if looks and not is_remote:
+        with suppress(OSError):
+            (folder / mark).unlink()
+    return [writers[machine] for machine in ranks.machine_of]
+
+
+def is_file(path: Path) -> bool:
+    """Whether a local file can be seen."""
+    try:
+        return not isinstance(path, UrlPath) and path.is_file()
+    except OSError:
+        return False
+
+
+def folder_of_site(folder: Path, site: int, claims: bool) -> Path:
+    """Where a fault-tolerant site saves: in a folder, or in a subfolder if another site has claimed that one first."""
+    filesystem, owner = get_filesystem(folder), str(folder / OWNER)
+    with suppress(OSError):  # the save then reports it
+        if claims and not filesystem.exists(owner):
+            filesystem.makedirs(str(folder), exist_ok=True)
+            with suppress(FileExistsError), filesystem.open(owner, "xb") as file:
+                file.write(str(site).encode())
+        if filesystem.exists(owner) and filesystem.cat_file(owner) != str(site).encode():
+            return folder / f"site_{site}"
+    return folder

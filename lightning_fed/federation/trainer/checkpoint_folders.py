@@ -1,0 +1,102 @@
+"""Lets ``ModelCheckpoint`` and ``ckpt_path`` work where ranks do not share a disk."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from lightning_fed._lightning import ModelCheckpoint, Trainer, get_filesystem
+from lightning_fed.federation.checkpoints.choosing import agree_on_checkpoint
+from lightning_fed.federation.checkpoints.disks import find_disk, folder_of_site
+from lightning_fed.federation.checkpoints.durable_files import path_of
+from lightning_fed.federation.checkpoints.manifest import newest_complete_checkpoint
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.trainer.agreement import refuse
+from lightning_fed.federation.trainer.fit import Fit
+from lightning_fed.federation.trainer.leaders_results import saving_callbacks
+
+
+def adapt_checkpointing(federation: Federation, trainer: Trainer) -> ExitStack:
+    """Patch the Trainer and its ``ModelCheckpoint`` callbacks, before their setup and until the result is closed."""
+    undo, ranks = ExitStack(), federation.ranks
+
+    def patch(owner: object, name: str, replacement: Any) -> None:
+        vars(owner)[name] = partial(replacement, federation, trainer, getattr(owner, name))
+        undo.callback(vars(owner).pop, name, None)
+
+    if ranks.world_size > 1:
+        patch(trainer._checkpoint_connector, "resume_start", resume_together)
+    for callback in saving_callbacks(trainer):
+        if ranks.are_sites:
+            patch(callback, "setup", set_up_at_site)
+        if ranks.are_sites or len({*ranks.machine_of}) > 1:
+            patch(callback, "file_exists", exists_anywhere)
+    return undo
+
+
+def set_up_at_site(federation: Federation, _: Trainer, setup: Any, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
+    """Keep a site's own folder, where Lightning would broadcast that of rank 0."""
+    callback, ranks = setup.__self__, federation.ranks
+    is_default = callback.dirpath is None
+    if ranks.is_elastic:
+        setup(trainer, *args, **kwargs)
+        if saves(callback):
+            claim = partial(folder_of_site, path_of(callback.dirpath), federation.exchange.host, claims=True)
+            callback.dirpath = ranks.site.of_first(lambda: str(claim()))
+        return
+    vars(trainer.strategy)["broadcast"] = lambda value, src=0: value
+    try:
+        setup(trainer, *args, **kwargs)
+    finally:
+        del vars(trainer.strategy)["broadcast"]
+    # Below the site's own root, the logger's name and version are those of rank 0, the only rank that logs.
+    root = str(next((logger.save_dir for logger in trainer.loggers[:1]), None) or trainer.default_root_dir)
+    below = ranks.gather_plain(str(callback.dirpath).removeprefix(root).lstrip("/") if is_default else "")[0]
+    if is_default and below:
+        callback.dirpath = os.path.join(root, below)
+
+
+def exists_anywhere(federation: Federation, trainer: Trainer, _: Any, filepath: str | Path, *args: Any) -> bool:
+    """Whether a name is taken on any disk, so that no disk overwrites another run's checkpoint."""
+    ranks = federation.ranks.lockstep
+    exists = ranks.global_rank in ranks.machine_of and get_filesystem(filepath).exists(str(filepath))
+    return any(ranks.gather_plain(bool(exists)))
+
+
+def resume_together(
+    federation: Federation, trainer: Trainer, resume: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any
+) -> None:
+    """Replace this rank's ``ckpt_path`` with the checkpoint that all ranks can load."""
+    ranks = federation.ranks
+    wanted = chosen = path_of(checkpoint_path) if checkpoint_path else None
+    if not ranks.is_elastic:
+        folders = [path_of(each.dirpath) for each in saving_callbacks(trainer) if each.dirpath]
+        chosen = agree_on_checkpoint(ranks, trainer.strategy.checkpoint_io, wanted, folders)
+    elif ranks.are_sites and wanted is not None and trainer.state.fn == "fit":
+        folder = folder_of_site(wanted.parent, federation.exchange.host, claims=False)
+        chosen = wanted if folder == wanted.parent else newest_complete_checkpoint(folder)
+    resume(checkpoint_path if chosen == wanted else chosen and str(chosen), *args, **kwargs)
+
+
+def claim_folders(fit: Fit, trainer: Trainer) -> None:
+    """Refuse to save where another run does: each would delete what it takes for its own. A collective call."""
+    ranks = fit.federation.ranks
+    folders = [path_of(each.dirpath) for each in saving_callbacks(trainer) if each.dirpath and saves(each)]
+    for folder in folders:
+        fit.folders.is_writer[folder] = find_disk(fit.federation, folder).is_writer
+    for rank, wrong in enumerate(ranks.lockstep.gather_plain(fit.folders.claim(folders))):
+        if wrong:
+            rank += ranks.global_rank - ranks.lockstep.global_rank
+            where = f"{ranks.name(rank)}: " if ranks.are_sites or (rank and not ranks.is_elastic) else ""
+            refuse(
+                fit.federation,
+                f"{where}{wrong}: give this one a folder of its own (the `dirpath` of ModelCheckpoint, or the "
+                "Trainer's `default_root_dir`).",
+            )
+
+
+def saves(callback: ModelCheckpoint) -> bool:
+    return bool(callback.save_top_k or callback.save_last)

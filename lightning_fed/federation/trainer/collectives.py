@@ -1,0 +1,94 @@
+"""The collective calls that Lightning, torchmetrics and user code make; at sites they keep data inside the site."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import PosixPath
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+from torchmetrics import Metric
+from typing_extensions import override
+
+from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.trainer.reuse import ReusableStrategy
+
+Value = TypeVar("Value")
+SCALARS = (str, bool, int, float, type(None))
+
+
+class FederationCollectives(ReusableStrategy):
+    """With ``data="own"``, tensors are reduced and gathered within a site, and decisions are shared by all sites."""
+
+    federation: Federation
+
+    @override
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        ranks = self.federation.ranks
+        if ranks.are_sites and ranks.site.world_size == 1 and group is None:
+            return tensor
+        return super().reduce(tensor, ranks.site.group if group is None else group, reduce_op)
+
+    @override
+    def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
+        ranks = self.federation.ranks
+        if ranks.are_sites and ranks.site.world_size == 1 and group is None:
+            return tensor.unsqueeze(0)
+        return super().all_gather(tensor, ranks.site.group if group is None else group, sync_grads)
+
+    @override
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        """Fault-tolerant ranks and sites decide alone; those of a process group together."""
+        ranks = self.federation.ranks
+        if not (ranks.is_elastic or ranks.are_sites):
+            return super().reduce_boolean_decision(decision, all)
+        decisions = ranks.lockstep.gather_plain(bool(decision))
+        return False not in decisions if all else True in decisions
+
+    @override
+    def broadcast(self, obj: Value, src: int = 0) -> Value:
+        """Only ranks with shared data unpickle an object, and only one that is not a scalar or a string.
+
+        Raises:
+            ValueError: at sites, for anything but tensors, paths and plain Python values.
+        """
+        ranks, has_own_data = self.federation.ranks.lockstep, self.federation.policy.data == "own"
+        if ranks.world_size == 1 or not torch.distributed.is_initialized():
+            return obj if has_own_data else super().broadcast(obj, src)
+        is_source = ranks.global_rank == src
+        is_sent = is_source and (has_own_data or type(obj) in SCALARS)
+        content = ranks.broadcast_bytes(encode([obj] if is_sent else []), src)
+        try:
+            with torch.serialization.safe_globals([PosixPath]):
+                received = decode(content)
+        except pickle.UnpicklingError:
+            raise ValueError(
+                "With data='own', broadcast sends only tensors, paths and plain Python values, because unpickling "
+                "other objects could run another site's code. Convert the object to a dict or a list."
+            ) from None
+        if not (received or has_own_data):
+            return super().broadcast(obj, src)
+        result: Value = obj if is_source else received[0]
+        return result
+
+
+@contextmanager
+def metrics_within(site: Ranks) -> Iterator[None]:
+    """Inside, torchmetrics synchronizes a metric's state, which may list each sample, only within the site."""
+    sync = Metric.sync
+
+    def sync_within_site(
+        self: Metric, dist_sync_fn: Any = None, process_group: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        if site.world_size > 1:
+            sync(self, dist_sync_fn, site.group, *args, **kwargs)
+
+    Metric.sync = sync_within_site  # type: ignore[method-assign]
+    try:
+        yield
+    finally:
+        Metric.sync = sync  # type: ignore[method-assign]

@@ -1,0 +1,191 @@
+"""Which ranks form a site, and the process groups of sites with their own data."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+from collections import Counter
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.constants import default_pg_timeout
+
+from lightning_fed._lightning import ClusterEnvironment
+from lightning_fed.federation.elastic.addresses import gloo_listening_at, own_address, route_to
+from lightning_fed.federation.elastic.roll_call import RollCall, call_roll
+from lightning_fed.federation.elastic.secret import SECRET_VARIABLE
+from lightning_fed.federation.elastic.store import connect_store, is_loopback, store_address
+from lightning_fed.federation.exchange.process_groups import destroy_groups
+from lightning_fed.federation.exchange.ranks import Ranks
+
+SITES_VARIABLE = "LIGHTNING_FED_SITES"  # the number of ranks of each site, such as "1,1,2"
+FAILURE_KEY = "lightning_fed/first failure"
+
+
+def parse_sites(text: str) -> tuple[int, ...]:
+    """The number of ranks of each site, from a text such as ``"1,1,2"``.
+
+    Raises:
+        ValueError: if it is no such list.
+    """
+    parts = [part.strip() for part in text.split(",")]
+    if not all(part.isdecimal() and int(part) for part in parts):
+        raise ValueError(f"{text!r} must list the number of ranks of each site, such as 1,1,2.")
+    return tuple(map(int, parts))
+
+
+def devices_of_site(devices: list[torch.device], num_ranks: int) -> list[torch.device]:
+    """One device for each rank that the launcher has started here, so that all sites can run the same program.
+
+    Raises:
+        ValueError: if there are too few GPUs.
+    """
+    if devices[0].type == "cpu":
+        return devices[:1] * num_ranks
+    if len(devices) < num_ranks:
+        raise ValueError(
+            f"This site was launched with {num_ranks} ranks, but its Trainer has {len(devices)} devices. Set "
+            "devices='auto', or launch fewer ranks."
+        )
+    return devices[:num_ranks]
+
+
+class SiteStart:
+    """Brings the ranks of all sites together, once per process.
+
+    Args:
+        cluster: tells this rank's place.
+        local_size: the number of ranks on this machine.
+        seconds: how long to wait for the other ranks to start.
+        timeout: of the process groups.
+    """
+
+    def __init__(self, cluster: ClusterEnvironment, local_size: int, seconds: float, timeout: timedelta) -> None:
+        self.cluster, self.local_size, self.seconds, self.timeout = cluster, local_size, seconds, timeout
+        self.rank, self.world_size = cluster.global_rank(), cluster.world_size()
+        self.machine = self.rank - cluster.local_rank()
+        self.address = store_address()
+
+    def site_ranks(self, num_clients: int | None, ranks_per_client: int) -> tuple[int, ...]:
+        """The number of ranks of each site: on several machines a machine is a site, on one machine a rank is.
+
+        Raises:
+            ConnectionError: if the machines differ in size, and one has not started.
+        """
+        if declared := os.environ.get(SITES_VARIABLE):
+            return parse_sites(declared)
+        by_machine = ranks_per_client == self.local_size if ranks_per_client > 1 else num_clients != self.world_size
+        if self.local_size == self.world_size or not by_machine:
+            return (ranks_per_client,) * (self.world_size // ranks_per_client)
+        equal = (self.local_size,) * (self.world_size // self.local_size)
+        if self.address is None:
+            return equal
+        roll = self._call("machines", range(self.world_size), live=False)
+        if not roll.missing:
+            return tuple(Counter(roll.machines.values()).values())
+        if sum(equal) != self.world_size or any(
+            m != rank - rank % self.local_size for rank, m in roll.machines.items()
+        ):
+            raise self._absence([f"rank {rank}" for rank in roll.missing])
+        return equal
+
+    def join_all(self, site_of: list[int]) -> str | None:
+        """Make a gloo group of all ranks the default process group; returns the address at which this rank listens.
+
+        Raises:
+            ConnectionError: naming the sites that have not started.
+            ValueError: naming the sites that have another secret.
+        """
+        if self.address is None:
+            host = self.cluster.main_address
+            mine = None if is_loopback(address := route_to(host)[0]) else address
+            if not dist.is_initialized():
+                url = f"tcp://{f'[{host}]' if ':' in host else host}:{self.cluster.main_port}"
+                self._initialize("gloo", mine, self.rank, self.world_size, self.timeout, init_method=url)
+            return mine
+        store = self._connect()
+        own_address(self.address[0], store)
+        if not dist.is_initialized():
+            roll = self._call("all", range(self.world_size))
+            if roll.missing:
+                raise self._absence([f"site {site}" for site in sorted({site_of[rank] for rank in roll.missing})])
+            if roll.strangers:
+                others = ", ".join(f"site {site}" for site in sorted({site_of[rank] for rank in roll.strangers}))
+                raise ValueError(
+                    f"{others} and site {site_of[self.rank]} use a different secret. Set {SECRET_VARIABLE} to the same "
+                    "value at all sites."
+                )
+            prefixed, mine = dist.PrefixStore(roll.token, store), own_address(self.address[0], store)
+            self._initialize("gloo", mine, self.rank, self.world_size, self.timeout, store=prefixed)
+        return own_address(self.address[0], store)
+
+    def join_site(self, ranks: range, backend: str) -> dist.ProcessGroup | None:
+        """With fault tolerance: make the ranks of this site the default process group; None for a single rank.
+
+        Raises:
+            ConnectionError: naming the ranks that have not started.
+        """
+        if len(ranks) == 1:
+            return None
+        if not dist.is_initialized():
+            assert self.address is not None
+            roll, store = self._call(f"site of rank {ranks.start}", ranks, at_least=60.0), self._connect()
+            if roll.missing:
+                raise self._absence([f"rank {rank}" for rank in roll.missing])
+            mine = "127.0.0.1" if len(ranks) <= self.local_size else own_address(self.address[0], store)
+            # The site's other ranks wait here while its first rank waits for other sites.
+            timeout = max(self.timeout, default_pg_timeout) + timedelta(seconds=self.seconds)
+            prefixed = dist.PrefixStore(roll.token, store)
+            self._initialize(backend, mine, self.rank - ranks.start, len(ranks), timeout, store=prefixed)
+        return dist.group.WORLD
+
+    def _connect(self) -> dist.TCPStore:
+        assert self.address is not None
+        try:
+            return connect_store(*self.address, max(self.seconds, 5.0))
+        except ConnectionError as error:
+            raise ConnectionError(f"rank {self.rank} of site {self.cluster.node_rank()}: {error}") from None
+
+    def _call(self, name: str, ranks: range, live: bool = True, at_least: float = 0.0) -> RollCall:
+        name = f"{name} of {self.world_size}"
+        return call_roll(self._connect(), name, self.rank, ranks, self.machine, max(self.seconds, at_least), live=live)
+
+    def _absence(self, names: list[str]) -> ConnectionError:
+        return ConnectionError(
+            f"{', '.join(names)} did not start within start_timeout={self.seconds:g} s. Check its output and its store "
+            "address, and that all sites have the same data, on_peer_loss and number of ranks; or raise start_timeout."
+        )
+
+    @staticmethod
+    def _initialize(backend: str, address: str | None, rank: int, size: int, timeout: timedelta, **where: Any) -> None:
+        with gloo_listening_at(address):
+            dist.init_process_group(backend, rank=rank, world_size=size, timeout=timeout, **where)
+        atexit.register(destroy_groups)
+
+
+def name_failed_site(ranks: Ranks, exception: BaseException) -> None:
+    """Tell the other sites that this one has failed, or add the name of one that has to a connection error."""
+    if not dist.is_initialized():
+        return
+    store = dist.distributed_c10d._get_default_store()
+    is_connection_error = isinstance(exception, RuntimeError) and "gloo" in str(exception).lower()
+
+    def ask() -> None:
+        with suppress(RuntimeError):  # the store may have ended with its host
+            if not is_connection_error:
+                store.compare_set(FAILURE_KEY, "", failure_of(ranks, exception))
+            elif store.check([FAILURE_KEY]):
+                exception.args = (f"{store.get(FAILURE_KEY).decode()} Then this rank lost the connection: {exception}",)
+
+    asking = threading.Thread(target=ask, name="failed site", daemon=True)  # a frozen store never answers
+    asking.start()
+    asking.join(5.0)
+
+
+def failure_of(ranks: Ranks, exception: BaseException) -> str:
+    """What other sites learn of an exception: its type, but not its message, which may quote data."""
+    return f"{ranks.name(ranks.global_rank)} has failed with {type(exception).__name__}; see its output."
