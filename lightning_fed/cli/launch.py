@@ -201,13 +201,13 @@ def main(argv: list[str] | None = None) -> int:
     if settings.ranks == 0:
         _sleep_until_told_to_end()
         return 0
-    mine = settings.of_this_machine
+    mine, (host, port) = settings.of_this_machine, settings.store
     try:
-        client = store or connect_store(*settings.store, timeout=settings.start_timeout)
+        client = store or connect_store(host, port, settings.start_timeout)
     except ConnectionError:
         who = f"site {settings.site}" if settings.sites else "this machine"
         _say(
-            f"{who} cannot reach the store at {':'.join(map(str, settings.store))} within {settings.start_timeout:g} "
+            f"{who} cannot reach the store at {host}:{port} within {settings.start_timeout:g} "
             "s. Check the address, the firewall or VPN, and that its launcher is running; or raise --start-timeout."
         )
         return 1

@@ -13,10 +13,14 @@ from lightning.pytorch.utilities.rank_zero import rank_zero_only
 from torch import nn
 
 from lightning_fed.federation.clients.logs import LogEntry
+from lightning_fed.federation.elastic import peers as elastic
 from lightning_fed.federation.elastic.network import PeerNetwork
 from lightning_fed.federation.elastic.peers import Peers
 from lightning_fed.federation.elastic.store import STORE_VARIABLE
 from lightning_fed.federation.elastic.survivors import Survivors
+from lightning_fed.federation.federation import Federation, Policy
+from lightning_fed.federation.plan.participation import FullParticipation
+from lightning_fed.federation.trainer.initial_model import start_alike
 
 
 def meet(ping_timeout: float = 0.5) -> Peers:
@@ -120,7 +124,10 @@ def start_from(seed_of_rank: list[int]) -> str:
     peers = meet()
     torch.manual_seed(seed_of_rank[peers.network.rank])
     try:
-        peers.require_equal_start(nn.Linear(3, 2))
+        federation = Federation(None, Policy(), FullParticipation())
+        federation.ranks = elastic.ElasticRanks(peers.network.rank, peers.network.num_ranks, torch.device("cpu"))
+        federation.ranks.peers = peers
+        start_alike(nn.Linear(3, 2), federation, fitting=True, resumes=False)
         return "equal"
     except ValueError as refusal:
         return str(refusal)

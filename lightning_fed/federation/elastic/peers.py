@@ -177,7 +177,7 @@ class Peers:
 
     def _require(self, present: set[int], minimum: int, problem: str) -> None:
         if len(present) < minimum:
-            raise ConnectionError(
+            self._give_up(
                 f"{self.names({*range(self.network.num_ranks)} - present)} {problem} within start_timeout="
                 f"{self.start_timeout:g} s, which leaves {len(present)} of the {minimum} that are needed (min_sites). "
                 "Check its output, its store address and its secret, then restart the run."
@@ -191,8 +191,11 @@ class Peers:
                 self.network.send(rank, {"kind": "hello"}, [])
                 self.network.flush(2 * self.network.connect_timeout)
         if others and not self.network.has_linked:
-            self.object_to(self.isolation)
-            raise ConnectionError(self.isolation)
+            self._give_up(self.isolation)
+
+    def _give_up(self, why: str) -> NoReturn:
+        self.object_to(why)
+        raise ConnectionError(why)
 
     @property
     def isolation(self) -> str:

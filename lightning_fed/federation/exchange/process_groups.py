@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -46,7 +47,8 @@ def site_groups(layout: Layout, backend: str, timeout: timedelta | None) -> tupl
     sites = [list(layout.ranks_of(site)) for site in range(layout.num_hosts)]
     known, key = _subgroups.setdefault(_default_group(), {}), ("first ranks", layout.site_ranks, timeout)
     if key not in known:
-        known[key] = dist.new_group([ranks[0] for ranks in sites], timeout=timeout, backend="gloo")
+        group = dist.new_group([ranks[0] for ranks in sites], timeout=timeout, backend="gloo")
+        known[key] = cast(dist.ProcessGroup, group)
     return known[key], _own_subgroup(sites, timeout, backend)
 
 

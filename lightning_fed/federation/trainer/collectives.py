@@ -28,17 +28,20 @@ class FederationCollectives(ReusableStrategy):
 
     @override
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        ranks = self.federation.ranks
-        if ranks.are_sites and ranks.site.world_size == 1 and group is None:
-            return tensor
-        return super().reduce(tensor, ranks.site.group if group is None else group, reduce_op)
+        if (site := self._site_for(group)) is None:
+            return super().reduce(tensor, group, reduce_op)
+        return tensor if site.world_size == 1 else super().reduce(tensor, site.group, reduce_op)
 
     @override
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
+        if (site := self._site_for(group)) is None:
+            return super().all_gather(tensor, group, sync_grads)
+        return tensor.unsqueeze(0) if site.world_size == 1 else super().all_gather(tensor, site.group, sync_grads)
+
+    def _site_for(self, group: Any) -> Ranks | None:
+        """The site that takes the place of the default process group; None with shared data, or for another group."""
         ranks = self.federation.ranks
-        if ranks.are_sites and ranks.site.world_size == 1 and group is None:
-            return tensor.unsqueeze(0)
-        return super().all_gather(tensor, ranks.site.group if group is None else group, sync_grads)
+        return ranks.site if ranks.are_sites and group in (None, torch.distributed.group.WORLD) else None
 
     @override
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
