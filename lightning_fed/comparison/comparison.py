@@ -15,6 +15,7 @@ from lightning_fed.checks import check_choice, check_counts
 from lightning_fed.comparison.configs import BASELINES, Config, config_of_run, read_config
 from lightning_fed.comparison.results import SETTINGS, History, Results, as_markdown
 from lightning_fed.comparison.runs import Run, run_all
+from lightning_fed.comparison.wandb_runs import wandb_loggers
 from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
 
 BUDGETS = ("rounds", "local_steps", "bytes", "virtual_seconds")
@@ -159,14 +160,17 @@ def finish(runs: Sequence[Run], folder: Path, jobs: int, what: str, overwrite: b
     for run in others:
         shutil.rmtree(run.folder)
     mark_folder(folder)
-    folder.joinpath("sweep.yaml").write_text(yaml.safe_dump(sweep(runs), sort_keys=False))
+    folder.joinpath("sweep.yaml").write_text(yaml.safe_dump(sweep(runs, folder.name), sort_keys=False))
     return run_all(runs, folder.name, jobs, what)
 
 
-def sweep(runs: Sequence[Run]) -> Config:
-    """The same runs for agents of Weights & Biases."""
+def sweep(runs: Sequence[Run], group: str) -> Config:
+    """The same runs as a Weights & Biases sweep; writes the config of each as ``planned.yaml``."""
+    projects = [logger["init_args"].get("project") for run in runs for logger in wandb_loggers(run.config)]
     return {
+        "name": group,
+        **({"project": projects[0]} if projects and projects[0] else {}),  # a sweep overrides that of the logger
         "method": "grid",
-        "command": ["lightning-fed", "fit", "${args}"],
-        "parameters": {"config": {"values": [str(run.folder / "config.yaml") for run in runs]}},
+        "command": ["python", "-m", "lightning_fed.comparison.agent", "${args}"],
+        "parameters": {"config": {"values": [str(run.write_config("planned.yaml", group)) for run in runs]}},
     }

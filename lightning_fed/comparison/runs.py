@@ -21,6 +21,7 @@ from tqdm import tqdm
 from lightning_fed._lightning import PACKAGE, rank_zero_warn
 from lightning_fed._lightning_choice import VARIABLE
 from lightning_fed.comparison.configs import Config, read_config
+from lightning_fed.comparison.wandb_runs import with_labels, without_labels
 from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
 
 DONE = "done"
@@ -44,7 +45,8 @@ class Run:
 
     @property
     def name(self) -> str:
-        return f"{self.variant}, seed {self.seed}"
+        point = self.folder.parent.name
+        return f"{self.variant}, {point if point.startswith('tuning=') else f'seed {self.seed}'}"
 
     @property
     def is_done(self) -> bool:
@@ -60,11 +62,11 @@ class Run:
         path = self.folder / "config.yaml"
         if not path.exists():
             return False
-        stored = read_record(path)
-        if what_is_set(stored) == what_is_set(self.config):
+        stored, wanted = without_labels(read_record(path)), without_labels(self.config)
+        if what_is_set(stored) == what_is_set(wanted):
             return False
         try:  # parsing adds the defaults of new arguments, and resolves classes that have moved
-            old, new = (read_config([json.dumps(config)], {}, self.variant) for config in (stored, self.config))
+            old, new = (read_config([json.dumps(config)], {}, self.variant) for config in (stored, wanted))
         except ValueError:
             return True
         before, now = strategy_arguments(old), strategy_arguments(new)
@@ -77,14 +79,19 @@ class Run:
                 )
         return bool(what_is_set(old) != what_is_set(new))
 
+    def write_config(self, file_name: str, group: str) -> Path:
+        """Write the config into the run's folder, with the run's name and group for Weights & Biases."""
+        mark_folder(self.folder)
+        labelled = with_labels(self.config, self.name, group=group, job_type=self.variant)
+        self.folder.joinpath(file_name).write_text(yaml.safe_dump(labelled, sort_keys=False))
+        return self.folder / file_name
+
     def begin(self, group: str, jobs: int) -> subprocess.Popen[bytes]:
         """Start the process, in a process group of its own; Weights & Biases shows it beside its siblings.
 
         It computes with its share of the cores: more threads than cores wait for each other most of the time.
         """
-        mark_folder(self.folder)
-        config = self.folder / "config.yaml"
-        config.write_text(yaml.safe_dump(self.config, sort_keys=False))
+        config = self.write_config("config.yaml", group)
         devices = self.config["trainer"].get("devices")
         ranks = max(1, devices) if isinstance(devices, int) else 1
         threads = max(1, torch.get_num_threads() // (jobs * ranks))
