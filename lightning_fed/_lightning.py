@@ -68,6 +68,7 @@ if TYPE_CHECKING or PACKAGE == UNIFIED:
     from lightning.pytorch.core.optimizer import LightningOptimizer, _MockOptimizer
     from lightning.pytorch.loggers import TensorBoardLogger, WandbLogger
     from lightning.pytorch.loggers.logger import DummyLogger
+    from lightning.pytorch.loggers.utilities import _scan_checkpoints
     from lightning.pytorch.loops.fit_loop import _FitLoop
     from lightning.pytorch.loops.optimization.automatic import Closure, ClosureResult
     from lightning.pytorch.loops.progress import _ProcessedTracker
@@ -159,6 +160,7 @@ else:
     from pytorch_lightning.core.optimizer import LightningOptimizer, _MockOptimizer
     from pytorch_lightning.loggers import TensorBoardLogger, WandbLogger
     from pytorch_lightning.loggers.logger import DummyLogger
+    from pytorch_lightning.loggers.utilities import _scan_checkpoints
     from pytorch_lightning.loops.fit_loop import _FitLoop
     from pytorch_lightning.loops.optimization.automatic import Closure, ClosureResult
     from pytorch_lightning.loops.progress import _ProcessedTracker
@@ -200,6 +202,7 @@ PRIVATE_ATTRIBUTES = {
     "LightningModule": "_compiler_ctx _current_fx_name _on_before_batch_transfer _trainer",
     "Trainer": (
         "_accelerator_connector _checkpoint_connector _evaluation_loop _logger_connector _results _signal_connector"
+        " _run"
     ),
     "callbacks.Callback": "_generate_state_key",
     "callbacks.EarlyStopping": "_should_skip_check",
@@ -210,6 +213,9 @@ PRIVATE_ATTRIBUTES = {
     "callbacks.ThroughputMonitor": "_update",
     "cli.LightningCLI": "_parse_ckpt_path _parser _run_subcommand _set_seed",
     "loggers.CSVLogger": "_experiment _version",
+    "loggers.WandbLogger": (
+        "_checkpoint_callbacks _experiment _id _logged_model_time _prefix _scan_and_log_checkpoints _wandb_init"
+    ),
     "loops._EvaluationLoop": "_combined_loader _data_source _logged_outputs",
     "loops._FitLoop": "_can_stop_early _combined_loader _data_fetcher _data_source _restarting",
     "loops._TrainingEpochLoop": (

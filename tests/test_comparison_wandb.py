@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
+import runpy
 import sys
 from pathlib import Path
 
@@ -36,14 +35,20 @@ def test_an_agent_trains_a_named_run_that_compare_reuses(tmp_path: Path, monkeyp
 
     sweep = yaml.safe_load((out / "sweep.yaml").read_text())
     [planned] = sweep["parameters"]["config"]["values"]
-    meaning = {"python": sys.executable, "${args}": f"--config={planned}"}
-    command = [meaning.get(word, word) for word in sweep["command"]]
-    subprocess.run(command, check=True, env={**os.environ, **quiet_environment(tmp_path)})
+    python, flag, module, arguments = sweep["command"]
+    assert (python, flag, arguments) == ("python", "-m", "${args}")
+    monkeypatch.setattr(sys, "argv", [module, f"--config={planned}"])
+    for name, value in quiet_environment(tmp_path).items():
+        monkeypatch.setenv(name, value)
+    with pytest.raises(SystemExit, match=r"^0$"):
+        runpy.run_module(module, run_name="__main__")
 
     [logged] = offline_runs(out)
     shown = logged.all("run")[0]
     assert (shown.display_name, shown.run_group, shown.job_type) == ("FedAvg, seed 3", "digits", "FedAvg")
     assert logged.id != "base" and sweep["project"] == "p"
+    assert logged.config["federation"]["strategy"]["seed"] == 3
+    assert "alpha=0.3" in logged.config["federation"]["data"]["partitioner"]
     assert run.is_done and not run.is_other_run()
     (folder / "config.yaml").write_text(yaml.safe_dump(run.config))  # as earlier releases stored it
     assert not run.is_other_run()

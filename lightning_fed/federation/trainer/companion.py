@@ -29,6 +29,7 @@ from lightning_fed.federation.trainer.probes import protect_batch_norm
 from lightning_fed.federation.trainer.runtime_checks import check_monitors, check_unchanged
 from lightning_fed.federation.trainer.schedules import federated_schedules
 from lightning_fed.federation.trainer.training_data import request_whole
+from lightning_fed.federation.trainer.wandb_logging import WandbLogging
 
 
 class Companion(EngineCallback):
@@ -42,6 +43,7 @@ class Companion(EngineCallback):
 
     def __init__(self, fit: Fit) -> None:
         self.fit, self.federation = fit, fit.federation
+        self._wandb = WandbLogging(fit)
         self._preemption: Preemption | None = None
         self._patches = ExitStack()
         self._schedules = ExitStack()
@@ -49,7 +51,9 @@ class Companion(EngineCallback):
     @classmethod
     def accompany(cls, trainer: Trainer, fit: Fit) -> None:
         """Become the first callback of a Trainer, until its run ends."""
-        trainer.callbacks = [cls(fit), *callbacks_of_user(trainer)]  # type: ignore[attr-defined]
+        companion = cls(fit)
+        trainer.callbacks = [companion, *callbacks_of_user(trainer)]  # type: ignore[attr-defined]
+        companion._wandb.attach(trainer)
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         # Every batch would begin with a broadcast that keeps the ranks in lock step, and that pairs with other
@@ -59,6 +63,7 @@ class Companion(EngineCallback):
             leave_to_leader(self.federation, trainer)
             if not self.federation.ranks.is_global_zero:
                 log_apart(self.federation, trainer)
+        self._wandb.setup()
         # What steps log is reduced over ranks already; what hooks log is compared if it is monitored.
         warnings.filterwarnings("ignore", r"It is recommended to use `self\.log\(.*sync_dist=True")
         before_transfer = type(pl_module)._on_before_batch_transfer
@@ -102,6 +107,12 @@ class Companion(EngineCallback):
         if not trainer.fast_dev_run:  # type: ignore[attr-defined]  # which saves nothing
             claim_folders(self.fit, trainer)
 
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        self._wandb.on_save_checkpoint(checkpoint)
+
+    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        self._wandb.on_load_checkpoint(checkpoint)
+
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._schedules.close()
         try:
@@ -111,6 +122,7 @@ class Companion(EngineCallback):
             self._restore(trainer)  # Lightning calls no teardown hook after an exception
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        self._wandb.teardown()
         self._restore(trainer)
 
     def _restore(self, trainer: Trainer) -> None:
@@ -120,6 +132,7 @@ class Companion(EngineCallback):
             self._preemption.forget()
             self._preemption = None
         self._patches.close()
+        self._wandb.restore()
         vars(trainer.fit_loop._data_source).pop("dataloader", None)
         OwnMetrics.leave(trainer)
         for replaced in ("_broadcast_sigterm_tensor", "_should_check_val_fx", "_build_kwargs"):
@@ -137,6 +150,7 @@ class Companion(EngineCallback):
         trainer.callbacks = callbacks_of_user(trainer)  # type: ignore[attr-defined]  # another Trainer may get them
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._wandb.on_train_start()
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs)
         self._patches.enter_context(protect_batch_norm(self.federation, pl_module))
         # Lightning would look at the signature of `training_step` again for every batch.
@@ -173,6 +187,7 @@ class Companion(EngineCallback):
             peers.survivors.end()
             if self.federation.ranks.is_global_zero and trainer.should_stop and not peers.is_stopped:
                 peers.stop()
+        self._wandb.on_train_end()
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         federation, ranks, peers = self.federation, self.federation.ranks, self.federation.peers
