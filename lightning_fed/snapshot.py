@@ -175,7 +175,7 @@ class Snapshot:
         if name is not None and name not in self._usage.written and (expect_constant or data.nbytes > LARGE_BYTES):
             copies = not expect_constant and name not in self._usage.constant
             self._versions.append((tensor, tensor._version, name, copies))
-        self._tensors.append((tensor, data, data.clone() if copies else None, tensor.requires_grad))
+        self._tensors.append((tensor, data, Tensor.clone(data) if copies else None, tensor.requires_grad))
 
     def learn(self) -> list[Tensor]:
         """Update the usage with what has changed since; returns the written tensors that cannot be restored."""

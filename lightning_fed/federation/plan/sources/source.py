@@ -25,6 +25,7 @@ from lightning_fed.federation.plan.sources.state import (
     saved_state,
     state_owner,
 )
+from lightning_fed.tensor_subclasses import clone
 
 END: Any = object()  # of a pass
 READ_AHEAD_BYTES = 256 << 20  # per rank, for minibatches that were read to count them
@@ -268,4 +269,4 @@ def bytes_of(value: Any) -> int:
 
 def detached_copy(batch: Any, from_worker: bool) -> Any:
     """A minibatch that can be kept: loaders may reuse buffers, and each tensor of a worker holds a file descriptor."""
-    return copy.deepcopy(batch) if from_worker else tree_map_only(torch.Tensor, torch.clone, batch)
+    return copy.deepcopy(batch) if from_worker else tree_map_only(torch.Tensor, clone, batch)

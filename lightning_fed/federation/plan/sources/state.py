@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from lightning_fed.federation.plan.sources.loaders import is_map_style, members_of
+from lightning_fed.tensor_subclasses import plain_view
 
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 MAX_ITEMS, MAX_ELEMENTS, MAX_DEPTH = 64, 4096, 6  # that a digest reads of a container, of an array, and of nesting
@@ -37,7 +38,8 @@ def _content(value: Any, depth: int, seen: dict[int, Any]) -> Iterator[bytes]:
         yield repr(value.get_state()).encode()
     elif isinstance(value, torch.Tensor):
         if value.layout == torch.strided and not value.is_nested:
-            yield repr(value.reshape(-1)[:: 1 + value.numel() // MAX_ELEMENTS].tolist()).encode()
+            plain = plain_view(value)
+            yield repr(plain.reshape(-1)[:: 1 + plain.numel() // MAX_ELEMENTS].tolist()).encode()
     elif isinstance(value, np.ndarray):
         yield b"" if value.dtype.hasobject else value.flat[:: 1 + value.size // MAX_ELEMENTS].tobytes()
     elif isinstance(value, (str, bytes)):
