@@ -37,6 +37,7 @@ class ClientBank:
         in_host_memory: rows, and what else a client keeps while others train, are in host memory.
         own_parameters: patterns of the names of parameters that never leave their client; rows end with them.
         with_frozen: rows hold frozen parameters too, for they may be unfrozen during the fit.
+        probes: submodules that the clients share, because a callback trains them.
 
     Attributes:
         placement: the devices that hold the clients' state.
@@ -58,6 +59,8 @@ class ClientBank:
         in_host_memory: bool = False,
         own_parameters: Sequence[str] = (),
         with_frozen: bool = False,
+        *,
+        probes: Sequence[nn.Module] = (),
     ) -> None:
         self.module = module
         self.clients = clients
@@ -65,10 +68,13 @@ class ClientBank:
         self.keeps_rows = keeps_rows
         self.present: Sequence[int] = clients if keeps_rows else []
         self._slots: dict[int, int] = {}
-        kinds = ModuleBuffers(module, floating=True), ModuleBuffers(module, floating=False)
+        shared = [part for probe in probes for part in probe.modules()]
+        kinds = [ModuleBuffers(module, floating, left_out=shared) for floating in (True, False)]
         self._module_buffers = [kind for kind in kinds if kind.tensors]
         num_rows = len(self.present)
-        parameters = trainable_parameters(module, with_frozen)
+        self._of_probes = {id(parameter) for probe in probes for parameter in probe.parameters()}
+        trainable = trainable_parameters(module, with_frozen)
+        parameters = {name: parameter for name, parameter in trainable.items() if id(parameter) not in self._of_probes}
         own = names_like(own_parameters, list(parameters), "own_parameters")
         names = sorted(parameters, key=lambda name: name in own)  # a stable sort: own ones last
         self.layers = [Layer(name, parameters[name].shape) for name in names]
@@ -93,7 +99,7 @@ class ClientBank:
         self.unit_vectors = UnitVectors(self.buffer_layers, self.consensus[1])
         self._seal = Seal([])
         in_rows = [tensor for rows in self.matrices for tensor in rows.tensors]
-        self.own = OwnValues(module, in_rows, self.rows.width)
+        self.own = OwnValues(module, in_rows, self.rows.width, shared=shared)
         self.bound: int | None = None
         self._rates: tuple[list[float], Tensor] | None = None
         self._bindable = [rows for rows in self.matrices if rows.width]
@@ -260,6 +266,13 @@ class ClientBank:
             self.own.show()
         if self._seal.vectors is not self.consensus:
             self.seal()
+
+    def clear_probe_gradients(self) -> None:
+        """Do what ``zero_grad`` does if the module's optimizer includes a probe: clients must not apply these."""
+        for optimizer in self.training.optimizers if self._of_probes else ():
+            for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
+                if id(parameter) in self._of_probes:
+                    parameter.grad = None
 
     def hide_clients(self) -> None:
         """The same, and leave nothing of the last client in gradients and optimizers."""

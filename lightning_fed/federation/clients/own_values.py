@@ -36,8 +36,10 @@ from lightning_fed.federation.clients.values import (
     detached,
     equal,
     from_plain,
+    is_data_object,
     is_mutable,
     is_number,
+    is_object_with_arrays,
     is_state,
     is_unchanged,
     mark,
@@ -107,6 +109,7 @@ class OwnValues:
         module: the user's.
         in_rows: its tensors of which rows take care.
         width: numbers in a row.
+        shared: submodules whose state is common to all clients.
 
     Attributes:
         looks: compare all of the module before and after the turns of this joint step. Else what is cheap to see: which
@@ -115,9 +118,11 @@ class OwnValues:
         keeps: turns may change clients. Else the module is looked at, and nothing remains of it.
     """
 
-    def __init__(self, module: nn.Module, in_rows: Iterable[Tensor], width: int) -> None:
+    def __init__(
+        self, module: nn.Module, in_rows: Iterable[Tensor], width: int, *, shared: Iterable[nn.Module] = ()
+    ) -> None:
         metrics = [part for part in module.modules() if isinstance(part, Metric)]  # which sum over clients
-        left_out = {id(part) for metric in metrics for part in metric.modules()}
+        left_out = {id(part) for metric in metrics for part in metric.modules()} | {*map(id, shared)}
         self._parts = {name: part for name, part in module.named_modules() if id(part) not in left_out}
         self._module, self._modules = module, {id(part) for part in module.modules()}
         self._frozen_children = [*frozen_children(module)]
@@ -132,6 +137,7 @@ class OwnValues:
         self._is_shown = False  # by the module, now
         # The module as it is before anybody's turn in a joint step:
         self._helpers: dict[str, Helper] = {}
+        self._aliases: set[str] = set()  # attributes that steps point at one of those objects
         self._awaited: set[str] = set()  # restored attributes of objects that a hook has yet to create
         self._find_spaces()
         self._before: list[dict[str, Any]] = []  # what they were
@@ -164,12 +170,16 @@ class OwnValues:
     def _find_spaces(self) -> None:
         """Find the attribute dictionaries to compare. Hooks may have added or replaced plain objects."""
         spaces = {prefix: part.__dict__ for prefix, part in self._parts.items()}
-        attributes = (
+        attributes = [
             (name_in(prefix, key), space[key])
             for prefix, space in spaces.items()
             for key in sorted(space.keys() - NOT_OWN)
-        )
-        self._helpers = find_helpers(attributes, skip=self.places)
+        ]
+        self._helpers = find_helpers(attributes, skip=self.places.keys() | self._aliases)
+        if self._aliases:  # an object is named by an alias only if nothing else leads to it
+            found = {id(one.attributes) for one in self._helpers.values()}
+            others = find_helpers(attributes, skip=self.places)
+            self._helpers |= {path: one for path, one in others.items() if id(one.attributes) not in found}
         self._spaces = spaces | {path: helper.attributes for path, helper in self._helpers.items()}
         self._compared = [*self._spaces.values(), *(part._modules for part in self._parts.values() if part._modules)]
         for name, place in [*self.places.items()]:
@@ -186,6 +196,8 @@ class OwnValues:
 
     def _is_state(self, place: Place, old: Any, new: Any, is_assigned: bool) -> bool:
         """Whether a changed value is per client. In a plain object that holds tensors, growing lists are too."""
+        if is_assigned and is_object_with_arrays(new) and (is_storable(old) or is_data_object(old)):
+            return True
         if place.owner not in self._helpers:
             return is_state(old, new, is_assigned)
         root = self._helpers[place.owner].root
@@ -240,6 +252,11 @@ class OwnValues:
     def _put_begin(self) -> None:
         for name, place in self.places.items():
             place.put(self._begin[name])
+
+    @property
+    def clients(self) -> list[int]:
+        """The clients whose values this rank holds."""
+        return sorted(self._of)
 
     def forget(self, client: int) -> None:
         """A restarted client begins with what all have begun with."""
@@ -365,6 +382,8 @@ class OwnValues:
                 )
         elif equal(old, new):
             return
+        elif any(helper.attributes is getattr(new, "__dict__", None) for helper in self._helpers.values()):
+            self._aliases.add(name)
         elif self._is_state(place, old, new, is_assigned):
             self.places[name], self._begin[name] = place, old
             self._of.setdefault(client, {})[name] = detached(new)

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.federation.clients.generators import generator_on
-from lightning_fed.federation.clients.values import HOST, inner_of, is_container, refilled
+from lightning_fed.federation.clients.values import HOST, has_parts, parts_of, with_parts
 
 
 @dataclass
@@ -50,20 +50,20 @@ def moved(value: Any, device: torch.device) -> Any:
         return value.to(device)
     if isinstance(value, torch.Generator):
         return generator_on(value, device)
-    return refilled(value, [moved(inner, device) for inner in inner_of(value)]) if is_container(value) else value
+    return with_parts(value, [moved(inner, device) for inner in parts_of(value)]) if has_parts(value) else value
 
 
 def host_mask(value: Any) -> Any:
     """Nested lists shaped like ``value``: True for each tensor or generator on the host."""
     if isinstance(value, (Tensor, torch.Generator)):
         return value.device == HOST
-    return [host_mask(inner) for inner in inner_of(value)]
+    return [host_mask(inner) for inner in parts_of(value)] if has_parts(value) else []
 
 
 def placed(value: Any, on_host: Any, device: torch.device) -> Any:
     """``value`` on ``device``, except for the parts that the :func:`host_mask` ``on_host`` marks."""
-    if is_container(value) and isinstance(on_host, list) and len(on_host) == len(parts := [*inner_of(value)]):
-        return refilled(value, [placed(part, mask, device) for part, mask in zip(parts, on_host)])
+    if has_parts(value) and isinstance(on_host, list) and len(on_host) == len(parts := [*parts_of(value)]):
+        return with_parts(value, [placed(part, mask, device) for part, mask in zip(parts, on_host)])
     return moved(value, HOST if on_host is True else device)
 
 

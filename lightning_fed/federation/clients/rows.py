@@ -344,10 +344,11 @@ def names_like(patterns: Sequence[str], names: Sequence[str], setting: str) -> s
 class ModuleBuffers:
     """The persistent buffers of one kind, which stay the same tensor objects even if the module replaces them."""
 
-    def __init__(self, module: nn.Module, floating: bool) -> None:
+    def __init__(self, module: nn.Module, floating: bool, *, left_out: Sequence[nn.Module] = ()) -> None:
         self._slots = [
             (owner, name, buffer)
             for owner in module.modules()
+            if owner not in left_out
             for name, buffer in owner.named_buffers(recurse=False)
             if name not in owner._non_persistent_buffers_set
             and buffer.layout == torch.strided  # no graph's adjacency

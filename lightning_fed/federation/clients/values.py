@@ -2,7 +2,8 @@
 
 They can be copied, compared, shown for many clients at once, and written to a file that is read without running code.
 What steps add to a list are results, which all clients gather; sets, dictionaries without tensors, objects of other
-classes, functions and modules stay as they are, too. ``helper_objects.py`` covers the attributes of plain objects.
+classes, functions and modules stay as they are, too. A plain object that a step creates is a value as a whole;
+``helper_objects.py`` covers the attributes of those that exist beforehand.
 """
 
 from __future__ import annotations
@@ -19,6 +20,9 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed.federation.clients.generators import GENERATORS, generator_at, position_of
+from lightning_fed.federation.clients.object_classes import class_named, is_restorable, name_of, with_attributes
+from lightning_fed.snapshot import MAX_DEPTH
+from lightning_fed.tensor_subclasses import clone, detach, plain_view
 
 HOST = torch.device("cpu")
 ABSENT = object()  # there is no such attribute
@@ -63,6 +67,45 @@ def refilled(value: Any, inner: Iterable[Any]) -> Any:
         vars(other).update(zip(vars(value), inner))
         return other
     return deque(inner, value.maxlen) if type(value) is deque else type(value)(inner)
+
+
+def is_data_object(value: Any) -> bool:
+    """Whether it is a plain object with nothing but data in its attributes."""
+    return is_restorable(type(value)) and _is_data(value, ())
+
+
+def _is_data(value: Any, parents: tuple[int, ...]) -> bool:
+    if type(value) in CONSTANTS or isinstance(value, (*ARRAYS, *GENERATORS, torch.dtype, torch.device)):
+        return not isinstance(value, nn.Parameter)
+    if id(value) in parents or len(parents) > MAX_DEPTH or not (is_container(value) or is_restorable(type(value))):
+        return False
+    return all(_is_data(inner, (*parents, id(value))) for inner in parts_of(value))
+
+
+def parts_of(value: Any) -> Iterable[Any]:
+    """The entries of a container, or the attributes of a plain object."""
+    return vars(value).values() if is_restorable(type(value)) else inner_of(value)
+
+
+def with_parts(value: Any, parts: Iterable[Any]) -> Any:
+    """The inverse of :func:`parts_of`."""
+    if is_restorable(type(value)):
+        return with_attributes(type(value), dict(zip(vars(value), parts)))
+    return refilled(value, parts)
+
+
+def has_parts(value: Any) -> bool:
+    """Whether it is copied, compared and moved part by part."""
+    return is_container(value) or is_data_object(value)
+
+
+def is_object_with_arrays(value: Any) -> bool:
+    """Whether it is a data object that holds a tensor, an array or a generator at any depth."""
+
+    def holds(part: Any) -> bool:
+        return isinstance(part, (*ARRAYS, *GENERATORS)) or any(map(holds, parts_of(part)))
+
+    return is_data_object(value) and holds(value)
 
 
 def is_kept(value: Any) -> bool:
@@ -110,18 +153,18 @@ def is_mutable(value: Any) -> bool:
 def copied(value: Any) -> Any:
     """What a client may change without another one noticing."""
     if isinstance(value, Tensor):
-        return value.detach().clone()
+        return clone(detach(value))
     if isinstance(value, np.ndarray):
         return value.copy()
     if isinstance(value, GENERATORS):
         return copy.deepcopy(value)
-    return refilled(value, map(copied, inner_of(value))) if is_container(value) else value
+    return with_parts(value, map(copied, parts_of(value))) if has_parts(value) else value
 
 
 def detached(value: Any) -> Any:
     """Without the graph of the step that has made it, which would live as long as the client."""
     if isinstance(value, Tensor):
-        return value.detach()
+        return detach(value)
     if is_container(value) and any(isinstance(inner, Tensor) for inner in inner_of(value)):
         return refilled(value, map(detached, inner_of(value)))
     return value
@@ -167,7 +210,7 @@ def equal(one: Any, other: Any) -> bool:
     if isinstance(one, Tensor):
         if one.shape != other.shape or one.layout != other.layout:
             return False
-        return all(map(equal_tensors, strided_parts(one), strided_parts(other.to(one.device))))
+        return all(map(equal_tensors, strided_parts(plain_view(one)), strided_parts(plain_view(other).to(one.device))))
     if isinstance(one, np.ndarray):
         return one.dtype == other.dtype and np.array_equal(one, other, equal_nan=one.dtype.kind == "f")
     if isinstance(one, GENERATORS):
@@ -176,7 +219,9 @@ def equal(one: Any, other: Any) -> bool:
         has_same_keys = type(one) not in MAPPINGS or [*one] == [*other]
         inner = [*inner_of(one)], [*inner_of(other)]
         return has_same_keys and len(inner[0]) == len(inner[1]) and all(map(equal, *inner))
-    return is_kept(one) and bool(one == other)
+    if is_data_object(one) and is_data_object(other):
+        return equal(vars(one), vars(other))
+    return (is_kept(one) or isinstance(one, torch.device)) and bool(one == other)
 
 
 def equal_tensors(one: Tensor, other: Tensor) -> bool:
@@ -220,6 +265,8 @@ def to_plain(value: Any) -> Any:
         return {KIND: "named tuple", "of": [*map(to_plain, value)], "names": [*value._fields]}
     if is_record(value):
         return {KIND: "record", "of": {name: to_plain(inner) for name, inner in vars(value).items()}}
+    if is_data_object(value):
+        return {KIND: "object", "of": to_plain(vars(value)), "class": name_of(type(value))}
     return refilled(value, map(to_plain, inner_of(value))) if is_container(value) else value
 
 
@@ -240,5 +287,7 @@ def from_plain(plain: Any, device: torch.device = HOST) -> Any:
         return namedtuple("Restored", plain["names"])(*map(restore, inner))
     if kind == "record":
         return make_dataclass("Restored", inner)(**{name: restore(value) for name, value in inner.items()})
+    if kind == "object":
+        return with_attributes(class_named(plain["class"]), restore(inner))
     array = inner.numpy()
     return array if kind == "ndarray" else array[()]
