@@ -64,6 +64,7 @@ class Fit:
         self.between_steps.check()
         take_over_written(federation, self.begin_algorithm)
         self._take_new_optimizers()
+        federation.bank.clear_probe_gradients()
         self.joint_step.local.begin(batch, batch_idx)
         self.running.next_batch()
         if batch.index == 0:
