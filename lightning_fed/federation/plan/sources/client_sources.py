@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any
 
@@ -56,25 +56,40 @@ class ClientSources:
         """Read the minibatches of a joint step that is about to run."""
         self._loaded, self._before = (joint.round, joint.index), {}
         shares = {}
-        for feed, step, active in self._readers(joint, sampler):
+        for feed, step, active, cohort in self._readers(joint, sampler):
             self._before[feed.clients.start] = feed.position
-            shares.update(feed.read(step, active))
+            shares.update(feed.read(step, active, cohort))
         joint.stacked = None
         for part in joint.parts:
             part.batch, part.weight = shares[part.client]
         # What hooks draw must not depend on what this rank has read.
         seed_generators(derive_seed(Stream.DATA, sampler.seed, joint.round, joint.index), CPU)
 
-    def _readers(self, joint: JointBatch, sampler: ClientBatchSampler) -> Iterator[tuple[Feed, int, list[int]]]:
-        """Each feed that a joint step reads, the step's number in its phase, and the clients that train."""
+    def stop(self, round: int, index: int, sampler: ClientBatchSampler) -> None:
+        """The fit ends after ``index`` joint steps of a round; keep the unread minibatches for the next round."""
+        if self._loaded == (round, index):  # a hook has stopped the fit before this step
+            self.close(round, index)
+        turns = sampler.turns_in(round)[0].tolist()
+        steps = {
+            client: min(index, sampler.work.batches_per_phase(size, turns[client]))
+            for client, size in enumerate(sampler.sizes)
+        }
+        for feed in self.feeds.values():
+            feed.stop(steps)
+
+    def _readers(
+        self, joint: JointBatch, sampler: ClientBatchSampler
+    ) -> Iterator[tuple[Feed, int, list[int], Container[int]]]:
+        """Each feed that a joint step reads, the step's number in its phase, and the clients of step and phase."""
         if self.kind == "own":
             first = self._phase_plan(joint, sampler)[0] if joint.phase else 0
-            yield from ((self.feeds[part.client], part.index - first, [part.client]) for part in joint.parts)
+            for part in joint.parts:
+                yield self.feeds[part.client], part.index - first, [part.client], [part.client]
             return
         (feed,), (first, counts) = self.feeds.values(), self._phase_plan(joint, sampler)
         step = joint.index - first
         if active := [client for client in np.flatnonzero(counts > step).tolist() if client in feed.clients]:
-            yield feed, step, active
+            yield feed, step, active, set(np.flatnonzero(counts).tolist())
 
     def _phase_plan(self, joint: JointBatch, sampler: ClientBatchSampler) -> tuple[int, np.ndarray]:
         """The first joint step of the phase, and each client's minibatches in it."""

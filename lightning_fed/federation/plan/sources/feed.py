@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Mapping, Sequence
+from itertools import count
 from typing import Any, NamedTuple
 
 from lightning_fed.federation.plan.local_work import LocalWork
@@ -13,11 +14,12 @@ Share = tuple[Any, float]  # a rank's minibatch, and its weight among the ranks 
 
 
 class Position(NamedTuple):
-    """A pass of the source, the minibatches taken from it, and the feed's offset."""
+    """A pass of the source, the minibatches taken from it, and the feed's offset and ``last``."""
 
     number: int
     taken: int
     offset: int
+    last: dict[int, int] | None = None
 
 
 class Feed:
@@ -25,23 +27,28 @@ class Feed:
 
     With ``local_epochs``, minibatch k of every pass belongs to client k mod N, and those of idle clients are skipped.
     With ``local_steps``, consecutive minibatches go to the clients that train, so none is skipped.
+    After a fit has stopped within a round, later rounds begin where each client stopped, not at the start of a pass.
 
     Attributes:
         length: minibatches per pass, counting those of one client's ranks as one.
         is_truncated: ``limit_train_batches`` ends each pass early.
-        offset: minibatches read in the current phase.
+        offset: minibatches read in the current phase, or since the start of the round in which a fit stopped.
+        last: after such a stop, the offset of the last minibatch that each client has received or skipped.
     """
 
     def __init__(self, source: Source, clients: range, work: LocalWork) -> None:
         self.source, self.clients, self.work = source, clients, work
         self.length, self.is_truncated, self.offset = 1, False, 0
+        self.last: dict[int, int] | None = None
         # Clients with fewer minibatches start their next local epoch earlier, so the others' minibatches wait here.
         self._waiting: dict[int, tuple[Position, Share]] = {}
 
-    def read(self, step: int, active: Sequence[int]) -> dict[int, Share]:
-        """The minibatches of the clients that train in a step of the phase, on any rank."""
+    def read(self, step: int, active: Sequence[int], cohort: Container[int]) -> dict[int, Share]:
+        """The minibatches of the clients that train in a step of the phase, on any rank; ``cohort`` trains in any."""
         if self.work.local_steps is not None:
             return {client: self._next() for client in active}
+        if self.last is not None:
+            return self._read_on(self.last, active, cohort)
         if step == 0:
             if self.offset % self.length or (self.offset and self.is_truncated):
                 self.source.restart()
@@ -49,28 +56,58 @@ class Feed:
         wanted = {client: self._offset_of(client, step) for client in active}
         for offset in range(self.offset, max(wanted.values()) + 1):
             entry = self._here(), self._next()
-            owner = self.clients[offset % self.length % len(self.clients)]
+            owner = self._owner(offset)
             if owner in wanted and offset >= wanted[owner]:
                 self._waiting[offset] = entry
         return {client: self._waiting.pop(offset)[1] for client, offset in wanted.items()}
 
+    def _read_on(self, last: dict[int, int], active: Sequence[int], cohort: Container[int]) -> dict[int, Share]:
+        shares = {}
+        for client in active:
+            wanted = next(offset for offset in count(last[client] + 1) if self._owner(offset) == client)
+            for offset in range(self.offset, wanted + 1):
+                entry = self._here(), self._next()
+                if offset > last[self._owner(offset)]:  # a resumed feed reads some again
+                    self._waiting[offset] = entry
+            last[client], shares[client] = wanted, self._waiting.pop(wanted)[1]
+        for offset in [offset for offset in self._waiting if self._owner(offset) not in cohort]:
+            last[self._owner(offset)] = offset
+            del self._waiting[offset]
+        return shares
+
+    def stop(self, steps: Mapping[int, int]) -> None:
+        """Let later rounds continue from here: the fit ends in a round in which the clients took these ``steps``."""
+        if self.work.local_steps is not None or self.work.most is not None or self.is_truncated:
+            return  # it reads on anyway, or `limit_train_batches` asks for a new pass in each epoch
+        if self.last is None and any(steps.get(client) for client in self.clients):
+            self.last = {
+                client: self._offset_of(client, steps[client] - 1) if steps.get(client) else self.offset - 1
+                for client in self.clients
+            }
+
     @property
     def position(self) -> Position:
         """Before the first minibatch that no client has received yet."""
-        return self._waiting[min(self._waiting)][0] if self._waiting else self._here()
+        first = self._waiting[min(self._waiting)][0] if self._waiting else self._here()
+        return first if self.last is None else first._replace(last=dict(self.last))
 
     def state_dict(self, earlier: Position | None = None) -> dict[str, Any]:
         """The current position, or an earlier one, as plain values."""
-        number, taken, offset = earlier or self.position
-        return {**self.source.state_dict(number, taken, may_ask_loader=earlier is None), "offset": offset}
+        number, taken, offset, last = earlier or self.position
+        state = {**self.source.state_dict(number, taken, may_ask_loader=earlier is None), "offset": offset}
+        return state if last is None else {**state, "last": last}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Go to a saved position."""
         self.source.load_state_dict(state)
         self.offset, self._waiting = state["offset"], {}
+        self.last = dict(state["last"]) if "last" in state else None
 
     def _here(self) -> Position:
         return Position(self.source.number, self.source.index, self.offset)
+
+    def _owner(self, offset: int) -> int:
+        return self.clients[offset % self.length % len(self.clients)]
 
     def _offset_of(self, client: int, step: int) -> int:
         own = range(client - self.clients.start, self.length, len(self.clients))
