@@ -34,7 +34,8 @@ def class_named(name: str) -> type:
     """
     kinds: list[type] = [object]
     for kind in kinds:
-        kinds += [child for child in type.__subclasses__(kind) if child.__base__ is kind]
+        children: list[type] = type.__subclasses__(kind)
+        kinds += [child for child in children if child.__base__ is kind]
     for kind in reversed(kinds):
         if name.endswith(kind.__qualname__) and name_of(kind) == name and is_restorable(kind):
             return kind
