@@ -119,6 +119,8 @@ class FederationProcesses(FederationCollectives):
     def checkpoint_io(self) -> CheckpointIO:
         """Files that are whole or absent, unless the Trainer has another plugin."""
         if self._checkpoint_io is None:
+            if self._connected_io is not None:
+                return self._connected_io
             self._checkpoint_io = DurableCheckpointIO()
         return super().checkpoint_io
 

@@ -6,13 +6,14 @@ from typing import Any
 
 from typing_extensions import override
 
-from lightning_fed._lightning import Accelerator, DDPStrategy, LightningModule
+from lightning_fed._lightning import Accelerator, CheckpointIO, DDPStrategy, LightningModule
 
 
 class ReusableStrategy(DDPStrategy):
-    """Hides the first Trainer's accelerator from the next, which would take it for a conflicting argument."""
+    """Hides a Trainer's accelerator and CheckpointIO from the next, which would take them for conflicting arguments."""
 
     _connected_accelerator: Accelerator | None = None
+    _connected_io: CheckpointIO | None = None
     _first_flags: dict[str, Any] | None = None
 
     @property
@@ -30,6 +31,7 @@ class ReusableStrategy(DDPStrategy):
         if model._trainer is None:
             return
         self._connected_accelerator, self._accelerator = self.accelerator, None
+        self._connected_io, self._checkpoint_io = self.checkpoint_io, None
         connector = model.trainer._accelerator_connector
         flags = {"devices": connector._devices_flag, "precision": connector._precision_flag}
         self._first_flags = self._first_flags or flags
