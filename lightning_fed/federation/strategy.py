@@ -51,6 +51,7 @@ from lightning_fed.federation.trainer.lazy_layers import initialize_lazy_layers
 from lightning_fed.federation.trainer.leaders_results import saving_callbacks
 from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.trainer.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
+from lightning_fed.federation.trainer.probes import early_probes
 from lightning_fed.federation.trainer.settings import (
     check_parts,
     check_training,
@@ -393,6 +394,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             in_host_memory=policy.rows_device == "cpu",
             own_parameters=policy.own_parameters,
             with_frozen=may_unfreeze(module.trainer),
+            probes=early_probes(federation, module),
         )
         exchange.deals_evenly = self._leaves_nothing_behind()
         hold_rows(federation, np.arange(self.num_clients if self.keeps_rows else 0))

@@ -14,7 +14,7 @@ from module_zoo import FEATURES, Adversaries, Net, Recurrent, ReplayBuffer, Repl
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_fed import DFedSAMStrategy, FedAvgStrategy
+from lightning_fed import DFedSAMStrategy, EControlStrategy, FedAvgStrategy
 
 
 def loader():
@@ -93,6 +93,33 @@ def test_an_online_probe_learns_and_leaves_the_network_alone(strategy):
     probed = fitted(RevIN, strategy(num_clients=2), callbacks=[probe := Probe()])
     assert_same(probed.net, fitted(RevIN, strategy(num_clients=2)).net)
     assert probe.losses[-1] < probe.losses[0] / 4
+
+
+class EarlyProbe(Probe):
+    on_fit_start = pl.Callback.on_fit_start
+
+    def setup(self, trainer, module, stage):
+        Probe.on_fit_start(self, trainer, module)
+
+
+@pytest.mark.parametrize("strategy", [FedAvgStrategy, DFedSAMStrategy, EControlStrategy])
+def test_a_probe_added_in_setup_equals_one_added_later_and_is_resumed(strategy, tmp_path):
+    def probed(probe, **settings):
+        return fitted(Net, strategy(num_clients=2), callbacks=[probe()], **settings)
+
+    whole = probed(EarlyProbe)
+    assert_same(whole, probed(Probe))
+    probed(EarlyProbe, max_epochs=1).trainer.save_checkpoint(tmp_path / "first.ckpt")
+    assert_same(probed(EarlyProbe, ckpt_path=tmp_path / "first.ckpt"), whole)
+
+
+def test_a_probe_that_the_training_step_trains_too_is_rejected():
+    class UsesProbe(Net):
+        def forward(self, x):
+            return self.net(x) + self.probe(x)
+
+    with pytest.raises(ValueError, match="training_step trains it too"):
+        fitted(UsesProbe, callbacks=[EarlyProbe()])
 
 
 class Tunable(Net):

@@ -25,7 +25,7 @@ from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.leader_only import leave_to_leader, log_apart
 from lightning_fed.federation.trainer.lightning_callbacks import adapt_callbacks
 from lightning_fed.federation.trainer.module_patches import EPOCH_ENDS, patchable
-from lightning_fed.federation.trainer.probes import protect_batch_norm
+from lightning_fed.federation.trainer.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.trainer.runtime_checks import check_monitors, check_unchanged
 from lightning_fed.federation.trainer.schedules import federated_schedules
 from lightning_fed.federation.trainer.training_data import request_whole
@@ -89,6 +89,7 @@ class Companion(EngineCallback):
             for hook in EPOCH_ENDS:
                 pl_module.__dict__[hook] = partial(self._end_epoch_at_site, hook, getattr(pl_module, hook))
 
+        note_original_parameters(pl_module)
         if stage == "fit":
             self._schedules.enter_context(federated_schedules(trainer, self.fit))
             source = trainer.fit_loop._data_source
@@ -153,6 +154,9 @@ class Companion(EngineCallback):
         self._wandb.on_train_start()
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs)
         self._patches.enter_context(protect_batch_norm(self.federation, pl_module))
+        self._patches.enter_context(
+            guard_early_probes(self.federation, pl_module, lambda: self.fit.is_within_joint_step)
+        )
         # Lightning would look at the signature of `training_step` again for every batch.
         trainer.fit_loop.epoch_loop._build_kwargs = self._arguments_of_step  # type: ignore[method-assign]
 
