@@ -258,6 +258,37 @@ def test_resuming_after_any_step_is_exact(strategy, data, tmp_path):
         assert all(seen == numbers(whole)[client][-len(seen) :] for client, seen in numbers(resumed).items())
 
 
+@pytest.mark.parametrize(
+    ("strategy", "data"),
+    [
+        (fedavg, stream),
+        (partial(fedavg, local_epochs=2), partial(stream, 7)),
+        (fedavg, unequal_streams),
+        (by_steps, stream),
+    ],
+)
+def test_fits_stopped_within_rounds_lose_and_repeat_no_sample(strategy, data, tmp_path):
+    whole = numbers(fit(strategy(), data(), max_epochs=4))
+    for stops in ([1, 7], [2, 3, 9], [3, 10]):
+        seen, path = {client: [] for client in whole}, None
+        for stop in stops:
+            trainer = fit(strategy(), data(), resume=path, max_epochs=-1, max_steps=stop)
+            trainer.save_checkpoint(path := tmp_path / f"{stop}.ckpt")
+            for client, samples_of_fit in numbers(trainer).items():
+                seen[client] += samples_of_fit
+        assert seen == {client: whole[client][: len(seen[client])] for client in whole}
+        assert max(map(len, seen.values())) > stops[-1]
+
+
+def test_resuming_is_exact_in_the_rounds_after_a_stop(tmp_path):
+    strategy, data = partial(fedavg, local_epochs=2, cohort_size=2), partial(stream, 7)
+    fit(strategy(), data(), max_steps=1).save_checkpoint(tmp_path / "stopped.ckpt")
+    whole = fit(strategy(), data(), resume=tmp_path / "stopped.ckpt", save=tmp_path / "steps", max_epochs=4)
+    for step in range(2, whole.global_step):
+        resumed = fit(strategy(), data(), resume=tmp_path / "steps" / f"step={step}.ckpt", max_epochs=4)
+        assert weights(resumed) == weights(whole), step
+
+
 @pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
 def test_a_stateful_stream_resumes_without_replay(tmp_path):
     whole = fit(by_steps(), DataLoader(Resumable(), 2))

@@ -75,6 +75,8 @@ def cut_round(federation: Federation, is_last: bool) -> None:
     bank.bind_nothing()
     for client in bank.present:
         bank.training.take_gradients(client)  # of optimizer steps to which it has not come
+    if is_last and federation.sources is not None:
+        federation.sources.stop(federation.round, federation.joint_index, federation.sampler)
     federation.most_steps = federation.joint_index // federation.sampler.work.accumulate
     federation.consensus_is_stale = True
     finish_round(federation, is_last)
