@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from federations import FastClassifier, clients, loaders, silent_trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
 from marks import ignore_checkpoint_notices
 from ranks import run_ranks
 
@@ -105,3 +106,32 @@ def test_clients_that_leave_something_behind_stay_at_home(tmp_path: Path) -> Non
     results = run_ranks(2, fit, 2, str(tmp_path), None)
     for result, home in zip(results, (range(4), range(4, N))):
         assert all(client in home for held in result["rows"] for client in held)
+
+
+class Warming(FastClassifier):
+    """Its only state is in bare attributes, which do not keep a client on one rank."""
+
+    steps, scale = 0, torch.ones(())
+
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        self.steps, self.scale = self.steps + 1, 0.9 * self.scale
+        return super().training_step(batch, batch_idx) * self.scale / self.steps
+
+
+def fit_warming(world_size: int, directory: str, resume: str | None = None) -> np.ndarray:
+    pl.seed_everything(1, verbose=False)
+    strategy, module = FedAvgStrategy(num_clients=5, cohort_size=COHORT), Warming(norm=False)
+    saving = ModelCheckpoint(directory, "{step}", save_top_k=-1, every_n_train_steps=1)
+    trainer = silent_trainer(strategy, world_size, max_epochs=6, callbacks=[saving], enable_checkpointing=True)
+    trainer.fit(module, loaders(clients(5))[0], ckpt_path=resume)
+    assert strategy.exchange.deals_evenly
+    return np.append(torch.cat([value.flatten() for value in module.state_dict().values()]).numpy(), module.steps)
+
+
+def test_attributes_follow_a_client_to_another_rank(tmp_path: Path) -> None:
+    alone = fit_warming(1, str(tmp_path / "alone"))
+    results = run_ranks(2, fit_warming, 2, str(tmp_path / "first"))
+    for step in (7, 8):
+        results += run_ranks(2, fit_warming, 2, str(tmp_path / str(step)), str(tmp_path / f"first/step={step}.ckpt"))
+    for result in results:
+        np.testing.assert_allclose(result, alone, rtol=0, atol=1e-6)

@@ -203,13 +203,14 @@ class FederationCheckpoint:
             federation.buffers_before = torch.empty_like(bank.buffers.matrix)
             matrices.append((federation.buffers_before, "buffers_before"))
         own_state = federation.state.of_clients()
+        without_rows = {*exchange.clients} - {*exchange.holders.tolist()}
         for start, stop, content in self._blocks(federation):
             if self.weights and start in exchange.clients and content["running"] is not None:
                 self.logged.append(copy.deepcopy(content["running"]))
             self.positions |= copy.deepcopy(content.get("positions", {}))
             positions = dict(clients_of_block(federation, start, stop, content))
             for clients, state in content["clients"]:
-                idle = exchange.clients if state["own"] else ()  # module attributes persist between rounds
+                idle = without_rows if state["own"] else ()  # module attributes persist between rounds
                 if rows := {client: row for row, client in enumerate(clients) if client in positions or client in idle}:
                     self.states.append((rows, state))
             at_home = {client: position for client, position in positions.items() if position is not None}

@@ -276,7 +276,7 @@ def contents_of(
     own_state = federation.state.of_clients()
     if disk.writes_clients:
         clients, sources = federation.exchange.clients, federation.sources
-        kept = sorted({*clients, *bank.present})
+        kept = sorted({*clients, *bank.present, *bank.own.clients})
         contents[block_name(clients.start, clients.stop)] = {
             **models_of(federation),
             "counters": torch.stack([bank.counters_of(client) for client in clients]).cpu(),

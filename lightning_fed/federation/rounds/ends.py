@@ -8,6 +8,7 @@ import numpy as np
 import torch
 
 from lightning_fed.federation.clients.applied_rates import AppliedRates
+from lightning_fed.federation.clients.handover import hand_over
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.rounds.catching_up import mix_with_survivors
@@ -23,6 +24,10 @@ def start_round(federation: Federation) -> None:
         bank.training.reset()
     if not algorithm.keeps_rows:
         hold_rows(federation, federation.cohort)
+        ranks, layout = federation.ranks, federation.layout
+        if federation.exchange.deals_evenly and layout.num_hosts > 1 and not ranks.is_elastic:
+            replica = layout.replica_of_rank(ranks.global_rank)
+            hand_over(bank, {*federation.cohort.tolist()}, replica, ranks.gather_files)
     federation.dropped = np.array([], dtype=np.int64)
     if federation.may_undo_steps:
         federation.buffers_before = bank.buffers.matrix.clone()
