@@ -51,7 +51,7 @@ from lightning_fed.federation.trainer.lazy_layers import initialize_lazy_layers
 from lightning_fed.federation.trainer.leaders_results import saving_callbacks
 from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.trainer.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
-from lightning_fed.federation.trainer.probes import early_probes
+from lightning_fed.federation.trainer.probes import early_probes, probe_tensors
 from lightning_fed.federation.trainer.settings import (
     check_parts,
     check_training,
@@ -303,6 +303,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         self._setup_clients(trainer, fitting)
         if fitting:
             self.setup_optimizers(trainer)
+            self._include_new_parameters(self.lightning_module)
             compare_optimizers(self.federation, self.optimizers, self._needs_equal_optimizers)
         self.setup_precision_plugin()
         if fitting and self._num_clients is None and self.num_clients == 1:
@@ -382,6 +383,16 @@ class FederatedStrategy(Algorithm, FederationHooks):
             resume.restore_written(federation)
             take_over_loaded(federation, loaded, resume.edits(loaded), self._begin_algorithm)
         self._resume = self._resumed = resume if fitting else None
+
+    def _include_new_parameters(self, module: LightningModule) -> None:
+        """Make the rows again if ``configure_optimizers`` has created or unfrozen parameters."""
+        known = {*map(id, self.bank.parameters)} | probe_tensors(self.federation, module)
+        has_new = any(parameter.requires_grad and id(parameter) not in known for parameter in module.parameters())
+        if has_new and self._resume is None and not self.is_elastic:
+            self.bank.export()
+            self.model_to_device()
+            start_alike(module, self.federation, fitting=True, resumes=False)
+            self._begin(module)
 
     def _begin(self, module: LightningModule) -> None:
         """Everything as it is before the first round."""
