@@ -30,6 +30,7 @@ from lightning_fed.federation.checkpoints import durable_files
 
 pytestmark = pytest.mark.integration
 PERSONAL = {"own_parameters": "head.*", "float_buffers": "local"}
+ONLY_LAST = {"save_top_k": 0, "every_n_train_steps": 5}  # at the end of each round of two sites
 
 
 class Start(Callback):
@@ -70,7 +71,7 @@ def test_resuming_from_own_disks_is_exact(tmp_path):
         {"name": "modest"},
         {"name": "diloco"},
         {"name": "fedavg", "root": str(tmp_path), **PERSONAL},  # one folder for all
-        {"name": "gossip", "data": "shared", "num_clients": 4},
+        {"name": "gossip", "data": "shared", "num_clients": 3},
     ]
     for rank in run_sites((1, 1, 1), tmp_path, whole_and_resumed, cases):
         for ((whole, _), (resumed, start)), case in zip(rank, cases):
@@ -122,11 +123,11 @@ def fail_while_saving(site, epochs, nth, failure):
         original(self, *args)
 
     setattr(durable_files.StagedFile, method, failing)
-    return error_of(fit, site, epochs, saving={"save_top_k": 0})
+    return error_of(fit, site, epochs, saving=ONLY_LAST)
 
 
 def fit_last_only(site, epochs):
-    return fit(site, epochs, saving={"save_top_k": 0})
+    return fit(site, epochs, saving=ONLY_LAST)
 
 
 def test_kills_between_the_commits_of_two_disks(tmp_path):
