@@ -64,6 +64,8 @@ class ImageFolderDataModule(ClientDataModule):
         client_eval_split: fraction of each client's samples held out to evaluate its own model on, not mirrored.
         drop_last: drop each client's last minibatch if it is incomplete.
         seed: random seed for the partition.
+        classes: the names of all classes, in the order of their labels; a folder may then lack some. Sites with their
+            own folders pass the same list.
 
     Raises:
         ValueError: as :class:`ClientDataModule`; when the data are first used, if there is no such folder of images, or
@@ -83,12 +85,22 @@ class ImageFolderDataModule(ClientDataModule):
         client_eval_split: float = 0.0,
         drop_last: bool = False,
         seed: int = 0,
+        *,
+        classes: list[str] | None = None,
     ) -> None:
         super().__init__(**client_options(locals()))
         check_paths(root=root)
         check_counts(image_size=image_size)
         check_flags(mirror=mirror)
+        if classes is not None and (isinstance(classes, str) or len({*map(str, classes)}) != len(classes)):
+            raise ValueError(f"classes={classes!r} must be a list of different folder names.")
         self.root, self.image_size, self.mirror = Path(root), image_size, mirror
+        self.classes = None if classes is None else [*map(str, classes)]
+
+    @property
+    def num_classes(self) -> int:
+        """K, the number of ``classes``; by default the largest training label plus one."""
+        return super().num_classes if self.classes is None else len(self.classes)
 
     def splits(self) -> Splits:
         train = self._folder("train", self.mirror)
@@ -109,13 +121,25 @@ class ImageFolderDataModule(ClientDataModule):
         transform = v2.Compose([*crop, *flip, *scale])
         try:
             if any(path.is_dir() for path in folder.glob("*")):
-                return datasets.ImageFolder(self.root / part, transform, loader=load_image)
+                return self._numbered(datasets.ImageFolder(self.root / part, transform, loader=load_image))
             return ImagesWithoutClasses(folder, transform)
         except FileNotFoundError as error:
             raise ValueError(
                 f"root={str(self.root)!r}: {error} The images must be in {part}/<class>/ under it, or, without "
                 "classes, all in one folder."
             ) from error
+
+    def _numbered(self, images: Any) -> Any:
+        """An ``ImageFolder`` with the labels of ``classes``."""
+        if self.classes is None:
+            return images
+        if unknown := [name for name in images.classes if name not in self.classes]:
+            raise ValueError(f"{str(images.root)!r} has the folders {unknown[:5]}. Add them to classes, or move them.")
+        labels = [self.classes.index(name) for name in images.classes]
+        images.samples = images.imgs = [(path, labels[label]) for path, label in images.samples]
+        images.targets = [label for _, label in images.samples]
+        images.classes, images.class_to_idx = self.classes, {name: label for label, name in enumerate(self.classes)}
+        return images
 
 
 class ImagesWithoutClasses(Dataset[tuple[Tensor, int]]):

@@ -29,7 +29,7 @@ from lightning_fed._lightning import (
 from lightning_fed.checks import check_choice, check_counts, check_counts_or, check_flags, check_known, given
 from lightning_fed.company import Member, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
-from lightning_fed.federation.checkpoints.settings import constructor_settings, overridden_defaults, plain
+from lightning_fed.federation.checkpoints.settings import constructor_settings, overridden_defaults, plain, running_constructors
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.state import DeclaredState, declared
@@ -198,6 +198,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         check_choice("on_nonfinite", on_nonfinite, "raise", "drop")
         if not self.phases or isinstance(self.phases, str):
             raise ValueError(f"{type(self).__name__}.phases={self.phases!r} must name one phase of a round or more.")
+        self._arguments = running_constructors(self)[-1]
         free = declared(self, "free_settings")
         self._settings = {name: value for name, value in constructor_settings(self).items() if name not in free}
         self._overridden_defaults = overridden_defaults(self, self._settings)

@@ -151,3 +151,12 @@ def test_bad_folders(tmp_path: Path) -> None:
     write_images(tmp_path, "val", {"dog": 1})
     with pytest.raises(ValueError, match=r"different classes: \['cat', 'dog'\]"):
         _ = ImageFolderDataModule(tmp_path, image_size=8).datasets
+
+
+def test_given_classes_keep_their_labels_where_a_folder_lacks_some(tmp_path: Path) -> None:
+    write_images(tmp_path, "train", {"cat": 1, "fox": 2})
+    write_images(tmp_path, "val", {"fox": 1})
+    data = ImageFolderDataModule(tmp_path, image_size=8, classes=["fox", "dog", "cat", "owl"])
+    assert data.labels.tolist() == [2, 0, 0] and data.datasets.val[0][1] == 0 and data.num_classes == 4
+    with pytest.raises(ValueError, match=r"has the folders \['cat'\]"):
+        ImageFolderDataModule(tmp_path, image_size=8, classes=["fox"]).splits()

@@ -14,7 +14,6 @@ from torchmetrics import Metric
 from typing_extensions import override
 
 from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
-from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.trainer.reuse import ReusableStrategy
 
 Value = TypeVar("Value")
@@ -23,8 +22,6 @@ SCALARS = (str, bool, int, float, type(None))
 
 class FederationCollectives(ReusableStrategy):
     """With ``data="own"``, tensors are reduced and gathered within a site, and decisions are shared by all sites."""
-
-    federation: Federation
 
     @override
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:

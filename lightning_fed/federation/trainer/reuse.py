@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Any
+import copy
+from functools import partial
+from typing import Any, SupportsIndex
 
 from typing_extensions import override
 
 from lightning_fed._lightning import Accelerator, CheckpointIO, DDPStrategy, LightningModule
+from lightning_fed.federation.federation import Federation
 
 
 class ReusableStrategy(DDPStrategy):
-    """Hides a Trainer's accelerator and CheckpointIO from the next, which would take them for conflicting arguments."""
+    """Hides a Trainer's accelerator and CheckpointIO from the next, which would take them for conflicting arguments.
 
+    Such libraries also pickle those arguments. A strategy that has been used is pickled as a new one with the same
+    settings; its state is in checkpoints.
+    """
+
+    federation: Federation
+    _arguments: dict[str, Any]  # of the constructor
     _connected_accelerator: Accelerator | None = None
     _connected_io: CheckpointIO | None = None
     _first_flags: dict[str, Any] | None = None
@@ -24,6 +33,16 @@ class ReusableStrategy(DDPStrategy):
     @accelerator.setter
     def accelerator(self, accelerator: Accelerator) -> None:
         self._accelerator = accelerator
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        if not self.federation.is_set_up:
+            return super().__reduce_ex__(protocol)  # as for ranks that are spawned
+        return partial(type(self), **self._arguments), ()
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> ReusableStrategy:
+        made = memo[id(self)] = type(self).__new__(type(self))
+        vars(made).update(copy.deepcopy(vars(self), memo))
+        return made
 
     @override
     def connect(self, model: LightningModule) -> None:
