@@ -29,13 +29,19 @@ from lightning_fed._lightning import (
 from lightning_fed.checks import check_choice, check_counts, check_counts_or, check_flags, check_known, given
 from lightning_fed.company import Member, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
-from lightning_fed.federation.checkpoints.settings import constructor_settings, overridden_defaults, plain, running_constructors
+from lightning_fed.federation.checkpoints.settings import (
+    constructor_settings,
+    overridden_defaults,
+    plain,
+    running_constructors,
+)
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.state import DeclaredState, declared
 from lightning_fed.federation.federation import Federation, Policy
 from lightning_fed.federation.plan.participation import FullParticipation, Participation
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
+from lightning_fed.federation.rounds.catching_up import offer_state
 from lightning_fed.federation.rounds.ends import hold_rows
 from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.rounds.written import take_over_loaded
@@ -303,6 +309,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             self._agree_on_model(self.lightning_module, fitting)
         self._setup_clients(trainer, fitting)
         if fitting:
+            offer_state(self.federation, self.round)  # before the other ranks learn that this one has started
             self.setup_optimizers(trainer)
             self._include_new_parameters(self.lightning_module)
             compare_optimizers(self.federation, self.optimizers, self._needs_equal_optimizers)

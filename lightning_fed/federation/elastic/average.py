@@ -145,7 +145,8 @@ class ElasticServer:
 
         def missing() -> set[int]:
             with self.events.changed:
-                return set(self._others) - self.mail.messages[("part", step)].keys() - self.mail.suspects
+                absent = self.mail.suspects | self.mail.beyond("part", step)
+                return set(self._others) - self.mail.messages[("part", step)].keys() - absent
 
         while not self.events.wait_for(lambda: not missing() or self.held(step) is not None, self.mail.look_interval):
             self.mail.look_after(missing())

@@ -94,6 +94,11 @@ class Peers:
         return self.network.incarnation > 1
 
     @property
+    def are_training(self) -> bool:
+        """Whether some ranks have passed the start."""
+        return self._refusal.get() == ""
+
+    @property
     def is_stopped(self) -> bool:
         """Whether the leader has ended the fit, early or while this rank lagged behind."""
         return self._was_stopped or self.survivors.is_over

@@ -38,9 +38,13 @@ class SharedState:
         self._offered = round, torch.frombuffer(bytearray(encode(state)), dtype=torch.uint8)
         self._rounds[self.network.rank].set(round)
 
+    def rounds_of_others(self) -> dict[int, int]:
+        """The round whose state each other rank offers; 0 if it has not started."""
+        return {rank: offered.get() or 0 for rank, offered in enumerate(self._rounds) if rank != self.network.rank}
+
     def fetch(self, after: int) -> tuple[int, dict[str, Any]] | None:
         """The newest round that a running rank offers, and its state; None if that is not later than ``after``."""
-        rounds = {rank: offered.get() or 0 for rank, offered in enumerate(self._rounds) if rank != self.network.rank}
+        rounds = self.rounds_of_others()
         for rank in sorted((rank for rank in rounds if rounds[rank] > after), key=lambda rank: -rounds[rank]):
             if received := self._ask(rank):
                 return received[0], decode(received[1].numpy().tobytes())

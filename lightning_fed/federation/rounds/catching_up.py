@@ -28,11 +28,26 @@ def takes_part(federation: Federation, round: int) -> bool:
 
 
 def catch_up_at_start(federation: Federation) -> None:
-    """If other ranks are in a later round, take their shared state and skip the rounds until then."""
+    """If other ranks are in a later round, take their shared state and skip the rounds until then.
+
+    Raises:
+        ValueError: if the others have gone on without this rank from an earlier round, so that their states differ.
+    """
     ranks, peers = federation.ranks, federation.peers
     if not ranks.is_elastic or federation.has_met_peers or not shares_state(federation):
         return
-    if fetched := ranks.site.of_first(lambda: peers and peers.state.fetch(after=federation.round)):
+
+    def fetch() -> tuple[int, dict[str, Any]] | None:
+        assert peers is not None
+        newest = max(peers.state.rounds_of_others().values(), default=federation.round)
+        if federation.algorithm.accumulates_state and peers.are_training and newest < federation.round:
+            raise ValueError(
+                f"{ranks.name(ranks.global_rank)} would resume in round {federation.round}, but the others have "
+                f"restarted without it and are in round {newest}. Start it without ckpt_path, or restart all."
+            )
+        return peers.state.fetch(after=federation.round)
+
+    if fetched := ranks.site.of_first(fetch):
         adopt(federation, *fetched)
         federation.consensus_is_stale = True
         refresh_consensus(federation)
