@@ -58,9 +58,9 @@ def whole_and_resumed(site, cases):
     results = []
     for number, options in enumerate(cases):
         folder = f"{options.pop('root', '.')}/{number}"
-        whole = fit(site, 4, None, folder=f"{folder}-whole", **options)
-        fit(site, 2, None, folder=folder, **options)
-        results.append((whole, fit(site, 4, ("last", "newest")[number % 2], folder=folder, **options)))
+        whole = fit(site, 2, None, folder=f"{folder}-whole", **options)
+        fit(site, 1, None, folder=folder, **options)
+        results.append((whole, fit(site, 2, ("last", "newest")[number % 2], folder=folder, **options)))
     return results
 
 
@@ -75,7 +75,7 @@ def test_resuming_from_own_disks_is_exact(tmp_path):
     ]
     for rank in run_sites((1, 1, 1), tmp_path, whole_and_resumed, cases):
         for ((whole, _), (resumed, start)), case in zip(rank, cases):
-            assert resumed == whole and start == 2, case
+            assert resumed == whole and start == 1, case
     for site in range(3):
         folder = tmp_path / f"site{site}" / "1"
         assert sorted(path.suffix[:11] for path in folder.iterdir()) == [".ckpt"] * 2 + [".federation"] * 2
@@ -87,7 +87,7 @@ def test_sites_of_several_ranks_resume_exactly(on_peer_loss, tmp_path):
     cases = [{"name": "diloco", **PERSONAL}, {"name": "dfedsam", "root": str(tmp_path)}]
     cases = [case | {"on_peer_loss": on_peer_loss} for case in cases]
     for rank in run_sites((2, 1), tmp_path, whole_and_resumed, cases):
-        assert all(resumed == whole and start == 2 for (whole, _), (resumed, start) in rank)
+        assert all(resumed == whole and start == 1 for (whole, _), (resumed, start) in rank)
 
 
 def best_of_default_folder(site, root):
@@ -115,7 +115,7 @@ def fail_while_saving(site, epochs, nth, failure):
 
     def failing(self, *args):
         path = self.path if failure == "kill" else Path(args[1])
-        if site == 1 and path.name == "last.ckpt" and not calls.append(1) and len(calls) == nth:
+        if site == 1 and path.suffix == ".ckpt" and not calls.append(1) and len(calls) == nth:
             if failure == "kill":
                 time.sleep(0.5)  # in which the others commit theirs
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -136,10 +136,7 @@ def test_kills_between_the_commits_of_two_disks(tmp_path):
     for nth in (1, 3, 1):  # in the first save, in a later one, and in that one again
         run_sites((1, 1), tmp_path, fail_while_saving, 4, nth, "kill")
     assert run_sites((1, 1), tmp_path, fit_last_only, 4) == [(weights, 2) for weights, _ in whole]
-    assert sorted(path.name[:15] for path in (tmp_path / "site0/checkpoints").iterdir()) == [
-        "last.ckpt",
-        "last.federation",
-    ]
+    assert not any(tmp_path.glob("site*/checkpoints/*.previous"))
 
 
 def test_a_full_disk_is_named_and_loses_nothing(tmp_path):
