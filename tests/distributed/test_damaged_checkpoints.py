@@ -137,7 +137,7 @@ def fit_without_room(directory: Path, world_size: int, rank: int) -> str:
 @pytest.mark.parametrize(("world_size", "rank"), [(1, 0), (2, 0), (2, 1)])
 def test_a_full_disk_ends_all_ranks_and_spoils_nothing(world_size: int, rank: int, tmp_path: Path) -> None:
     for words in run_ranks(world_size, fit_without_room, tmp_path, world_size, rank):
-        assert "could not be written" in words and f"{{{rank}: " in words and "Free disk space" in words
+        assert "could not be written" in words and f"rank {rank}: " in words and "Free disk space" in words
     assert newest_complete_checkpoint(tmp_path) == tmp_path / "last.ckpt"
     files, directories = [*tmp_path.glob("*.ckpt")], [*tmp_path.glob("*.federation-*")]
     assert len(files) == len(directories) and not any(map(damage, files))

@@ -45,7 +45,7 @@ from lightning_fed.federation.trainer.collectives import FederationCollectives
 from lightning_fed.federation.trainer.ddp_arguments import check_components
 from lightning_fed.federation.trainer.elastic_launcher import ElasticScriptLauncher
 from lightning_fed.federation.trainer.parent_script import part_from_parent
-from lightning_fed.federation.trainer.ray_workers import join_ray
+from lightning_fed.federation.trainer.ray_workers import join_ray, worker_context
 from lightning_fed.federation.trainer.settings import check_backend, check_transport
 from lightning_fed.federation.trainer.site_groups import SITES_VARIABLE, SiteStart, devices_of_site
 
@@ -250,8 +250,9 @@ class FederationProcesses(FederationCollectives):
         ranks = self.federation.ranks = Ranks(self.global_rank, self.world_size, self.root_device)
         ranks.site_of = [*map(layout.host_of_rank, range(self.world_size))] if layout.site_ranks else ()
         self._agree()
-        first_of_site = ranks.site_of.index(ranks.site_of[self.global_rank]) if ranks.are_sites else 0
-        ranks.machine_of = ranks.gather_plain(max(self.global_rank - self.local_rank, first_of_site))
+        if worker_context() is None:  # Ray merges the folders of all workers into one checkpoint
+            first_of_site = ranks.site_of.index(ranks.site_of[self.global_rank]) if ranks.are_sites else 0
+            ranks.machine_of = ranks.gather_plain(max(self.global_rank - self.local_rank, first_of_site))
         return ranks
 
     def _meet_ranks(self, layout: Layout, known: Exchange | None) -> None:
