@@ -24,20 +24,24 @@ class ObjectStore:
 
     Attributes:
         count: those so far.
+        requests: the method and path of every request so far, including reads.
         refused: numbers of those that are refused, from 0.
         environment: variables that lead ``s3://runs/...`` here.
     """
 
     def __init__(self, server: Callable[..., Iterable[bytes]]) -> None:
         self.server, self.count = server, 0
+        self.requests: list[str] = []
         self.refused: Collection[int] = ()
         self.environment = {
             "AWS_ACCESS_KEY_ID": "anybody",
             "AWS_SECRET_ACCESS_KEY": "anything",
             "AWS_DEFAULT_REGION": "us-east-1",
+            "AWS_EC2_METADATA_DISABLED": "true",
         }
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+        self.requests.append(f"{environ['REQUEST_METHOD']} {environ['PATH_INFO']}")
         if environ["REQUEST_METHOD"] not in ("GET", "HEAD"):
             number, self.count = self.count, self.count + 1
             if number in self.refused:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import os
 import re
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from pathlib import Path, PosixPath
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, TypeVar
 
 import torch
 from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-untyped]
@@ -17,6 +19,8 @@ from lightning_fed.federation.checkpoints.plain_values import plain_values
 
 CHUNK_BYTES = 2**18  # hashed while they are in the processor's cache
 TEMPORARY = ".writing"
+
+Result = TypeVar("Result")
 
 
 class Digest(NamedTuple):
@@ -29,8 +33,8 @@ class Digest(NamedTuple):
 class DurableCheckpointIO(TorchCheckpointIO):
     """``torch.save`` under a temporary name, ``fsync``, then a rename: a crash leaves the old file or the new one.
 
-    Elsewhere than on a local disk a file is uploaded under a temporary name and moved. An object store puts it in its
-    place at once or not at all; what a move leaves that is cut short on other services, the manifest shows.
+    On S3 an upload is atomic by itself. On other remote file systems a file is uploaded under a temporary name and
+    moved; the manifest detects a move that was cut short.
     """
 
     def save_checkpoint(self, checkpoint: dict[str, Any], path: str | Path, storage_options: Any = None) -> None:
@@ -86,6 +90,11 @@ def path_of(place: str | Path) -> Path:
     return UrlPath(text) if "://" in text else Path(text)
 
 
+def is_on_s3(path: str | Path) -> bool:
+    """Whether uploads to this place are atomic, and its folders are only prefixes of names."""
+    return str(path).startswith(("s3://", "s3a://"))
+
+
 def followed(path: Path) -> Path:
     """Where a link points, such as ``last.ckpt``, beside which the clients' directory is."""
     return path.resolve() if path.is_symlink() else path
@@ -106,6 +115,8 @@ def read_mapped(path: Path, *, weights_only: bool = True) -> dict[str, Any]:
 class StagedFile:
     """A file that is written under a temporary name beside its own, and does not appear yet.
 
+    For S3 it is kept in memory instead, as Lightning does, and committed by one upload.
+
     Args:
         content: for ``torch.save``, or bytes that are taken as they are.
         path: where it is going to appear.
@@ -122,6 +133,10 @@ class StagedFile:
         self.temporary = self.path.with_name(self.path.name + TEMPORARY)
         self.filesystem = get_filesystem(path)
         self.is_local = isinstance(self.filesystem, LocalFileSystem)
+        self.buffer = io.BytesIO() if is_on_s3(path) else None
+        if self.buffer is not None:
+            self.digest = write(content, self.buffer)
+            return
         self.filesystem.makedirs(str(self.path.parent), exist_ok=True)
         try:
             with self.filesystem.open(str(self.temporary), "wb") as file:
@@ -144,14 +159,16 @@ class StagedFile:
                 os.close(directory)
         else:
             try:
-                self._move()
-            except Exception:  # of an object store a move is a copy and a deletion, and the copy may be there
+                self._publish()
+            except Exception:  # the file may be there: only the reply was lost, or a move failed after its copy
                 if digest_of(self.path) != self.digest:
                     raise
 
-    def _move(self) -> None:
+    def _publish(self) -> None:
         source, target = str(self.temporary), str(self.path)
-        if {*"*?["} & {*source}:  # which `mv` would take for a pattern
+        if (buffer := self.buffer) is not None:
+            with_bucket(self.path, lambda: self.filesystem.pipe_file(target, buffer.getvalue()))
+        elif {*"*?["} & {*source}:  # which `mv` would take for a pattern
             self.filesystem.copy([source], [target])
             self.filesystem.rm_file(source)
         else:
@@ -159,8 +176,32 @@ class StagedFile:
 
     def discard(self) -> None:
         """Drop it, if the disk lets us."""
-        with suppress(Exception):
-            self.filesystem.rm_file(str(self.temporary))
+        if self.buffer is None:
+            with suppress(Exception):
+                self.filesystem.rm_file(str(self.temporary))
+
+
+def write_new(content: Any, path: Path) -> Digest:
+    """Write a file that replaces none, and that nobody reads until a manifest lists it; on S3 as a stream."""
+    if not is_on_s3(path):
+        staged = StagedFile(content, path)
+        staged.commit()
+        return staged.digest
+
+    def upload() -> Digest:
+        with get_filesystem(path).open(str(path), "wb") as file:
+            return write(content, file)
+
+    return with_bucket(path, upload)
+
+
+def with_bucket(path: Path, upload: Callable[[], Result]) -> Result:
+    """Upload, and create the bucket if it turns out to be missing; checking first would cost a request per file."""
+    try:
+        return upload()
+    except FileNotFoundError:
+        get_filesystem(path).makedirs(str(path.parent), exist_ok=True)
+        return upload()
 
 
 def delete(place: Path) -> None:
@@ -169,7 +210,7 @@ def delete(place: Path) -> None:
     if isinstance(filesystem, LocalFileSystem):
         filesystem.rm(str(place), recursive=True)
         return
-    is_directory = filesystem.isdir(str(place))
+    is_directory = not is_on_s3(place) and filesystem.isdir(str(place))
     for file in filesystem.find(str(place)):
         filesystem.rm_file(file)
     if is_directory:
@@ -253,20 +294,28 @@ _known: dict[str, tuple[str, Digest | None]] = {}
 _written: dict[str, str] = {}
 
 
+def stamp_of(path: Path) -> str:
+    """Changes when a file does. On S3 it is the ETag, the same in a cached listing as in the object's own metadata."""
+    filesystem = get_filesystem(path)
+    if is_on_s3(path) and (info := filesystem.info(str(path))).get("ETag"):
+        return f"{info['size']} {info['ETag']}"
+    return str(filesystem.ukey(str(path)))
+
+
 def remember(path: Path, digest: Digest) -> None:
     """Tell :func:`known_digest` what was just written."""
-    _written[str(path)] = get_filesystem(path).ukey(str(path))
+    _written[str(path)] = stamp_of(path)
     _known[str(path)] = _written[str(path)], digest
 
 
 def was_written_here(path: Path) -> bool:
     """Whether this process wrote the file, and its size and time have not changed since."""
-    return bool(_written.get(str(path)) == get_filesystem(path).ukey(str(path)))
+    return _written.get(str(path)) == stamp_of(path)
 
 
 def known_digest(path: Path) -> Digest | None:
     """As :func:`digest_of`, but a file that has kept its size and time is not read again."""
-    now = get_filesystem(path).ukey(str(path))
+    now = stamp_of(path)
     if str(path) not in _known or _known[str(path)][0] != now:
         _known[str(path)] = now, digest_of(path)
     return _known[str(path)][1]

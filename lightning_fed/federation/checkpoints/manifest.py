@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from lightning_fed._lightning import get_filesystem, rank_zero_warn
 from lightning_fed.compat.storage import NewerFormatError, migrations_for, versioned
@@ -21,6 +21,7 @@ from lightning_fed.federation.checkpoints.durable_files import (
     TEMPORARY,
     Digest,
     StagedFile,
+    UrlPath,
     delete,
     digest_of,
     known_digest,
@@ -164,21 +165,45 @@ def difference(path: Path, digest: Digest) -> list[str]:
 
 def entries(folder: Path) -> list[Path]:
     """What a folder holds."""
+    if isinstance(folder, UrlPath):
+        return [*remote_listing(folder)]
     filesystem = get_filesystem(folder)
-    filesystem.invalidate_cache(str(folder))  # of what other processes have changed
     if not filesystem.isdir(str(folder)):
         return []
     return [folder / Path(name).name for name in sorted(filesystem.ls(str(folder), detail=False))]
 
 
+def remote_listing(folder: Path) -> dict[Path, str]:
+    """The entries of a remote folder and their types, from one request; a failed request is not an empty folder."""
+    filesystem = get_filesystem(folder)
+    filesystem.invalidate_cache(str(folder))  # of what other processes have changed
+    try:
+        found = filesystem.ls(str(folder), detail=True)
+    except (FileNotFoundError, NotADirectoryError):
+        return {}
+    own_name = filesystem._strip_protocol(str(folder)).strip("/")  # a store may list a marker for the folder itself
+    kinds = {folder / Path(each["name"]).name: each["type"] for each in found if each["name"].strip("/") != own_name}
+    return dict(sorted(kinds.items()))
+
+
+def entries_of_type(folder: Path, kind: Literal["file", "directory"]) -> list[Path]:
+    """The files or the directories of a folder, including links to them."""
+    filesystem = get_filesystem(folder)
+    has_type = filesystem.isfile if kind == "file" else filesystem.isdir
+    if not isinstance(folder, UrlPath):
+        return [path for path in entries(folder) if has_type(str(path))]
+    listed = remote_listing(folder).items()
+    return [path for path, found in listed if found == kind or (found == "link" and has_type(str(path)))]
+
+
 def files_in(folder: Path) -> list[Path]:
-    """The files among them, and links to files."""
-    return [path for path in entries(folder) if get_filesystem(path).isfile(str(path))]
+    """The files of a folder, and links to files."""
+    return entries_of_type(folder, "file")
 
 
 def directories_in(folder: Path) -> list[Path]:
-    """The directories among them, and links to directories."""
-    return [path for path in entries(folder) if get_filesystem(path).isdir(str(path))]
+    """The directories of a folder, and links to directories."""
+    return entries_of_type(folder, "directory")
 
 
 def directories_for(path: Path) -> list[Path]:

@@ -6,8 +6,8 @@ import uuid
 from pathlib import Path
 
 from lightning_fed._lightning import get_filesystem, rank_zero_warn
-from lightning_fed.federation.checkpoints.durable_files import move, was_written_here
-from lightning_fed.federation.checkpoints.manifest import Manifest, damage, directories_for, files_of, peek
+from lightning_fed.federation.checkpoints.durable_files import UrlPath, move, was_written_here
+from lightning_fed.federation.checkpoints.manifest import Manifest, damage, directories_for, files_in, files_of, peek
 
 
 def protect(path: Path) -> None:
@@ -18,8 +18,9 @@ def protect(path: Path) -> None:
     Raises:
         NewerFormatError: if a later release wrote it.
     """
-    filesystem = get_filesystem(path)
-    if not filesystem.isfile(str(path)) or path.is_symlink() or was_written_here(path):
+    # A remote `isfile` may answer from an old listing, and takes a failed request for a missing file.
+    is_there = path in files_in(path.parent) if isinstance(path, UrlPath) else get_filesystem(path).isfile(str(path))
+    if not is_there or path.is_symlink() or was_written_here(path):
         return
     peek(path)
     if not (wrong := damage(path)):

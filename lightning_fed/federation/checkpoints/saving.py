@@ -32,9 +32,11 @@ from lightning_fed.federation.checkpoints.durable_files import (
     Digest,
     DurableCheckpointIO,
     StagedFile,
+    UrlPath,
     delete,
     duplicate,
     remember,
+    write_new,
 )
 from lightning_fed.federation.checkpoints.manifest import (
     DIRECTORY,
@@ -100,13 +102,12 @@ def write_checkpoint(
     checkpoint[KEY]["directory"] = directory.name
     together = partial(failing_together, federation.ranks, path, disk, directory)
     digests: dict[str, Digest] = {}
+    is_marked = disk.count > 1 or not isinstance(path, UrlPath)  # remote folders are never tidied
     with together():
-        if disk.is_writer:
+        if disk.is_writer and is_marked:
             begin_change(directory, replaced)
         for name, content in contents_of(federation, running, checkpoint.get("state_dict", {}), disk).items():
-            file = StagedFile(content, directory / name)
-            file.commit()
-            digests[name] = file.digest
+            digests[name] = write_new(content, directory / name)
     of_disk = [found for writer, found in ranks.gather_plain((disk.writer, digests)) if writer == disk.writer]
     files = {name: digest for of_rank in of_disk for name, digest in of_rank.items()}
     progress = federation.round, federation.joint_index
@@ -132,7 +133,8 @@ def write_checkpoint(
                 if other.name.startswith(f"{path.name}.") and other.suffix == PREVIOUS:
                     delete(other)
             remove_unused(replaced)
-            delete(directory / UNFINISHED)
+            if is_marked:
+                delete(directory / UNFINISHED)
 
 
 def prepare_target(ranks: Ranks, path: Path, disk: Disk) -> None:
@@ -200,7 +202,7 @@ def remove_checkpoint(path: Path, io: CheckpointIO) -> None:
     with going_on(f"the checkpoint {str(path)!r}"):
         protect(path)
         directories = directories_for(path)
-        if isinstance(io, DurableCheckpointIO):
+        if isinstance(io, DurableCheckpointIO) and not isinstance(path, UrlPath):
             for directory in directories:
                 begin_change(directory)
         io.remove_checkpoint(str(path))
