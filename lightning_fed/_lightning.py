@@ -83,6 +83,7 @@ if TYPE_CHECKING or PACKAGE == UNIFIED:
         Strategy,
         StrategyRegistry,
     )
+    from lightning.pytorch.strategies.launchers.launcher import _Launcher
     from lightning.pytorch.strategies.launchers.subprocess_script import _SubprocessScriptLauncher
     from lightning.pytorch.strategies.strategy import _ForwardRedirection
     from lightning.pytorch.trainer.connectors.logger_connector.logger_connector import _LoggerConnector
@@ -175,6 +176,7 @@ else:
         Strategy,
         StrategyRegistry,
     )
+    from pytorch_lightning.strategies.launchers.launcher import _Launcher
     from pytorch_lightning.strategies.launchers.subprocess_script import _SubprocessScriptLauncher
     from pytorch_lightning.strategies.strategy import _ForwardRedirection
     from pytorch_lightning.trainer.connectors.logger_connector.logger_connector import _LoggerConnector
@@ -209,7 +211,9 @@ PRIVATE_ATTRIBUTES = {
     "callbacks.LearningRateFinder": (
         "_attr_name _early_exit _early_stop_threshold _max_lr _min_lr _mode _num_training_steps _update_attr"
     ),
-    "callbacks.ModelCheckpoint": "_should_skip_saving_checkpoint",
+    "callbacks.ModelCheckpoint": (
+        "_should_skip_saving_checkpoint _find_last_checkpoints _ModelCheckpoint__resolve_ckpt_dir"
+    ),
     "callbacks.ThroughputMonitor": "_update",
     "cli.LightningCLI": "_parse_ckpt_path _parser _run_subcommand _set_seed",
     "loggers.CSVLogger": "_experiment _version",
@@ -228,6 +232,9 @@ PRIVATE_ATTRIBUTES = {
     ),
     "strategies.launchers._SubprocessScriptLauncher": "_call_children_scripts _check_can_spawn_children",
     "trainer.connectors.accelerator_connector._AcceleratorConnector": "_devices_flag _precision_flag",
+    "trainer.connectors.checkpoint_connector._CheckpointConnector": (
+        "_parse_ckpt_path _CheckpointConnector__max_ckpt_version_in_folder"
+    ),
     "trainer.connectors.logger_connector._LoggerConnector": "_callback_metrics",
     "trainer.connectors.logger_connector.result._ResultCollection": "_get_cache",
     "trainer.connectors.signal_connector._SignalConnector": "_sigterm_notifier_fn _slurm_sigusr_handler_fn",

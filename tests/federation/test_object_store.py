@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
-from marks import each_value, ignore_checkpoint_notices
+from marks import ignore_checkpoint_notices
 from object_store import BUCKET, ObjectStore, object_store
 from ranks import run_ranks
 
@@ -73,9 +73,9 @@ def resumes(folder: str, whole: np.ndarray) -> None:
         np.testing.assert_array_equal(fit(folder, newest), whole)
 
 
-# Of the 65 that a run asks for: uploads, copies and deletions.
+# Each of the 19 uploads and deletions of a run.
 @pytest.mark.filterwarnings("ignore:.*could not be deleted")
-@each_value(number=range(0, 65, 5), for_good=[False, True])
+@pytest.mark.parametrize(("number", "for_good"), [(n, False) for n in range(19)] + [(n, True) for n in range(0, 19, 3)])
 def test_whatever_is_refused_the_run_goes_on_from_what_is_complete(
     number: int, for_good: bool, store: ObjectStore, whole: np.ndarray
 ) -> None:
@@ -124,13 +124,81 @@ def fit_there(folder: str, environment: dict[str, str], resume: Any = None) -> A
 
 def test_ranks_hear_of_each_others_failures(store: ObjectStore, tmp_path: Path) -> None:
     folder, whole = f"s3://{BUCKET}/ranks", run_ranks(2, fit_there, str(tmp_path), {})[0]
-    store.refused = range(30, 10**9)
+    store.refused = range(12, 10**9)
     for words in run_ranks(2, fit_there, folder, store.environment):
         assert "could not be written" in words
     store.refused = ()
     newest = newest_complete_checkpoint(folder)
     for rows in run_ranks(2, fit_there, folder, store.environment, newest and str(newest)):
         np.testing.assert_array_equal(rows, whole)
+
+
+class Start(pl.Callback):
+    """Notes the round in which training starts."""
+
+    def on_train_start(self, trainer: pl.Trainer, module: pl.LightningModule) -> None:
+        self.round = trainer.strategy.round
+
+
+class OneEpoch(pl.Callback):
+    def on_train_epoch_end(self, trainer: pl.Trainer, module: pl.LightningModule) -> None:
+        trainer.should_stop = True
+
+
+@pytest.mark.filterwarnings("ignore:.*no last checkpoint available")
+@pytest.mark.parametrize("folder", [f"s3://{BUCKET}/last", "s3://new-bucket/last", "memory://resumes/last"])
+def test_last_resumes(folder: str, store: ObjectStore, whole: np.ndarray) -> None:
+    fit(folder, "last", callback=OneEpoch())
+    np.testing.assert_array_equal(fit(folder, "last", callback=(start := Start())), whole)
+    assert start.round == 1
+
+
+def test_last_resumes_below_a_remote_root_and_leaves_no_patch() -> None:
+    for epochs, resume in ((1, None), (2, "last")):
+        saving, start = ModelCheckpoint(save_last=True), Start()
+        settings = {"default_root_dir": "memory://resumes/root", "enable_checkpointing": True}
+        trainer = silent_trainer(
+            GossipStrategy(num_clients=4), max_epochs=epochs, callbacks=[saving, start], **settings
+        )
+        before = {*vars(trainer._checkpoint_connector)}
+        trainer.fit(FastClassifier(), *loaders(clients(4)), ckpt_path=resume)
+        assert start.round == epochs - 1
+        assert {*vars(trainer._checkpoint_connector)} == before and "_find_last_checkpoints" not in vars(saving)
+
+
+@pytest.mark.filterwarnings("ignore:Skipping the checkpoint", "ignore:.*Resuming from")
+def test_a_damaged_last_is_neither_overwritten_nor_a_fresh_start(store: ObjectStore, whole: np.ndarray) -> None:
+    folder, s3 = f"s3://{BUCKET}/damaged", fsspec.filesystem("s3", skip_instance_cache=True)  # another client
+    fit(folder, callback=OneEpoch())
+    s3.pipe_file(f"{folder}/last.ckpt", b"damaged")
+    with pytest.warns(UserWarning, match="was moved to"):
+        np.testing.assert_array_equal(
+            fit(folder, "last", callback=(start := Start()), enable_version_counter=False), whole
+        )
+    assert start.round == 1
+    assert [*s3.cat(f"{folder}/damaged-*/last.ckpt").values()] == [b"damaged"]
+    s3.rm(s3.glob(f"{folder}/*.federation-*/algorithm.pt"))
+    with pytest.raises(ValueError, match="the folder has no complete checkpoint"):
+        fit(folder, "last")
+
+
+def fit_with_ddp(folder: str, environment: dict[str, str]) -> None:
+    os.environ.update(environment)
+    saving = ModelCheckpoint(folder, "{epoch}", save_top_k=-1, save_last=True)
+    trainer = silent_trainer("ddp", 2, max_epochs=EPOCHS, enable_checkpointing=True, callbacks=[saving])
+    trainer.fit(FastClassifier(momentum=0.9), *loaders(clients(4), batch_size=8))
+
+
+def test_number_of_requests(store: ObjectStore) -> None:
+    """The figures in docs/guides/checkpointing.md."""
+    counts = {}
+    for name, function in (("federated", fit_there), ("ddp", fit_with_ddp)):
+        store.requests.clear()
+        run_ranks(2, function, f"s3://{BUCKET}/count-{name}", store.environment)
+        counts[name] = len(store.requests)
+        assert "last.ckpt" in names(f"s3://{BUCKET}/count-{name}")
+    print(f"requests: {counts}")
+    assert counts["federated"] <= counts["ddp"] + 35
 
 
 def test_pictures_go_to_a_local_folder() -> None:

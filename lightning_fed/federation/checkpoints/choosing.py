@@ -79,7 +79,9 @@ class Part(NamedTuple):
     manifest: Manifest
 
 
-def agree_on_checkpoint(ranks: Ranks, io: CheckpointIO, wanted: Path | None, folders: Iterable[Path]) -> Path | None:
+def agree_on_checkpoint(
+    ranks: Ranks, io: CheckpointIO, wanted: Path | None, folders: Iterable[Path], *, prefix: str = ""
+) -> Path | None:
     """The checkpoint from which all ranks resume; a collective call.
 
     A kill can leave some disks one checkpoint ahead, so ranks that each ask for their newest one get the newest that
@@ -90,6 +92,7 @@ def agree_on_checkpoint(ranks: Ranks, io: CheckpointIO, wanted: Path | None, fol
         io: of the Trainer.
         wanted: this rank's ``ckpt_path``.
         folders: those in which this rank saves.
+        prefix: only checkpoints that were saved under a name with this prefix are considered.
 
     Raises:
         ValueError: naming the ranks that lack the checkpoint of the others.
@@ -99,7 +102,8 @@ def agree_on_checkpoint(ranks: Ranks, io: CheckpointIO, wanted: Path | None, fol
     machines, parts = sorted({*ranks.machine_of}), {}
     is_durable, is_there, asked = isinstance(io, DurableCheckpointIO), wanted is not None, None
     if ranks.global_rank in machines and len(machines) > 1 and is_durable:
-        parts = parts_in([*folders], wanted)
+        found = parts_in([*folders], wanted)
+        parts = {token: part for token, part in found.items() if part.directory.name.startswith(prefix)}
         is_there = wanted is not None and get_filesystem(wanted).isfile(str(wanted))
         digest = known_digest(followed(wanted)) if wanted and is_there and parts else None
         asked = next((token for token, part in parts.items() if part.manifest.ordinary == digest), None)

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from lightning_fed._lightning import ModelCheckpoint, Trainer, get_filesystem
-from lightning_fed.federation.checkpoints.choosing import agree_on_checkpoint
 from lightning_fed.federation.checkpoints.disks import find_disk, folder_of_site
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.manifest import newest_complete_checkpoint
+from lightning_fed.federation.checkpoints.requeue import agree_with_requeues, next_path
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.trainer.agreement import refuse
 from lightning_fed.federation.trainer.fit import Fit
@@ -27,6 +27,7 @@ def adapt_checkpointing(federation: Federation, trainer: Trainer) -> ExitStack:
         vars(owner)[name] = partial(replacement, federation, trainer, getattr(owner, name))
         undo.callback(vars(owner).pop, name, None)
 
+    patch(trainer._checkpoint_connector, "hpc_save_path", requeue_path)
     if ranks.world_size > 1:
         patch(trainer._checkpoint_connector, "resume_start", resume_together)
     for callback in saving_callbacks(trainer):
@@ -35,6 +36,11 @@ def adapt_checkpointing(federation: Federation, trainer: Trainer) -> ExitStack:
         if ranks.are_sites or len({*ranks.machine_of}) > 1:
             patch(callback, "file_exists", exists_anywhere)
     return undo
+
+
+def requeue_path(federation: Federation, trainer: Trainer, _: Any, folderpath: str | Path) -> str:
+    """Where a job saves before SLURM requeues it; the same name on all disks."""
+    return str(next_path(federation.ranks.lockstep, folderpath))
 
 
 def set_up_at_site(federation: Federation, _: Trainer, setup: Any, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
@@ -74,7 +80,7 @@ def resume_together(
     wanted = chosen = path_of(checkpoint_path) if checkpoint_path else None
     if not ranks.is_elastic:
         folders = [path_of(each.dirpath) for each in saving_callbacks(trainer) if each.dirpath]
-        chosen = agree_on_checkpoint(ranks, trainer.strategy.checkpoint_io, wanted, folders)
+        chosen = agree_with_requeues(ranks, trainer.strategy.checkpoint_io, wanted, folders)
     elif ranks.are_sites and wanted is not None and trainer.state.fn == "fit":
         folder = folder_of_site(wanted.parent, federation.exchange.host, claims=False)
         chosen = wanted if folder == wanted.parent else newest_complete_checkpoint(folder)

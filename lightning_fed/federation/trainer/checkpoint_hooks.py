@@ -23,6 +23,7 @@ from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
 from lightning_fed.federation.clients.rows import trainable_parameters
 from lightning_fed.federation.plan.local_work import LocalWork
+from lightning_fed.federation.trainer.checkpoint_lookup import with_lookup
 from lightning_fed.federation.trainer.facts import FederationFacts
 from lightning_fed.federation.trainer.initial_model import common_tensors
 from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
@@ -56,6 +57,11 @@ class CheckpointHooks(FederationFacts):
         parameters = sum(parameter.numel() for parameter in in_rows.values() if id(parameter) not in probes)
         identity = {"algorithm": type(self).__name__, "num_clients": self.num_clients, "parameters": parameters}
         return {**identity, **self._settings}
+
+    @override
+    def _configure_launcher(self) -> None:
+        super()._configure_launcher()
+        self._launcher = with_lookup(self._launcher)
 
     @override
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
