@@ -92,7 +92,7 @@ class ImageFolderDataModule(ClientDataModule):
         check_paths(root=root)
         check_counts(image_size=image_size)
         check_flags(mirror=mirror)
-        if classes is not None and (isinstance(classes, str) or len({*map(str, classes)}) != len(classes)):
+        if classes is not None and (np.ndim(classes) != 1 or len({*map(str, classes)}) != len(classes)):
             raise ValueError(f"classes={classes!r} must be a list of different folder names.")
         self.root, self.image_size, self.mirror = Path(root), image_size, mirror
         self.classes = None if classes is None else [*map(str, classes)]
