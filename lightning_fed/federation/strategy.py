@@ -47,7 +47,13 @@ from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.rounds.written import take_over_loaded
 from lightning_fed.federation.steps.joint_step import JointStep
 from lightning_fed.federation.steps.rules import LocalRule
-from lightning_fed.federation.trainer.agreement import SAME_MODEL, compare_optimizers, model_facts, require_agreement
+from lightning_fed.federation.trainer.agreement import (
+    SAME_MODEL,
+    compare_optimizers,
+    compare_schedules,
+    model_facts,
+    require_agreement,
+)
 from lightning_fed.federation.trainer.companion import Companion
 from lightning_fed.federation.trainer.ddp_arguments import COMPONENTS, reject_wrapper_arguments
 from lightning_fed.federation.trainer.fit import Fit
@@ -313,6 +319,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             self.setup_optimizers(trainer)
             self._include_new_parameters(self.lightning_module)
             compare_optimizers(self.federation, self.optimizers, self._needs_equal_optimizers)
+            compare_schedules(self.federation, self.lr_scheduler_configs)
         self.setup_precision_plugin()
         if fitting and self._num_clients is None and self.num_clients == 1:
             rank_zero_warn(

@@ -54,10 +54,17 @@ def fit(site, difference, **options):
             dataset = with_classes(TensorDataset(torch.zeros(0, 4), torch.zeros(0)), ["cat", "dog"])
         case "no validation":
             validation_data = None
+        case "two validation loaders":
+            validation_data = [validation_data] * 2
         case "empty validation":
             validation_data = DataLoader(TensorDataset(torch.zeros(0, 4), torch.zeros(0)))
     trainer = trainer_of(kind(timeout=20.0, **options), num_sanity_val_steps=1, **settings)
-    error = error_of(trainer.fit, Net(**model), DataLoader(dataset, batch_size=batch_size), validation_data)
+    module = Net(**model)
+    if difference == "schedule":
+        optimizer = module.configure_optimizers()
+        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 5 if site == 1 else 9)
+        module.configure_optimizers = lambda: ([optimizer], [scheduler])
+    error = error_of(trainer.fit, module, DataLoader(dataset, batch_size=batch_size), validation_data)
     return error, trainer.global_step
 
 
@@ -81,6 +88,11 @@ SHARED = {
     "batch size": "batch_size=2",
 }
 COLLECTIVE = {"learning rate": r"optimizer lr=\[0\.2\]"}
+SITES = {
+    "empty validation": "empty evaluation loader",
+    "two validation loaders": "evaluation loaders=2",
+    "schedule": r"'T_max': 5.*estimated_stepping_batches",
+}
 OWN = {"no data": "(no training data|failed with ValueError)"}
 
 
@@ -88,7 +100,7 @@ OWN = {"no data": "(no training data|failed with ValueError)"}
     ("options", "expected"),
     [
         ({}, EVERYWHERE | SHARED | COLLECTIVE),
-        ({"data": "own"}, EVERYWHERE | OWN | COLLECTIVE | {"empty validation": "empty evaluation loader"}),
+        ({"data": "own"}, EVERYWHERE | OWN | COLLECTIVE | SITES),
         ({"on_peer_loss": "drop"}, EVERYWHERE | SHARED),
         ({"on_peer_loss": "drop", "data": "own"}, EVERYWHERE | OWN),
     ],

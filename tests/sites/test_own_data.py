@@ -133,6 +133,41 @@ def test_each_sites_value_and_the_weighted_mean(on_peer_loss, tmp_path):
     assert tested["test/loss"] == pytest.approx(whole if on_peer_loss == "raise" else expected["val/loss"][0], abs=1e-6)
 
 
+class Stacking(Net):
+    """Lightning's usual pattern for the end of an epoch, and a buffer made from the site's data."""
+
+    def __init__(self, site):
+        super().__init__()
+        self.site, self.outputs = site, []
+        self.register_buffer("class_weights", torch.tensor([1.0 + site]))
+
+    def training_step(self, batch, batch_idx):
+        self.outputs.append(torch.tensor(1.0 + self.site))
+        return super().training_step(batch, batch_idx)
+
+    def on_train_epoch_end(self):
+        self.log("mean", torch.stack(self.outputs).mean())
+        self.log("steps", float(len(self.outputs)), reduce_fx="sum")
+        self.outputs.clear()
+
+
+def sample_two(site):
+    trainer = trainer_of(FedAvgStrategy(data="own", cohort_size=2), epochs=1)
+    with warnings.catch_warnings(record=True) as heard:
+        warnings.simplefilter("always")
+        trainer.fit(Stacking(site), training_loader(site))
+    return metrics_of(trainer), trainer.strategy.federation.cohort_of(0).tolist(), [str(w.message) for w in heard]
+
+
+@pytest.mark.integration
+def test_epoch_end_hooks_of_sites_that_were_not_sampled(tmp_path):
+    for metrics, cohort, heard in run_sites((1, 1, 1), tmp_path, sample_two):
+        sizes = [SAMPLES[site] for site in cohort]
+        assert metrics["mean"] == pytest.approx(np.average(np.add(cohort, 1), weights=sizes))
+        assert metrics["steps"] == sum(sizes) / 4
+        assert any("['class_weights'] differ between sites" in warning for warning in heard)
+
+
 def evaluate_both(site, data):
     trainer = trainer_of(FedAvgStrategy(data=data, evaluate="both", on_peer_loss="drop"))
     module, mine = Net(), site if data == "own" else 0

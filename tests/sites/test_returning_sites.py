@@ -1,6 +1,8 @@
 """Fault-tolerant sites leave, return from their own disks, and start late."""
 
+import atexit
 import os
+import signal
 import time
 
 import pytest
@@ -138,6 +140,29 @@ def test_a_late_site_is_weighted_by_its_size(tmp_path):
         sites.await_key("at/2/1", timeout=120)
         sites.store.set("go/1", "")
         assert [*sites.results().values()] == pytest.approx([(SAMPLES[1] + 2 * SAMPLES[2]) / sum(SAMPLES)] * 3)
+
+
+def fit_and_exit(site):
+    """Exit handlers run, as in an interpreter of its own."""
+    atexit._clear()
+    try:
+        return fit(site, "diloco", 5, (1,), {"min_sites": 2, "start_timeout": 120.0})
+    except SystemExit:
+        return None
+    finally:
+        atexit._run_exitfuncs()
+
+
+def test_a_site_rejoins_after_sigterm(tmp_path):
+    with Sites((1, 1), tmp_path, fit_and_exit) as sites:
+        sites.await_key("at/1/1", timeout=120)
+        os.kill(sites.pid(1), signal.SIGTERM)
+        sites.store.set("go/1", "")
+        sites.await_ends(1, timeout=120)
+        sites.restart(1)
+        results = sites.results(timeout=120)
+    assert_one_model(results)
+    assert 4 in results[1]["trained"] and 0 not in results[1]["trained"]
 
 
 def need_all(site):

@@ -26,6 +26,8 @@ SECONDS_BETWEEN_BEATS = 0.5
 # Without a beat for so long no process of a program lives; generous, for machines that are busy.
 SECONDS_TO_LISTEN = 5.0
 
+_interrupted: set[int] = set()  # process ids, since a fork inherits it
+
 
 def store_address() -> tuple[str, int] | None:
     """Host and port of the store that outlives the ranks; None if whatever started this rank hosts none.
@@ -83,6 +85,11 @@ def connect_store(host: str, port: int, timeout: float) -> dist.TCPStore:
         return dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeout))
     except RuntimeError as error:
         raise ConnectionError(f"Cannot reach the federation's store at {host}:{port}: {error}") from error
+
+
+def expect_return() -> None:
+    """This process is ending early, as after SIGTERM, so the next process of its rank continues the same program."""
+    _interrupted.add(os.getpid())
 
 
 def next_fit_name(host: str, port: int, rank: int) -> str:
@@ -167,7 +174,7 @@ class Program:
         """At the end of the interpreter, but for one that an exception ends: another process may take its place."""
         self._over.set()
         self._pulse.join()
-        if not hasattr(sys, "last_value"):
+        if not hasattr(sys, "last_value") and os.getpid() not in _interrupted:
             try:
                 self._has_ended(self.name).set(True)
                 self._store.add(f"{self.name}/ended", 1)

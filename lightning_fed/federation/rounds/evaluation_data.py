@@ -63,17 +63,6 @@ def has_plain_order(loader: Any) -> bool:
     return type(loader.sampler) in (SequentialSampler, DistributedSampler)
 
 
-def require_site_data(loader: Any, federation: Federation) -> None:
-    """Raise a ValueError at all sites if one has nothing to evaluate, since it would not take part; collective."""
-    ranks = federation.ranks
-    empty = ranks.gather_plain(ranks.global_rank if length_of(loader) == 0 else None)
-    if (rank := next((rank for rank in empty if rank is not None), None)) is not None:
-        raise ValueError(
-            f"{ranks.name(rank)} has an empty evaluation loader. Give every site data to evaluate on, or pass no such "
-            "loader at any site."
-        )
-
-
 def divide_minibatches(loader: Any, federation: Federation) -> Any:
     """Let the ranks take turns on a loader that is the same on all of them; a collective call.
 

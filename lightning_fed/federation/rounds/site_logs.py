@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import warnings
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
@@ -12,7 +13,7 @@ from torch import Tensor
 from torchmetrics import MaxMetric, Metric, MinMetric, SumMetric
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed.federation.clients.logs import ClientLogs, LogEntry, Logs, merge_logs
+from lightning_fed.federation.clients.logs import REDUCTIONS, ClientLogs, LogEntry, Logs, merge_logs
 from lightning_fed.federation.exchange.ranks import Ranks
 
 REDUCTION_OF = {SumMetric: "sum", MaxMetric: "max", MinMetric: "min"}
@@ -32,6 +33,7 @@ class SiteLogs:
     def __init__(self, ranks: Ranks, module: LightningModule, stage: str) -> None:
         self.ranks, self.module, self.stage = ranks, module, stage
         self._samples = 1
+        self._absent: set[int] = set()
         self._computed: list[Metric] = []
         self._published: set[str] = set()
 
@@ -67,15 +69,18 @@ class SiteLogs:
         everyone = self._of_sites("steps", mine)
         return [*everyone.values(), beside(everyone)]
 
-    def combine_hooks(self) -> None:
+    def combine_hooks(self, contributes: bool = True) -> None:
         """Replace what callbacks and epoch-end hooks have logged by its mean over the sites; a collective call."""
         results: Any = self.module.trainer._results
         logged = {name: result for name, result in self._logged().items() if name not in self._published}
         mine: Logs = {}
         for name, result in sorted(logged.items()):
             value = results._get_cache(result, on_step=False)
-            if not name.startswith("fed/") and value.numel() == 1:
-                mine[name] = LogEntry("mean", result.meta.prog_bar, result.meta.logger, False)
+            if contributes and not name.startswith("fed/") and value.numel() == 1:
+                reduction = result.meta.reduce_fx.__name__ if result.is_tensor else REDUCTION_OF.get(type(result.value))
+                mine[name] = LogEntry(
+                    reduction if reduction in REDUCTIONS else "mean", result.meta.prog_bar, result.meta.logger, False
+                )
                 mine[name].add(value.reshape(()).double(), self._samples / self.ranks.site.world_size)
         everyone = self._of_sites("hooks", merge_logs(self.ranks.site.gather_logs(mine)))
         each = beside(everyone)
@@ -94,7 +99,19 @@ class SiteLogs:
     def _of_sites(self, source: str, logs: Logs) -> dict[int, Logs]:
         plain = {name: entry.to_plain() for name, entry in logs.items() if entry.value is not None}
         sites = self.ranks.gather_sites(f"{self.stage} {source}", plain)
+        self._note_absent({*self.ranks.site_of} - sites.keys())
         return {site: {name: LogEntry.from_plain(each) for name, each in sites[site].items()} for site in sites}
+
+    def _note_absent(self, absent: set[int]) -> None:
+        """Say that the means lack some sites, and drop their outdated values."""
+        trainer = self.module.trainer
+        if absent - self._absent and not trainer.sanity_checking:
+            warnings.warn(f"Sites {sorted(absent)} have not reported, so {self.stage} metrics lack them.", stacklevel=2)
+            self._absent = absent
+        self._absent &= absent
+        metrics = trainer._logger_connector._callback_metrics
+        for name in [name for name in metrics if name.endswith(tuple(f"/site_{site}" for site in absent))]:
+            del metrics[name]
 
 
 def beside(everyone: dict[int, Logs]) -> Logs:

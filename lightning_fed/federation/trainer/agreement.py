@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
@@ -13,7 +14,14 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_fed._lightning import EarlyStopping, ModelCheckpoint, Trainer, is_overridden, rank_zero_warn
+from lightning_fed._lightning import (
+    EarlyStopping,
+    LRSchedulerConfig,
+    ModelCheckpoint,
+    Trainer,
+    is_overridden,
+    rank_zero_warn,
+)
 from lightning_fed.federation.checkpoints.settings import plain
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
@@ -144,3 +152,26 @@ def compare_optimizers(federation: Federation, optimizers: Sequence[Optimizer], 
         if must_agree:
             refuse(federation, f"{difference} {SAME_PROGRAM}")
         rank_zero_warn(f"{difference} Each rank's clients train with its own value.")
+
+
+def compare_schedules(federation: Federation, configs: Sequence[LRSchedulerConfig]) -> None:
+    """Raise a ValueError if the sites' schedules differ in length, as when each is sized by its own loader.
+
+    With fault tolerance it warns, since a site may have started without the sizes of the others.
+    """
+    if not federation.ranks.are_sites:
+        return
+    facts = {f"scheduler {number}": lengths_of(config.scheduler) for number, config in enumerate(configs)}
+    if difference := find_difference(federation, "schedulers", facts):
+        why = f"{difference} All sites take equally many Trainer steps: use trainer.estimated_stepping_batches."
+        if not federation.ranks.is_elastic:
+            raise ValueError(why)
+        warnings.warn(why, stacklevel=2)
+
+
+def lengths_of(scheduler: Any) -> Facts:
+    """A scheduler's class and step counts, also those in its functions and in the schedulers that it chains."""
+    attributes = vars(scheduler)
+    counts = {name: value for name, value in attributes.items() if type(value) is int and not name.startswith("_")}
+    inner = [*map(lengths_of, attributes.get("_schedulers", ())), *plain(attributes.get("lr_lambdas", []))]
+    return {"class": type(scheduler).__name__, **counts, **({"parts": inner} if inner else {})}

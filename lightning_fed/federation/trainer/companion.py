@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import warnings
 from collections import OrderedDict
-from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -16,18 +15,17 @@ from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
-from lightning_fed.federation.rounds.site_logs import SiteLogs
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback, is_in_use
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.checkpoint_folders import adapt_checkpointing, claim_folders
-from lightning_fed.federation.trainer.collectives import metrics_within
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.leader_only import leave_to_leader, log_apart
 from lightning_fed.federation.trainer.lightning_callbacks import adapt_callbacks
-from lightning_fed.federation.trainer.module_patches import EPOCH_ENDS, patchable
+from lightning_fed.federation.trainer.module_patches import patchable
 from lightning_fed.federation.trainer.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.trainer.runtime_checks import check_monitors, check_unchanged
 from lightning_fed.federation.trainer.schedules import federated_schedules
+from lightning_fed.federation.trainer.site_hooks import SiteHooks
 from lightning_fed.federation.trainer.training_data import request_whole
 from lightning_fed.federation.trainer.wandb_logging import WandbLogging
 
@@ -39,7 +37,7 @@ class Companion(EngineCallback):
         fit: the parts of the engine that run the present fit.
     """
 
-    _site_logs: SiteLogs  # of training
+    _site: SiteHooks | None = None
 
     def __init__(self, fit: Fit) -> None:
         self.fit, self.federation = fit, fit.federation
@@ -84,10 +82,8 @@ class Companion(EngineCallback):
         pl_module.__dict__["_on_before_batch_transfer"] = of_each_client
         self._patches.enter_context(adapt_checkpointing(self.federation, trainer))
         if self.federation.ranks.are_sites:
-            self._site_logs = SiteLogs(self.federation.ranks, pl_module, "training")
-            self._patches.enter_context(metrics_within(self.federation.ranks.site))
-            for hook in EPOCH_ENDS:
-                pl_module.__dict__[hook] = partial(self._end_epoch_at_site, hook, getattr(pl_module, hook))
+            self._site = SiteHooks(self.fit, pl_module)
+            self._patches.enter_context(self._site.install())
 
         note_original_parameters(pl_module)
         if stage == "fit":
@@ -98,11 +94,6 @@ class Companion(EngineCallback):
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
             adapt_callbacks(trainer, pl_module, self.federation)
             self._preemption = Preemption(self.federation, trainer)
-
-    def _end_epoch_at_site(self, name: str, hook: Callable[[], None]) -> None:
-        """The module's hook is the last one before callbacks read what they monitor."""
-        hook()
-        (self._site_logs if name == "on_train_epoch_end" else self.fit.evaluation.sites).combine_hooks()
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if not trainer.fast_dev_run:  # type: ignore[attr-defined]  # which saves nothing
@@ -182,10 +173,14 @@ class Companion(EngineCallback):
         with self.fit.joint_step.hooks.named("training_step"):  # callbacks may log the same names in this hook
             self.fit.joint_step.local.logs.publish_step()
         self.fit.between_steps.seal()
+        if self._site is not None and self.federation.joint_batch.parts:
+            self._site.has_trained = True
         if self._preemption is not None:
             self._preemption.look(self.federation.joint_batch.is_last_of_round)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self._site is not None and self.federation.ranks.is_elastic:
+            self._site.compare_best()
         peers = self.federation.peers
         if peers is not None:
             peers.survivors.end()
@@ -198,10 +193,8 @@ class Companion(EngineCallback):
         if ranks.is_elastic and ranks.site.of_first(lambda: peers is not None and peers.is_stopped):
             trainer.should_stop = True
         self.fit.running.take()
-        if ranks.are_sites:
-            samples = sum(len(federation.shards[client]) for client in federation.exchange.clients)
-            samples *= ranks.site.is_global_zero
-            self._site_logs.publish(self.fit.joint_step.local.logs, samples, samples)
+        if self._site is not None:
+            self._site.publish_training()
         else:
             self.fit.joint_step.local.logs.publish_epoch(ranks.gather_training_logs)
         self.fit.running.end_epoch()

@@ -18,6 +18,7 @@ from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
 from lightning_fed.federation.clients.values import copied
+from lightning_fed.federation.elastic.store import expect_return
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.loader import (
     batching_of,
@@ -37,7 +38,6 @@ from lightning_fed.federation.rounds.evaluation_data import (
     HostedLoaders,
     divide_minibatches,
     has_plain_order,
-    require_site_data,
 )
 from lightning_fed.federation.rounds.leaders_model import end_as_leader, meet_peers
 from lightning_fed.federation.trainer.checkpoint_hooks import CheckpointHooks
@@ -67,8 +67,6 @@ class FederationHooks(CheckpointHooks):
             return self._training_loader(site_loaders(data, self.federation) if has_own_data else data, trainer)
         if isinstance(dataloader, ClientLoaders):
             return HostedLoaders(dataloader, self.federation)
-        if ranks.are_sites:
-            require_site_data(dataloader, self.federation)
         if isinstance(dataloader, DataLoader) and has_plain_order(dataloader):
             if len({*ranks.site.gather_plain(len(dataloader.dataset))}) > 1:  # type: ignore[arg-type]
                 return dataloader  # the user has divided the samples
@@ -214,6 +212,8 @@ class FederationHooks(CheckpointHooks):
     def on_exception(self, exception: BaseException) -> None:
         if self.lightning_module is not None:
             explain_out_of_memory(exception, self.federation, self.lightning_module)
+        if isinstance(exception, (SystemExit, KeyboardInterrupt)):  # Lightning's SIGTERMException is the former
+            expect_return()
         if self.federation.ranks.are_sites and not self.is_elastic:
             name_failed_site(self.federation.ranks, exception)
         elif self.peers is not None and self.peers.are_sites and not self.peers.has_started:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import warnings
 
 import torch
 import torch.distributed as dist
@@ -17,6 +18,7 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.trainer.agreement import require_agreement
 
 IGNORED = "_ddp_params_and_buffers_to_ignore"
+LOCAL = "To keep each site's own buffers, such as class weights, set float_buffers='local' or use persistent=False."
 SAME_START = (
     "These ranks have a different initial model. Call seed_everything(...) before creating the module, and use the "
     "same ckpt_path on all ranks."
@@ -48,10 +50,16 @@ def start_alike(module: nn.Module, federation: Federation, fitting: bool, resume
         if not fitting or resumes:  # a frozen momentum teacher is then the site's own
             return
         if not ranks.is_elastic:
-            broadcast_differences(common_tensors(module, federation), ranks)
+            replaced = broadcast_differences(common_tensors(module, federation), ranks)
+            if buffers := [name for name, _ in module.named_buffers() if name in replaced]:
+                warnings.warn(
+                    f"The buffers {buffers[:5]} differ between sites, and all use site 0's. {LOCAL}", stacklevel=2
+                )
         else:
-            digest = digest_of(*common_tensors(module, federation).values())
-            require_agreement(federation, "initial model", {"a model with the checksum": digest}, SAME_START)
+            digests = {
+                f"{name} with the checksum": digest_of(t) for name, t in common_tensors(module, federation).items()
+            }
+            require_agreement(federation, "initial model", digests, f"{SAME_START} {LOCAL}")
     elif peers is not None:
         if not (peers.has_returned and resumes):  # which may have found a newer checkpoint
             digest = digest_of(*(value for value in module.state_dict().values() if isinstance(value, Tensor)))
@@ -69,17 +77,18 @@ def digest_of(*tensors: Tensor) -> str:
 
 
 @torch.no_grad()
-def broadcast_differences(tensors: dict[str, Tensor], ranks: Ranks) -> None:
-    """Copy those dense tensors of the first rank that differ elsewhere, so a pretrained model is not sent."""
+def broadcast_differences(tensors: dict[str, Tensor], ranks: Ranks) -> list[str]:
+    """Copy only those dense tensors of the first rank that differ elsewhere, and return their names."""
     if ranks.world_size == 1:
-        return
-    dense = [each for each in tensors.values() if not nn.parameter.is_lazy(each) and each.layout == torch.strided]
-    device = communication_device(ranks.device, ranks.group)
-    for tensor, digests in zip(dense, zip(*ranks.gather_plain([*map(digest_of, dense)]))):
-        if len({*digests}) > 1:
-            message = tensor.detach().to(device).contiguous()
-            dist.broadcast(message.view(-1).view(torch.uint8), group=ranks.group, group_src=0)
-            tensor.copy_(message)
+        return []
+    dense = {name: t for name, t in tensors.items() if not nn.parameter.is_lazy(t) and t.layout == torch.strided}
+    digests = zip(*ranks.gather_plain([*map(digest_of, dense.values())]))
+    differing = [name for name, of_ranks in zip(dense, digests) if len({*of_ranks}) > 1]
+    for name in differing:
+        message = dense[name].detach().to(communication_device(ranks.device, ranks.group)).contiguous()
+        dist.broadcast(message.view(-1).view(torch.uint8), group=ranks.group, group_src=0)
+        dense[name].copy_(message)
+    return differing
 
 
 @torch.no_grad()

@@ -213,8 +213,8 @@ def check_schedulers(configs: Sequence[LRSchedulerConfig], is_elastic: bool) -> 
     watching = [config for config in configs if config.reduce_on_plateau]
     if watching and is_elastic:
         raise ValueError(
-            f"The scheduler {type(watching[0].scheduler).__name__} monitors {watching[0].monitor!r}, which is only "
-            "available on the leading rank with on_peer_loss='drop'. Use a scheduler that depends only on the epoch."
+            f"The scheduler {type(watching[0].scheduler).__name__} monitors {watching[0].monitor!r}, which with "
+            "on_peer_loss='drop' not every rank sees in every epoch. Use a scheduler that depends only on the epoch."
         )
 
 
