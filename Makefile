@@ -10,7 +10,7 @@ export OMP_NUM_THREADS := 1
 # Where it is set, each of the many processes compiles all packages anew, which takes longer than most tests.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo docs test test-all test-gpu test-integration test-ray test-slow chaos lint clean
+.PHONY: demo demo-sites docs test test-all test-gpu test-integration test-ray test-slow chaos lint clean
 
 .venv: .venv/installed
 
@@ -29,6 +29,10 @@ $(BIN)/pip:
 
 demo: .venv/runtime
 	$(BIN)/lightning-fed fit --config configs/quickstart.yaml
+
+# Three sites with their own data and checkpoint folders, compared with their simulation.
+demo-sites: .venv/runtime
+	$(BIN)/python examples/sites/demo.py
 
 # Every page is read anew, or a warning would be none the second time.
 docs: .venv/installed
