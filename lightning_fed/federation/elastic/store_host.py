@@ -23,9 +23,9 @@ def host_store(listener: socket.socket) -> dist.TCPStore:
     Args:
         listener: a listening TCP socket, which the store takes over.
     """
-    port = listener.getsockname()[1]
+    host, port = listener.getsockname()[:2]
     return dist.TCPStore(
-        "localhost",
+        "localhost" if host in ("0.0.0.0", "::") else host,  # the store connects to itself
         port,
         is_master=True,
         wait_for_workers=False,
