@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -251,6 +252,80 @@ def test_the_machine_with_the_store_waits_for_the_other(start: Callable[..., sub
         assert machine.returncode == 0
 
 
+def site(sizes: str, number: int, *arguments: str) -> list[str]:
+    return launch("--sites", sizes, "--site", str(number), *arguments, "--", sys.executable, "-c", RANK)
+
+
+@pytest.mark.integration
+def test_the_ranks_of_a_site_restart_together(start: Callable[..., subprocess.Popen], tmp_path: Path) -> None:
+    hub = start(*site("1,2", 0, "--listen", "127.0.0.1", "--restarts", "1"))
+    assert hub.stderr is not None
+    port = hub.stderr.readline().split()[-1]
+    other = start(*site("1,2", 1, "--store", f"127.0.0.1:{port}", "--restarts", "1"))
+    _, victim, neighbor = await_pids(tmp_path, "0-0", "1-0", "2-0")
+    os.kill(victim, signal.SIGKILL)
+    restarted = await_pids(tmp_path, "1-1", "2-1")
+    assert not psutil.pid_exists(neighbor)
+    assert all(psutil.Process(pid).environ()["LIGHTNING_FED_SITES"] == "1,2" for pid in restarted)
+    (tmp_path / "go").touch()
+    for launcher in (other, hub):
+        launcher.communicate(timeout=DEADLINE)
+        assert launcher.returncode == 0
+    assert done(tmp_path) == {"0": "0 0", "1": "0 1", "2": "1 1"} and not (tmp_path / "pid-0-1").exists()
+
+
+@pytest.mark.integration
+def test_a_site_fails_if_one_of_its_ranks_does(start: Callable[..., subprocess.Popen], tmp_path: Path) -> None:
+    launcher = start(*launch("--sites", "2", "--site", "0", "--", "sh", "-c", "exit $RANK"))
+    _, log = launcher.communicate(timeout=DEADLINE)
+    assert launcher.returncode == 1 and "rank 1 failed with exit code 1" in log
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("grace_period", "saving", "is_saved"), [("120", "1", True), ("0.5", "15", False)])
+def test_ranks_have_the_grace_period_to_save(
+    start: Callable[..., subprocess.Popen], tmp_path: Path, grace_period: str, saving: str, is_saved: bool
+) -> None:
+    rank = f"trap 'sleep {saving}; touch saved; exit' TERM; touch ready; while :; do sleep 0.1; done"
+    launcher = start(*launch("--ranks", "1", "--grace-period", grace_period, "--", "sh", "-c", rank))
+    wait_until((tmp_path / "ready").exists)
+    launcher.terminate()
+    _, log = launcher.communicate(timeout=DEADLINE)
+    assert (tmp_path / "saved").exists() == is_saved and ("ended by SIGKILL" in log) != is_saved
+
+
+@pytest.mark.integration
+def test_an_unreachable_store_names_the_site(capsys: pytest.CaptureFixture[str]) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        assert main(["--sites", "1,1,2", "--site", "2", "--store", address, "--start-timeout", "1", "--", "true"]) == 1
+    assert f"site 2 cannot reach the store at {address} within 1 s" in capsys.readouterr().err
+
+
+def test_a_port_in_use_names_the_site(capsys: pytest.CaptureFixture[str]) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        where = ["--listen", "127.0.0.1", "--port", str(taken.getsockname()[1])]
+        assert main(["--sites", "1,1", "--site", "0", *where, "--", "true"]) == 1
+    assert "site 0 cannot host the store" in capsys.readouterr().err
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("listen", "address"), [("127.0.0.2", "127.0.0.2"), ("0.0.0.0", "127.0.0.1")])
+def test_ranks_get_the_address_on_which_the_store_listens(
+    start: Callable[..., subprocess.Popen], tmp_path: Path, listen: str, address: str
+) -> None:
+    launcher = start(*launch("--ranks", "1", "--listen", listen, "--", "sh", "-c", "echo $MASTER_ADDR > address"))
+    launcher.communicate(timeout=DEADLINE)
+    assert (tmp_path / "address").read_text() == f"{address}\n"
+
+
+@pytest.mark.parametrize(("number", "own"), [(0, [0]), (1, [1, 2, 3]), (2, [4, 5])])
+def test_a_site_starts_its_own_ranks(number: int, own: list[int]) -> None:
+    settings = parse(["--sites", "1,3,2", "--site", str(number), "--", "true"])
+    assert settings.ranks == 6 and [*settings.of_this_machine] == own
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -261,6 +336,21 @@ def test_the_machine_with_the_store_waits_for_the_other(start: Callable[..., sub
         (["--ranks", "4", "--ranks-of-this-machine", "0-2", "--", "true"], "the same number of ranks"),
         (["--ranks", "4", "--ranks-of-this-machine", "two", "--", "true"], "FIRST-LAST"),
         (["--ranks", "4", "--store", "here", "--", "true"], "--store"),
+        (["--ranks", "4", "--store", "127.0.0.1:70000", "--", "true"], "with a port from 1 to 65535"),
+        (["--ranks", "4", "--port", "70000", "--", "true"], "must be from 0 to 65535"),
+        (["--ranks", "2", "--grace-period", "-1", "--", "true"], "--grace-period must not be negative"),
+        (["--ranks", "2", "--start-timeout", "0", "--", "true"], "--start-timeout must be positive"),
+        (["--ranks", "2", "--start-timeout", "inf", "--", "true"], "must be finite"),
+        (["--ranks", "2", "--store", "127.0.0.1:1", "--listen", "127.0.0.1", "--", "true"], "--listen is for"),
+        (["--ranks", "2", "--site", "0", "--", "true"], "either --sites and --site"),
+        (["--ranks", "2", "--sites", "1,1", "--site", "0", "--", "true"], "not allowed with"),
+        (["--sites", "1,1", "--", "true"], "either --sites and --site"),
+        (["--sites", "1,1", "--site", "0", "--ranks-of-this-machine", "0-0", "--", "true"], "either --sites and"),
+        (["--sites", "1,1", "--site", "0"], "a command is needed"),
+        (["--sites", "1,1", "--site", "2", "--", "true"], "must be from 0 to 1"),
+        (["--sites", "1,1", "--site", "-1", "--", "true"], "must be from 0 to 1"),
+        (["--sites", "1,0", "--site", "0", "--", "true"], "the number of ranks of each site"),
+        (["--sites", "a,b", "--site", "0", "--", "true"], "the number of ranks of each site"),
     ],
 )
 def test_a_wrong_command_line_is_explained(

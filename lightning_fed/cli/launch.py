@@ -32,6 +32,7 @@ but host one until it is told to end; under SLURM, whose ``srun`` starts the ran
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import signal
 import subprocess
@@ -54,6 +55,7 @@ SECONDS_BETWEEN_LOOKS = 0.1
 SECONDS_TO_END = 30.0
 # Without a sign of life for so long, the launchers of other machines count as gone.
 SECONDS_OF_SILENCE = 15.0
+LAST_PORT = 65535
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
@@ -191,11 +193,21 @@ def main(argv: list[str] | None = None) -> int:
         the exit code: 0 if at least one rank of this machine succeeded, or all ranks of this site.
     """
     settings = parse(sys.argv[1:] if argv is None else argv)
+    who = f"site {settings.site}" if settings.sites else "this machine"
     store = None
     if settings.store is None:
         is_alone = len(settings.of_this_machine) == settings.ranks > 0
-        listener = listen(settings.listen or ("127.0.0.1" if is_alone else ""), settings.port)
-        settings.store = settings.listen or "127.0.0.1", listener.getsockname()[1]
+        try:
+            listener = listen(settings.listen or ("127.0.0.1" if is_alone else ""), settings.port)
+        except OSError as error:
+            _say(
+                f"{who} cannot host the store: {error}. --port must be free, and --listen must be an IPv4 address of "
+                "this machine; start the VPN first."
+            )
+            return 1
+        address, port = listener.getsockname()[:2]
+        # Ranks listen on the interface that leads to the store, which a wildcard address does not identify.
+        settings.store = "127.0.0.1" if address in ("0.0.0.0", "::") else address, port
         store = host_store(listener)
         _say(f"store on port {settings.store[1]}")
     if settings.ranks == 0:
@@ -205,7 +217,6 @@ def main(argv: list[str] | None = None) -> int:
     try:
         client = store or connect_store(host, port, settings.start_timeout)
     except ConnectionError:
-        who = f"site {settings.site}" if settings.sites else "this machine"
         _say(
             f"{who} cannot reach the store at {host}:{port} within {settings.start_timeout:g} "
             "s. Check the address, the firewall or VPN, and that its launcher is running; or raise --start-timeout."
@@ -256,8 +267,10 @@ def parse(argv: list[str]) -> argparse.Namespace:
     )
     parser.add_argument("command", nargs="*", metavar="-- COMMAND", help="command that each rank runs")
     settings = parser.parse_args(argv)
-    if not (settings.start_timeout > 0 and settings.grace_period >= 0):
-        parser.error("--start-timeout must be positive, and --grace-period must not be negative")
+    if not (0 < settings.start_timeout < math.inf and 0 <= settings.grace_period < math.inf):
+        parser.error("--start-timeout must be positive, --grace-period must not be negative, and both must be finite")
+    if not 0 <= settings.port <= LAST_PORT:
+        parser.error(f"--port {settings.port} must be from 0 to {LAST_PORT}")
     if settings.store is not None and settings.listen is not None:
         parser.error("--listen is for the machine that hosts the store, and --store for the others")
     if (settings.sites is None) != (settings.site is None) or (settings.sites and settings.ranks_of_this_machine):
@@ -293,9 +306,9 @@ def parse(argv: list[str]) -> argparse.Namespace:
 
 def _address(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
-    if not host:
-        raise ValueError(text)
-    return host, int(port)
+    if not (host and port.isdecimal() and 0 < int(port) <= LAST_PORT):
+        raise argparse.ArgumentTypeError(f"{text!r} is not of the form HOST:PORT, with a port from 1 to {LAST_PORT}")
+    return host.strip("[]"), int(port)
 
 
 @contextmanager
