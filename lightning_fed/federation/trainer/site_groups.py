@@ -9,6 +9,7 @@ from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -24,6 +25,9 @@ from lightning_fed.federation.exchange.ranks import Ranks
 
 SITES_VARIABLE = "LIGHTNING_FED_SITES"  # the number of ranks of each site, such as "1,1,2"
 FAILURE_KEY = "lightning_fed/first failure"
+
+# The global ranks of each default process group made here: those of all sites or, with fault tolerance, of one.
+_members: WeakKeyDictionary[dist.ProcessGroup, range] = WeakKeyDictionary()
 
 
 def parse_sites(text: str) -> tuple[int, ...]:
@@ -100,12 +104,13 @@ class SiteStart:
             ConnectionError: naming the sites that have not started.
             ValueError: naming the sites that have another secret.
         """
+        _leave_group_unless(range(self.world_size))
         if self.address is None:
             host = self.cluster.main_address
             mine = None if is_loopback(address := route_to(host)[0]) else address
             if not dist.is_initialized():
                 url = f"tcp://{f'[{host}]' if ':' in host else host}:{self.cluster.main_port}"
-                self._initialize("gloo", mine, self.rank, self.world_size, self.timeout, init_method=url)
+                self._initialize("gloo", mine, range(self.world_size), self.timeout, init_method=url)
             return mine
         store = self._connect()
         own_address(self.address[0], store)
@@ -120,7 +125,7 @@ class SiteStart:
                     "value at all sites."
                 )
             prefixed, mine = dist.PrefixStore(roll.token, store), own_address(self.address[0], store)
-            self._initialize("gloo", mine, self.rank, self.world_size, self.timeout, store=prefixed)
+            self._initialize("gloo", mine, range(self.world_size), self.timeout, store=prefixed)
         return own_address(self.address[0], store)
 
     def join_site(self, ranks: range, backend: str) -> dist.ProcessGroup | None:
@@ -128,9 +133,16 @@ class SiteStart:
 
         Raises:
             ConnectionError: naming the ranks that have not started.
+            ValueError: if the program has made a default process group of other ranks.
         """
+        _leave_group_unless(ranks)
         if len(ranks) == 1:
             return None
+        if dist.is_initialized() and dist.get_world_size() != len(ranks):
+            raise ValueError(
+                f"on_peer_loss='drop' needs a default process group of this site's {len(ranks)} ranks, but there is "
+                f"one of {dist.get_world_size()}. Call torch.distributed.destroy_process_group() before the fit."
+            )
         if not dist.is_initialized():
             assert self.address is not None
             roll, store = self._call(f"site of rank {ranks.start}", ranks, at_least=60.0), self._connect()
@@ -140,7 +152,7 @@ class SiteStart:
             # The site's other ranks wait here while its first rank waits for other sites.
             timeout = max(self.timeout, default_pg_timeout) + timedelta(seconds=self.seconds)
             prefixed = dist.PrefixStore(roll.token, store)
-            self._initialize(backend, mine, self.rank - ranks.start, len(ranks), timeout, store=prefixed)
+            self._initialize(backend, mine, ranks, timeout, store=prefixed)
         return dist.group.WORLD
 
     def _connect(self) -> dist.TCPStore:
@@ -160,11 +172,19 @@ class SiteStart:
             "address, and that all sites have the same data, on_peer_loss and number of ranks; or raise start_timeout."
         )
 
-    @staticmethod
-    def _initialize(backend: str, address: str | None, rank: int, size: int, timeout: timedelta, **where: Any) -> None:
+    def _initialize(self, backend: str, address: str | None, ranks: range, timeout: timedelta, **where: Any) -> None:
         with gloo_listening_at(address):
-            dist.init_process_group(backend, rank=rank, world_size=size, timeout=timeout, **where)
+            rank = ranks.index(self.rank)
+            dist.init_process_group(backend, rank=rank, world_size=len(ranks), timeout=timeout, **where)
+        assert dist.group.WORLD is not None
+        _members[dist.group.WORLD] = ranks
         atexit.register(destroy_groups)
+
+
+def _leave_group_unless(ranks: range) -> None:
+    """Destroy the default process group if an earlier fit has made it for other ranks."""
+    if dist.group.WORLD is not None and _members.get(dist.group.WORLD, ranks) != ranks:
+        destroy_groups()
 
 
 def name_failed_site(ranks: Ranks, exception: BaseException) -> None:
