@@ -15,6 +15,7 @@ from federations import Classifier, clients, loaders, silent_trainer
 from lightning.pytorch import Callback, seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint
 
+from lightning_fed import FedNova
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.strategies import DFedSAMStrategy, FedAvgStrategy, GossipStrategy
 
@@ -242,7 +243,7 @@ def test_a_diverged_client_starts_again_from_its_neighbours() -> None:
     ("make", "message"),
     [
         (lambda **s: GossipStrategy("one-peer-exponential", **s), "undirected topology"),
-        (lambda **s: FedAvgStrategy(server_optimizer=torch.optim.Adam, **s), "server_optimizer"),
+        (lambda **s: FedAvgStrategy(weighting=FedNova(), **s), "weighting"),
     ],
 )
 def test_what_cannot_be_elastic_is_refused(make: Any, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
