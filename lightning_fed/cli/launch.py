@@ -237,7 +237,7 @@ def main(argv: list[str] | None = None) -> int:
     _say(f"{succeeded} of {len(mine)} ranks succeeded")
     if store is not None and len(mine) < settings.ranks and not launcher.interrupted:
         _await_other_machines(counts, settings.ranks - len(mine))
-    elif store is None and succeeded:
+    elif store is None and succeeded and not launcher.interrupted:  # else it may return
         with suppress(RuntimeError):  # the store may be gone
             counts.add("launch/ended", len(mine))
     return 0 if succeeded >= (len(mine) if settings.sites else 1) else 1
