@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ParamSpec
 
 from lightning_fed._lightning import TensorBoardLogger, Trainer, WandbLogger, rank_zero_warn
 
@@ -12,6 +14,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 MARKED_POINTS = 30
+
+Arguments = ParamSpec("Arguments")
 
 
 def new_figure(width: float, height: float) -> Figure:
@@ -38,6 +42,29 @@ def style(axes: Axes, title: str, x: str = "epoch", legend: bool = False) -> Non
         axes.legend(frameon=False)
 
 
+def literal_legend(owner: Axes | Figure, entries: Sequence[tuple[Any, str]], **style: Any) -> None:
+    """A legend of (handle, name). Matplotlib would hide names with a leading ``_``, and parse ``$...$`` as math."""
+    legend = owner.legend([handle for handle, _ in entries], ["name"] * len(entries), frameon=False, **style)
+    for text, (_, name) in zip(legend.get_texts(), entries):
+        text.set(text=name, parse_math=False)
+
+
+def or_placeholder(draw: Callable[Arguments, Figure]) -> Callable[Arguments, Figure]:
+    """Make a drawing function warn and return a placeholder if it fails, so that training continues."""
+
+    @wraps(draw)
+    def guarded(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Figure:
+        try:
+            return draw(*args, **kwargs)
+        except Exception as error:
+            rank_zero_warn(f"A plot could not be drawn ({draw.__name__}): {error!r}")
+            figure = new_figure(5, 2)
+            figure.text(0.5, 0.5, "This plot could not be drawn.", horizontalalignment="center")
+            return figure
+
+    return guarded
+
+
 def figure_directory(trainer: Trainer, name: str, directory: str | None = None) -> Path:
     """``directory``, or the folder of this name beside the logs; a collective call.
 
@@ -53,7 +80,7 @@ def figure_directory(trainer: Trainer, name: str, directory: str | None = None) 
 
 
 def save_figure(trainer: Trainer, directory: Path, name: str, figure: Figure) -> Path:
-    """Write ``name.png``, and show it under its logged name to the loggers that take images.
+    """Write ``name.png``, and show it under its logged name to the loggers that take images; a failure only warns.
 
     Args:
         trainer: whose loggers.
@@ -64,13 +91,18 @@ def save_figure(trainer: Trainer, directory: Path, name: str, figure: Figure) ->
     Returns:
         the file.
     """
-    directory.mkdir(parents=True, exist_ok=True)
     path = directory / f"{name.split('/')[-1]}.png"
-    figure.savefig(path, dpi=150)
-    step = trainer.fit_loop.epoch_loop._batches_that_stepped
-    for logger in trainer.loggers:
-        if isinstance(logger, WandbLogger):
-            logger.log_image(name, [str(path)], step=step)
-        elif isinstance(logger, TensorBoardLogger):
-            logger.experiment.add_figure(name, figure, global_step=step)
+    for title in figure.texts:  # they name the user's classes and data
+        title.set_parse_math(False)
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        figure.savefig(path, dpi=150)
+        step = trainer.fit_loop.epoch_loop._batches_that_stepped
+        for logger in trainer.loggers:
+            if isinstance(logger, WandbLogger):
+                logger.log_image(name, [str(path)], step=step)
+            elif isinstance(logger, TensorBoardLogger):
+                logger.experiment.add_figure(name, figure, global_step=step)
+    except Exception as error:
+        rank_zero_warn(f"The plot {path} could not be saved or logged: {error!r}")
     return path

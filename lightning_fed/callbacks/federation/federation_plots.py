@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from lightning_fed.callbacks.figures import new_figure, plot_line
+from lightning_fed.callbacks.figures import literal_legend, new_figure, or_placeholder, plot_line
 from lightning_fed.federation.algorithm import Arrival
 from lightning_fed.topology import Topology
 
@@ -40,6 +40,7 @@ COLOURS = (
 )
 
 
+@or_placeholder
 def draw_labels(counts_NK: np.ndarray) -> Figure:
     """Who holds how much, above a heat map of who holds which classes."""
     from matplotlib.ticker import MaxNLocator
@@ -59,6 +60,7 @@ def draw_labels(counts_NK: np.ndarray) -> Figure:
     return figure
 
 
+@or_placeholder
 def draw_topology(topology: Topology, num_clients: int) -> Figure:
     """The graph, large enough for every client to be told from its neighbours."""
     side = 4 + num_clients / 16
@@ -68,6 +70,7 @@ def draw_topology(topology: Topology, num_clients: int) -> Figure:
     return figure
 
 
+@or_placeholder
 def draw_progress(accuracies: dict[str, Points], consensus_distances: Points) -> Figure:
     """Two panels over the same rounds: validation accuracy, and consensus distance."""
     from matplotlib.ticker import MaxNLocator
@@ -88,6 +91,7 @@ def draw_progress(accuracies: dict[str, Points], consensus_distances: Points) ->
     return figure
 
 
+@or_placeholder
 def draw_bytes(accuracies: dict[str, Points], has_server: bool) -> Figure:
     """What an accuracy costs."""
     from matplotlib.ticker import EngFormatter
@@ -118,6 +122,7 @@ def raster_of(deeds_NR: np.ndarray) -> tuple[np.ndarray, int]:
     return np.maximum.reduceat(seen_NR, np.arange(0, num_rounds, per_column), axis=1), per_column
 
 
+@or_placeholder
 def draw_participation(rounds: list[int], seen: np.ndarray, per_column: int) -> Figure:
     """Who trained when: a raster of clients against rounds.
 
@@ -156,6 +161,7 @@ def draw_participation(rounds: list[int], seen: np.ndarray, per_column: int) -> 
     return figure
 
 
+@or_placeholder
 def draw_timeline(arrivals: Sequence[Arrival]) -> Figure:
     """When each client has trained, in the colour of the version from which it had begun, and how old that was then."""
     from matplotlib.ticker import MaxNLocator
@@ -187,13 +193,16 @@ def draw_timeline(arrivals: Sequence[Arrival]) -> Figure:
 def plot_accuracies(axes: Axes, accuracies: dict[str, Points], x: int) -> None:
     """One line for each metric, one band from each ``..._min`` to its ``..._max``; ``x`` is the abscissa in a point."""
     bands = {name: f"{name.removesuffix('_min')}_max" for name in accuracies if name.endswith("_min")}
+    entries: list[tuple[object, str]] = []
     for name, points in sorted(accuracies.items()):
         places, values = [point[x] for point in points], [point[2] for point in points]
         if name in bands and bands[name] in accuracies:
             largest, label = [point[2] for point in accuracies[bands[name]]], f"{name.removesuffix('_min')}, range"
-            axes.fill_between(places, values, largest, color="0.5", alpha=0.2, linewidth=0, label=label)
+            band = axes.fill_between(places, values, largest, color="0.5", alpha=0.2, linewidth=0, label=label)
+            entries.append((band, label))
         elif name not in bands.values():
             plot_line(axes, places, values, label=name)
+            entries.append((axes.lines[-1], name))
     axes.set_ylabel("validation accuracy")
     if len(accuracies) > 1:
-        axes.legend(frameon=False)
+        literal_legend(axes, entries)
