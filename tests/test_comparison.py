@@ -44,7 +44,8 @@ def test_a_variant_keeps_what_it_does_not_change(tmp_path: Path) -> None:
     assert strategy["class_path"] == "lightning_fed.GossipStrategy"
     assert (strategy["init_args"]["num_clients"], strategy["init_args"]["seed"]) == (20, 7)
     assert (run["seed_everything"], data["seed"], run["trainer"]["max_steps"]) == (7, 7, 30)
-    assert run["trainer"]["callbacks"][-1]["init_args"] == {"folder": str(tmp_path), "max_bytes": 1e6}
+    limits = {"max_local_steps": 30, "max_bytes": 1e6}
+    assert run["trainer"]["callbacks"][-1]["init_args"] == {"folder": str(tmp_path), **limits}
 
 
 @pytest.mark.integration

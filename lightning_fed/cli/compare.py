@@ -14,14 +14,27 @@ import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
+from lightning_fed._lightning import Namespace
 from lightning_fed.comparison import compare
 from lightning_fed.comparison.configs import check_names_differ
+from lightning_fed.comparison.names import with_quoted_variants
 from lightning_fed.configuration.federated_cli import FederatedParser
 
 
+class ComparisonParser(FederatedParser):
+    """Reads the names of variants as text."""
+
+    def parse_string(self, *args: Any, **kwargs: Any) -> Namespace:
+        def quoted(value: Any) -> Any:  # of any argument: releases of jsonargparse name the text differently
+            return with_quoted_variants(value) if isinstance(value, str) else value
+
+        return super().parse_string(*map(quoted, args), **{name: quoted(each) for name, each in kwargs.items()})
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run ``lightning-fed compare``; returns the exit status.
+    """Run ``lightning-fed compare``; returns the exit status, which is 1 if a run ended with an error.
 
     Args:
         arguments: what follows ``compare``; None for those of the process.
@@ -33,18 +46,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         for file in files:
             check_names_differ(Path(str(file)))
-        compare(**settings)
+        results = compare(**settings)
     except ValueError as error:
         parser.error(str(error))
     except RuntimeError as error:
         print(error, file=sys.stderr)
         return 1
-    return 0
+    return int(any(run.was_aborted for runs in results.histories.values() for run in runs))
 
 
 def parser_of_settings() -> FederatedParser:
     """Reads the settings of :func:`compare`."""
-    parser = FederatedParser(prog="lightning-fed compare", description=(__doc__ or "").partition("::")[0])
+    parser = ComparisonParser(prog="lightning-fed compare", description=(__doc__ or "").partition("::")[0])
     parser.add_argument("--config", action="config", help="file with any of these settings")
     parser.add_function_arguments(compare)
     return parser

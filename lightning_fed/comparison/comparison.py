@@ -5,20 +5,26 @@ from __future__ import annotations
 import itertools
 import math
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 import yaml
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_choice, check_counts
-from lightning_fed.comparison.configs import BASELINES, Config, config_of_run, read_config
+from lightning_fed.comparison.budget import BUDGETS, check_budget, spendable
+from lightning_fed.comparison.configs import BASELINES, Config, config_of_run
+from lightning_fed.comparison.earlier_runs import history_with_rounds, missed_budget
+from lightning_fed.comparison.grids import at_point, grid_points, variant_grid
+from lightning_fed.comparison.inputs import INPUTS, changed_inputs, record_inputs
+from lightning_fed.comparison.names import variant_folders
 from lightning_fed.comparison.results import SETTINGS, History, Results, as_markdown
 from lightning_fed.comparison.runs import Run, run_all
+from lightning_fed.comparison.variants import Variant, read_variant
 from lightning_fed.comparison.wandb_runs import wandb_loggers
 from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
 
-BUDGETS = ("rounds", "local_steps", "bytes", "virtual_seconds")
 TUNING_SEED = 1000
 
 
@@ -45,28 +51,32 @@ def compare(
             ``{"FedProx": {"trainer.strategy.init_args.mu": 0.1}}``.
         baselines: ``"centralized"``, the same module on all data at once, and ``"local"``, clients that never
             communicate.
-        seeds: number of runs per variant; the seed sets the initial weights, data order and partition.
+        seeds: number of runs per variant, at most 1,000; the seed sets the initial weights, data order and partition.
         grid: settings that are tuned for each variant, ``{"model.init_args.lr": [0.05, 0.1, 0.2]}``: by the metric at
-            the end of one run each, whose seed is not used again. A variant may have a ``grid`` of its own besides.
-        budget: limits per run: ``rounds`` (epochs of a baseline), ``local_steps`` of a client, ``bytes`` or
-            ``virtual_seconds``. By default what the configuration says.
+            the end of one run each, whose seed is not used again. A variant's own values and its own ``grid`` take
+            precedence. At most 10,000 points per variant.
+        budget: limits per run, of which the first one reached ends it: ``rounds`` (epochs of the centralized baseline),
+            ``local_steps`` (the mean over all clients), ``bytes`` or ``virtual_seconds``. It replaces the
+            configuration's epoch and step limits, which apply by default.
         metric: the metric whose final value ranks the variants.
         mode: whether to maximize or minimize the metric.
         target: report the rounds and bytes needed to reach this value of the metric.
         out: folder of the results: ``table.md``, ``table.tex``, ``curves.png``, ``results.csv``, a folder a run, and
             ``sweep.yaml``, with which agents of Weights & Biases share the runs.
-        overwrite: repeat runs whose results in ``out`` have other settings, instead of raising an error.
+        overwrite: repeat runs whose results in ``out`` have other settings or input files, instead of raising an error.
         jobs: number of parallel runs.
 
     Raises:
-        ValueError: before anything runs, if a setting is wrong or ``out`` has results of other settings.
-        RuntimeError: if runs have failed; the others are done, and are not run again.
+        ValueError: before anything runs, if a setting is wrong, a variant cannot spend the budget, or ``out`` has
+            results of other settings or input files.
+        RuntimeError: if runs have failed other than by diverging; the others are done, and are not run again.
     """
     check_counts(seeds=seeds, jobs=jobs)
     check_choice("mode", mode, "max", "min")
     budget, baselines, folder = budget or {}, baselines or [], Path(out)
-    for name in budget:
-        check_choice("budget", name, *BUDGETS)
+    if seeds > TUNING_SEED:
+        raise ValueError(f"seeds={seeds} must be at most {TUNING_SEED}.")
+    check_budget(budget)
     for name in baselines:
         check_choice("baselines", name, *BASELINES)
     if not variants and not baselines:
@@ -74,44 +84,55 @@ def compare(
     if clash := sorted(variants.keys() & BASELINES.keys()):
         raise ValueError(f"variants={clash}: these are names of baselines, so choose others.")
     files = [base] if isinstance(base, str) else base
-    named = {**variants, **{name: BASELINES[name] for name in baselines}}
-    changes = {name: dict(changed) for name, changed in named.items()}
-    points = {name: grid_points({**(grid or {}), **changed.pop("grid", {})}) for name, changed in changes.items()}
-    configs = {
-        name: [read_config(files, {**changed, **point}, name) for point in points[name]]
+    changes = {str(name): dict(changed or {}) for name, changed in variants.items()}
+    if len(changes) < len(variants):
+        raise ValueError(f"variants={[*variants]}: two names are the same text, so rename one.")
+    changes |= {name: dict(BASELINES[name]) for name in baselines}
+    grids = {name: changed.pop("grid", None) or {} for name, changed in changes.items()}
+    points = {name: grid_points(variant_grid(grid or {}, grids[name], changes[name])) for name in changes}
+    candidates = {
+        name: [read_variant(name, files, at_point(changed, point, grids[name]), budget) for point in points[name]]
         for name, changed in changes.items()
     }
+    folders = variant_folders(folder, changes)
 
-    def runs_of(name: str, config: Config, at: Path, numbers: Sequence[int]) -> list[Run]:
+    def runs_of(name: str, variant: Variant, at: Path, numbers: Sequence[int]) -> list[Run]:
         places = {seed: at / f"seed={seed}" for seed in numbers}
-        return [Run(name, seed, place, config_of_run(config, place, seed, budget)) for seed, place in places.items()]
+        return [
+            Run(name, seed, place, config_of_run(variant.config, place, seed, budget), strategy=variant.strategy)
+            for seed, place in places.items()
+        ]
+
+    def check(run: Run) -> None:
+        History.of(run).end(metric)
 
     tuning = {
         name: [
             run
-            for number, config in enumerate(of_variant)
-            for run in runs_of(name, config, folder / name / f"tuning={number}", [TUNING_SEED])
+            for number, variant in enumerate(of_variant)
+            for run in runs_of(name, variant, folders[name] / f"tuning={number}", [TUNING_SEED])
         ]
-        for name, of_variant in configs.items()
+        for name, of_variant in candidates.items()
         if len(of_variant) > 1
     }
     if tuning:
-        finish([*itertools.chain(*tuning.values())], folder, jobs, "tuning", overwrite)
-    best = {name: config for name, (config, *_) in configs.items()}
+        finish([*itertools.chain(*tuning.values())], folder, jobs, "tuning", overwrite, budget=budget, check=check)
+    best = {name: variant for name, (variant, *_) in candidates.items()}
     for name, runs in tuning.items():
         number = best_of(runs, metric, mode)
-        best[name] = configs[name][number]
+        best[name] = candidates[name][number]
         print(f"{name}: {points[name][number]}")
-    final = {name: runs_of(name, config, folder / name, range(seeds)) for name, config in best.items()}
+    final = {name: runs_of(name, variant, folders[name], range(seeds)) for name, variant in best.items()}
     runs = [*itertools.chain(*final.values())]
-    if failed := finish(runs, folder, jobs, "runs", overwrite):
+    if failed := finish(runs, folder, jobs, "runs", overwrite, budget=budget, check=check):
         raise RuntimeError(
             f"{failed[0].failure()}\n\n{len(failed)} of {len(runs)} runs have failed; the first, {failed[0].name}, as "
             f"above. More is in {failed[0].folder / 'log.txt'}. The same command runs them again, and nothing else."
         )
-    results = Results({name: [*map(History.of, runs)] for name, runs in final.items()}, metric, mode, target)
+    results = Results({name: [*map(history_with_rounds, runs)] for name, runs in final.items()}, metric, mode, target)
     results.write(folder)
-    print(as_markdown(results.table()))
+    warn_of_unspent_budget(runs, budget)
+    print(as_markdown(results.table(), escape=False))
     print(f"{'results:':<13}{folder}")
     return results
 
@@ -123,45 +144,71 @@ def best_of(runs: Sequence[Run], metric: str, mode: Literal["max", "min"]) -> in
         RuntimeError: if none of them has reached any.
     """
     ends = [History.of(run).end(metric) if run.is_done else math.nan for run in runs]
-    known = [number for number, end in enumerate(ends) if not math.isnan(end)]
+    known = [number for number, end in enumerate(ends) if math.isfinite(end)]
     if not known:
         log = runs[0].folder / "log.txt"
         raise RuntimeError(f"{runs[0].variant!r} fails or diverges at every grid point: see {log}, for example.")
     return (max if mode == "max" else min)(known, key=ends.__getitem__)
 
 
-def grid_points(grid: Mapping[str, Sequence[Any]]) -> list[dict[str, Any]]:
-    """All combinations; one without a change if there is no grid.
+def warn_of_unspent_budget(runs: Sequence[Run], budget: Mapping[str, float]) -> None:
+    """Warn of runs that a callback or a time limit has ended early."""
+    early = []
+    for run in runs:
+        history, limits = history_with_rounds(run), spendable(budget, run.strategy)
+        if run.is_done and limits and all(history.end(BUDGETS[name]) < limit for name, limit in limits.items()):
+            early.append(run.name)
+    if early:
+        rank_zero_warn(
+            f"{len(early)} runs stopped before their budget was spent (the first: {early[0]}). For equal budgets, "
+            "remove early stopping and max_time from the config."
+        )
+
+
+def finish(
+    runs: Sequence[Run],
+    folder: Path,
+    jobs: int,
+    what: str,
+    overwrite: bool,
+    *,
+    budget: Mapping[str, float] | None = None,
+    check: Callable[[Run], object] = History.of,
+) -> list[Run]:
+    """Run what is not done, and ``check`` each run as it finishes; returns those that have failed.
 
     Raises:
-        ValueError: if a setting has no values.
-    """
-    for name, values in grid.items():
-        if not values:
-            raise ValueError(f"grid: {name!r} has no values: give it some, or leave it out.")
-    return [dict(zip(grid, values)) for values in itertools.product(*grid.values())]
-
-
-def finish(runs: Sequence[Run], folder: Path, jobs: int, what: str, overwrite: bool) -> list[Run]:
-    """Run what is not done; returns those that have failed.
-
-    Raises:
-        ValueError: if a run's folder has results of other settings, and they are not to be overwritten.
+        ValueError: if a run's folder has outdated results, and they are not to be overwritten.
     """
     check_folder(folder)
     if folder.joinpath(SETTINGS).exists():
         read_record(folder / SETTINGS)  # fail before the runs, not when the results are written
-    others = [run for run in runs if run.is_other_run()]
-    if others and not overwrite:
+    outdated = [(run, reason) for run in runs if (reason := why_outdated(run, budget or {}))]
+    if outdated and not overwrite:
+        run, reason = outdated[0]
         raise ValueError(
-            f"out={str(folder)!r} has results of other settings ({others[0].name}, {len(others)} in all): choose "
-            "another folder, or run these again with overwrite=true."
+            f"out={str(folder)!r} has results {reason} ({run.name}, {len(outdated)} in all): choose another folder, "
+            "or run these again with overwrite=true."
         )
-    for run in others:
+    for run, _ in outdated:
         shutil.rmtree(run.folder)
+    for run in runs:
+        if run.is_done and not run.folder.joinpath(INPUTS).exists():  # of an earlier release
+            record_inputs(run.folder)
     mark_folder(folder)
     folder.joinpath("sweep.yaml").write_text(yaml.safe_dump(sweep(runs, folder.name), sort_keys=False))
-    return run_all(runs, folder.name, jobs, what)
+    return run_all(runs, folder.name, jobs, what, check)
+
+
+def why_outdated(run: Run, budget: Mapping[str, float]) -> str | None:
+    """Why the results in a run's folder cannot be reused; None if they can, or there are none."""
+    if run.is_other_run():
+        return "of other settings"
+    if run.has_result and (changed := changed_inputs(run.folder)):
+        return f"from before {changed[0]!r} changed"
+    if missed_budget(run, budget):
+        return "that an earlier release did not take at the end of the budget"
+    return None
 
 
 def sweep(runs: Sequence[Run], group: str) -> Config:

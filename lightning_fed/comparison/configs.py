@@ -11,9 +11,10 @@ from typing import Any
 import yaml
 from jsonargparse import ArgumentError
 
-from lightning_fed._lightning import LightningArgumentParser, ProgressBar
+from lightning_fed._lightning import LightningArgumentParser, Namespace, ProgressBar
 from lightning_fed.comparison.record import Record
 from lightning_fed.configuration.federated_cli import ReadyToFit
+from lightning_fed.configuration.num_clients import share_num_clients
 
 Config = dict[str, Any]
 
@@ -46,9 +47,24 @@ class ParsingCLI(ReadyToFit):
     def instantiate_classes(self) -> None:
         pass
 
+    def dump(self) -> Config:
+        """The config with all defaults."""
+        return yaml.safe_load(self._parser("fit").dump(self.config.fit, skip_none=False))
+
+    def instantiate_parts(self) -> Namespace:
+        """Construct all but the Trainer, its loggers and its profiler, which have side effects; changes the config."""
+        share_num_clients(self.config.fit, [], is_fit=True)
+        self.config.fit.trainer.logger = self.config.fit.trainer.profiler = None
+        return self.parser.instantiate_classes(self.config).fit
+
 
 def read_config(base: Sequence[str], changes: Mapping[str, Any], name: str) -> Config:
-    """The base configuration with a variant's changes, and all defaults.
+    """The result of :func:`parse_config`, with all defaults."""
+    return parse_config(base, changes, name).dump()
+
+
+def parse_config(base: Sequence[str], changes: Mapping[str, Any], name: str) -> ParsingCLI:
+    """Parse the base configuration with a variant's changes.
 
     Args:
         base: files of ``lightning-fed fit``; later ones win.
@@ -59,11 +75,10 @@ def read_config(base: Sequence[str], changes: Mapping[str, Any], name: str) -> C
         ValueError: if ``lightning-fed fit`` would not take it.
     """
     try:
-        cli = ParsingCLI([*base, json.dumps(nested(changes))])
+        return ParsingCLI([*base, json.dumps(nested(changes))])
     except ArgumentError as error:
         reason = " ".join(str(error).split())  # which has a line for each type that was tried
         raise ValueError(f"{name!r} is not a valid config for `lightning-fed fit`: {reason}") from error
-    return yaml.safe_load(cli._parser("fit").dump(cli.config.fit, skip_none=False))
 
 
 def check_names_differ(file: Path) -> None:
@@ -90,7 +105,7 @@ def nested(changes: Mapping[str, Any]) -> Config:
     """``{"a.b": 1, "a": {"c": 2}}`` as ``{"a": {"b": 1, "c": 2}}``."""
     result: Config = {}
     for key, value in changes.items():
-        first, _, rest = key.partition(".")
+        first, _, rest = key.partition(".") if isinstance(key, str) else (key, "", "")
         inner = {rest: value} if rest else value
         if isinstance(inner, Mapping):
             known = result.get(first)
@@ -121,14 +136,29 @@ def config_of_run(config: Config, folder: Path, seed: int, budget: Mapping[str, 
     for logger in listed(trainer["logger"]):
         if isinstance(logger, dict) and "save_dir" in logger["init_args"]:
             logger["init_args"]["save_dir"] = str(folder)
-    limits = {f"max_{name}": budget[name] for name in ("bytes", "virtual_seconds") if name in budget}
+    limits = {f"max_{name}": limit for name, limit in budget.items()}
     record = {"class_path": f"{Record.__module__}.{Record.__name__}", "init_args": {"folder": str(folder), **limits}}
     callbacks = [callback for callback in listed(trainer["callbacks"]) if fits(callback, trainer["strategy"])]
     trainer["callbacks"] = [*callbacks, record]
     trainer["enable_progress_bar"] = False
+    redirect_outputs(config, folder)
+    if trainer["limit_val_batches"] == 0:
+        trainer["limit_val_batches"] = None
+    # Learning-rate schedules take their length from these two; `Record` decides when the run ends.
     trainer["max_epochs"] = int(budget.get("rounds", trainer["max_epochs"] or -1))
     trainer["max_steps"] = int(budget.get("local_steps", trainer["max_steps"]))
     return config
+
+
+def redirect_outputs(config: Config, folder: Path) -> None:
+    """Move the checkpoints, plots and profiles for which the config sets a folder into the run's own."""
+    trainer = config.get("trainer", {})
+    for part in (*listed(trainer.get("callbacks")), *listed(trainer.get("profiler"))):
+        arguments = part.get("init_args") or {}
+        is_ours = part["class_path"].startswith("lightning_fed.")
+        for key in ("dirpath", "directory") if is_ours else ("dirpath",):
+            if arguments.get(key):
+                arguments[key] = str(folder / (Path(arguments[key]).name.strip(".") or key))
 
 
 def listed(value: Any) -> list[Any]:

@@ -1,4 +1,4 @@
-"""What a run has reached, epoch by epoch, in a file that others can read while it goes on."""
+"""Records the metrics and costs of a run in a file that can be read while it trains."""
 
 from __future__ import annotations
 
@@ -10,72 +10,120 @@ from typing import Any
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, TrainerFn
 from lightning_fed.checks import check_numbers, check_paths, given
+from lightning_fed.comparison.budget import BUDGETS, Budget, Meter
+from lightning_fed.comparison.inputs import record_inputs
 from lightning_fed.compat.storage.records import check_folder, mark_folder
-from lightning_fed.federation.strategy import FederatedStrategy
+
+# The name of a column, and of an empty file, of a run that was stopped because its weights were not finite.
+DIVERGED = "diverged"
+# Columns of history.csv and results.csv that are not metrics.
+RESERVED = ("variant", "run", "epoch", *BUDGETS.values(), "gradients", "seconds", DIVERGED)
 
 
 class Record(Callback):
     """Writes ``history.csv``, a row for each validation, and ``test.json``; stops a run whose budget is spent.
 
-    Columns: ``epoch``, from 1; ``steps``, of one client; ``bytes``, that all clients and the server have sent;
-    ``virtual_seconds``, if there is a clock; ``seconds``; and all metrics that the module logs.
+    Columns: ``epoch``, from 1; ``rounds``, which are epochs without a federation; optimizer ``steps`` and minibatch
+    ``gradients``, as means over all clients; ``bytes``, that all clients and the server have sent; ``virtual_seconds``,
+    if there is a clock; ``seconds``; and all logged metrics, as ``logged/NAME`` if their name is taken.
+
+    A budget replaces the Trainer's epoch and step limits. The last step of a run is always followed by a validation.
 
     Args:
         folder: folder of both files.
-        max_bytes: end with the epoch in which so many were sent.
-        max_virtual_seconds: end with the epoch in which so much time had passed by the strategy's clock.
+        max_bytes: end with the round in which so many were sent.
+        max_virtual_seconds: end with the round in which so much time had passed by the strategy's clock.
+        max_rounds: end after so many rounds.
+        max_local_steps: end when the clients have taken so many optimizer steps on average.
 
     Raises:
         ValueError: if a setting is out of range.
     """
 
-    def __init__(self, folder: str, max_bytes: float | None = None, max_virtual_seconds: float | None = None) -> None:
+    def __init__(
+        self,
+        folder: str,
+        max_bytes: float | None = None,
+        max_virtual_seconds: float | None = None,
+        *,
+        max_rounds: float | None = None,
+        max_local_steps: float | None = None,
+    ) -> None:
         check_paths(folder=folder)
-        check_numbers("(0, inf)", **given(max_bytes=max_bytes, max_virtual_seconds=max_virtual_seconds))
         self.folder = Path(folder)
-        self.max_bytes, self.max_virtual_seconds = max_bytes, max_virtual_seconds
+        self.limits = given(
+            rounds=max_rounds, local_steps=max_local_steps, bytes=max_bytes, virtual_seconds=max_virtual_seconds
+        )
+        check_numbers("(0, inf)", **{f"max_{name}": limit for name, limit in self.limits.items()})
         self.rows: list[dict[str, Any]] = []
         self._begin = 0.0
+        self._budget: Budget | None = None
+        self._is_row_current = False  # no step was taken since the last row
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         check_folder(self.folder)
+        if trainer.is_global_zero:
+            self.folder.joinpath(DIVERGED).unlink(missing_ok=True)
+            record_inputs(self.folder)  # only now are downloads complete
+        self._budget = Budget(self.limits, Meter(trainer))
         self._begin = time.monotonic()
 
+    def on_train_batch_end(
+        self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
+        assert self._budget is not None
+        self._is_row_current = False
+        self._budget.meter.count_batch()
+        self._budget.after_batch(batch_idx)
+
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if trainer.sanity_checking or trainer.state.fn != TrainerFn.FITTING:
-            return
-        sent, seconds = spent(trainer)
-        row = {
-            "epoch": trainer.current_epoch + 1,
-            "steps": trainer.global_step,
-            "bytes": sent,
-            "virtual_seconds": seconds,
-            "seconds": time.monotonic() - self._begin,
-        }
-        self.rows.append(row | {name: float(value) for name, value in trainer.callback_metrics.items()})
-        if trainer.is_global_zero:
-            self._write()
-        is_spent = self.max_bytes is not None and sent >= self.max_bytes
-        is_over = self.max_virtual_seconds is not None and seconds >= self.max_virtual_seconds
-        trainer.should_stop = trainer.should_stop or is_spent or is_over
+        if self._budget is not None and not trainer.sanity_checking and trainer.state.fn == TrainerFn.FITTING:
+            self._add_row(trainer, self._budget.meter.spent() | metrics_of(trainer))
+            self._is_row_current = True
+
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self._is_row_current:  # an epoch's training metrics are reduced after its validation
+            self.rows[-1] |= metrics_of(trainer)
+            self._write(trainer)
+
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self.on_train_epoch_end(trainer, pl_module)  # for what the module logs at the end of the last epoch
+        self._close()
+
+    def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
+        if self._budget is not None and isinstance(exception, RuntimeError) and "not finite" in str(exception):
+            unknown = dict.fromkeys(metrics_of(trainer), float("nan"))
+            self._add_row(trainer, self._budget.meter.spent(gather=False) | unknown | {DIVERGED: 1})
+            if trainer.is_global_zero:
+                self.folder.joinpath(DIVERGED).touch()
+        self._close()
 
     def on_test_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.is_global_zero:
             metrics = {name: float(value) for name, value in trainer.callback_metrics.items()}
             self.folder.joinpath("test.json").write_text(json.dumps(metrics, indent=2) + "\n")
 
-    def _write(self) -> None:
+    def _close(self) -> None:
+        if self._budget is not None:
+            self._budget.meter.close()
+        self._budget = None
+
+    def _add_row(self, trainer: Trainer, values: dict[str, float]) -> None:
+        self.rows.append({"epoch": trainer.current_epoch + 1, "seconds": time.monotonic() - self._begin, **values})
+        self._write(trainer)
+
+    def _write(self, trainer: Trainer) -> None:
+        if not trainer.is_global_zero:
+            return
         mark_folder(self.folder)
         columns = dict.fromkeys(name for row in self.rows for name in row)  # some metrics come later than others
-        with open(self.folder / "history.csv", "w", newline="") as file:
+        with open(self.folder / "history.csv", "w", newline="", encoding="utf-8") as file:
             writer = csv.DictWriter(file, [*columns])
             writer.writeheader()
             writer.writerows(self.rows)
 
 
-def spent(trainer: Trainer) -> tuple[int, float]:
-    """Bytes and virtual seconds so far; 0 without a federation, or without a clock."""
-    strategy = trainer.strategy
-    if not isinstance(strategy, FederatedStrategy):
-        return 0, 0.0
-    return int(strategy.exchange.total_bytes), strategy.clock.elapsed if strategy.clock is not None else 0.0
+def metrics_of(trainer: Trainer) -> dict[str, float]:
+    """The latest value of each logged metric, by its column."""
+    metrics = trainer.callback_metrics
+    return {f"logged/{name}" if name in RESERVED else name: float(value) for name, value in metrics.items()}

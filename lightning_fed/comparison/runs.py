@@ -7,9 +7,9 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from threading import Event
 from typing import Any
@@ -20,11 +20,15 @@ from tqdm import tqdm
 
 from lightning_fed._lightning import PACKAGE, rank_zero_warn
 from lightning_fed._lightning_choice import VARIABLE
-from lightning_fed.comparison.configs import Config, read_config
+from lightning_fed.comparison.configs import Config, listed, read_config, redirect_outputs
+from lightning_fed.comparison.record import DIVERGED
 from lightning_fed.comparison.wandb_runs import with_labels, without_labels
 from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
+from lightning_fed.federation.strategy import FederatedStrategy
 
 DONE = "done"
+# Arguments of `Record` that earlier releases did not have.
+COUNTED_LIMITS = ("max_rounds", "max_local_steps")
 
 
 @dataclass(frozen=True)
@@ -36,12 +40,14 @@ class Run:
         seed: random seed for everything.
         folder: where it writes: ``config.yaml``, ``log.txt``, ``history.csv``, and a file ``done`` at the end.
         config: of ``lightning-fed fit``.
+        strategy: an unused instance of the config's strategy, if that is federated.
     """
 
     variant: str
     seed: int
     folder: Path
     config: Config
+    strategy: FederatedStrategy | None = field(default=None, kw_only=True, compare=False)
 
     @property
     def name(self) -> str:
@@ -51,6 +57,11 @@ class Run:
     @property
     def is_done(self) -> bool:
         return self.folder.joinpath(DONE).exists()
+
+    @property
+    def has_result(self) -> bool:
+        """Whether it has finished or diverged; neither is repeated."""
+        return self.is_done or self.folder.joinpath(DIVERGED).exists()
 
     def is_other_run(self) -> bool:
         """Whether its folder has results of other settings.
@@ -63,6 +74,10 @@ class Run:
         if not path.exists():
             return False
         stored, wanted = without_labels(read_record(path)), without_labels(self.config)
+        redirect_outputs(stored, self.folder)
+        if not any(map(record_arguments(stored).get, COUNTED_LIMITS)) and not (self.is_done and self._has_rounds()):
+            for name in COUNTED_LIMITS:  # `missed_budget` checks such a run against them
+                record_arguments(wanted).pop(name, None)
         if what_is_set(stored) == what_is_set(wanted):
             return False
         try:  # parsing adds the defaults of new arguments, and resolves classes that have moved
@@ -78,6 +93,11 @@ class Run:
                     "may keep. With momentum or Adam, set optimizer_state: reset to keep them comparable."
                 )
         return bool(what_is_set(old) != what_is_set(new))
+
+    def _has_rounds(self) -> bool:
+        """Whether its history counts rounds, which those of earlier releases do not."""
+        history = self.folder / "history.csv"
+        return history.is_file() and b"rounds" in history.read_bytes().partition(b"\n")[0].strip().split(b",")
 
     def write_config(self, file_name: str, group: str) -> Path:
         """Write the config into the run's folder, with the run's name and group for Weights & Biases."""
@@ -119,6 +139,12 @@ def strategy_arguments(config: Config) -> Config:
     return strategy.get("init_args", {}) if isinstance(strategy, dict) else {}
 
 
+def record_arguments(config: Config) -> Config:
+    """The ``init_args`` of the ``Record`` callback, which is the last one."""
+    callbacks = listed(config.get("trainer", {}).get("callbacks"))
+    return callbacks[-1].get("init_args", {}) if callbacks else {}
+
+
 def what_is_set(config: Any) -> Any:
     """A configuration without nulls: `fit` saves its own over the one that it was given, with each setting left out."""
     if isinstance(config, dict):
@@ -126,20 +152,22 @@ def what_is_set(config: Any) -> Any:
     return [*map(what_is_set, config)] if isinstance(config, list) else config
 
 
-def run_all(runs: Sequence[Run], group: str, jobs: int, what: str) -> list[Run]:
+def run_all(runs: Sequence[Run], group: str, jobs: int, what: str, check: Callable[[Run], object]) -> list[Run]:
     """Run those that are not done, so many at a time; returns those that have failed.
 
-    An interrupt ends all of them, and the next call begins them anew.
+    An interrupt, or an error of ``check`` for a finished run, ends all of them, and the next call begins them anew.
     """
-    waiting = [run for run in runs if not run.is_done]
+    waiting = [run for run in runs if not run.has_result]
     stop, failed = Event(), []
     with ThreadPoolExecutor(jobs) as pool, tqdm(total=len(runs), initial=len(runs) - len(waiting), desc=what) as bar:
         futures = {pool.submit(run_one, run, group, jobs, stop): run for run in waiting}
         try:
             for future in as_completed(futures):
                 run = futures[future]
-                if not future.result():
-                    failed.append(run)
+                if future.result():
+                    check(run)
+                else:
+                    failed += [] if run.has_result else [run]
                     bar.write(f"failed: {run.name}: {run.failure().splitlines()[-1]} ({run.folder / 'log.txt'})")
                 bar.update()
         except BaseException:

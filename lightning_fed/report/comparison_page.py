@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import yaml
 
 from lightning_fed.comparison.configs import BASELINES
-from lightning_fed.comparison.results import Results
+from lightning_fed.comparison.names import variant_folders
+from lightning_fed.comparison.results import Results, mean_and_deviation
+from lightning_fed.comparison.wandb_runs import without_labels
 from lightning_fed.report.page import Page, Section
 from lightning_fed.report.plots import Line, Plot, Table, curves
 from lightning_fed.report.run_folder import RunFolder
@@ -21,7 +23,10 @@ from lightning_fed.report.run_page import checkpoints, federation_sections
 def comparison_page(folder: Path) -> Page:
     """All that its folder tells."""
     results = Results.read(folder)
-    places = {variant: sorted(folder.joinpath(variant).glob("seed=*")) for variant in results.ranking()}
+    places = {  # the folder may have further seeds from an earlier call
+        variant: [place / f"seed={seed}" for seed in range(len(results.histories[variant]))]
+        for variant, place in variant_folders(folder, results.ranking()).items()
+    }
     found = {variant: [run for run in map(RunFolder.read, places[variant]) if run is not None] for variant in places}
     runs = {variant: of_variant for variant, of_variant in found.items() if of_variant}  # some may have been deleted
     every = [run for of_variant in runs.values() for run in of_variant]
@@ -35,6 +40,7 @@ def comparison_page(folder: Path) -> Page:
         f"{len(found)} variants compared by {results.metric}",
         [
             Section("Results", ran, table=results.table(), plots=plots_of(results)),
+            Section("All metrics", "At the end of training: mean ± deviation over seeds.", table=final_metrics(runs)),
             Section("Settings that differ", table=differences(runs)),
             *federation,
             checkpoints(every),
@@ -50,26 +56,48 @@ def plots_of(results: Results) -> list[Plot]:
         lines = []
         for variant in results.ranking():
             if variant in BASELINES:
-                lines.append(Line(variant, results.ends(variant).mean(keepdims=True)))
+                lines.append(Line(results.label(variant), np.array([results.level(variant)])))
             elif (curve := results.curve(variant, spent)) is not None:
                 x, y = curve
-                lines.append(Line(variant, y.mean(axis=0), x, y.min(axis=0), y.max(axis=0)))
+                lines.append(Line(results.label(variant), y.mean(axis=0), x, y.min(axis=0), y.max(axis=0)))
         plots.append(curves(f"{results.metric} over {label}", lines, label, results.metric, results.scale(spent)))
     return plots
+
+
+def final_metrics(runs: Mapping[str, Sequence[RunFolder]]) -> Table:
+    """The last value of every logged metric, including those of the test."""
+    rows = []
+    for name in dict.fromkeys(name for of_variant in runs.values() for run in of_variant for name in run.logged):
+        ends = [
+            [run.logged.get(name, [np.nan])[-1] for run in of_variant if name in run.logged or run.history.was_aborted]
+            for of_variant in runs.values()
+        ]
+        rows.append([name, *(mean_and_deviation(np.array(values)) if values else "" for values in ends)])
+    return [["metric", *runs], *rows]
 
 
 def differences(runs: Mapping[str, Sequence[RunFolder]]) -> Table:
     """Of each variant, the settings that most others do not have, or have with another value."""
     settings = {}
     for variant, (run, *_) in runs.items():
-        text = re.sub(rf"\S*{re.escape(variant)}/seed=\d+", "", run.config)  # each has a folder of its own
-        settings[variant] = {name: str(value) for name, value in flat(yaml.safe_load(text)) if value is not None}
+        config = without_labels(yaml.safe_load(run.config) or {})
+        config = relative_to(config.get("trainer", {}).get("default_root_dir") or "", config)
+        settings[variant] = {name: str(value) for name, value in flat(config) if value is not None}
     counts = Counter(item for of_variant in settings.values() for item in of_variant.items())
     rows = []
     for variant, of_variant in settings.items():
         own = [f"{name}: {value}" for (name, value) in of_variant.items() if 2 * counts[name, value] <= len(settings)]
         rows.append([variant, ", ".join(own)])
     return [["variant", "settings"], *rows]
+
+
+def relative_to(folder: str, setting: Any) -> Any:
+    """Settings without the run's own folder at the start of paths."""
+    if isinstance(setting, dict):
+        return {name: relative_to(folder, value) for name, value in setting.items()}
+    if isinstance(setting, list):
+        return [relative_to(folder, value) for value in setting]
+    return setting.removeprefix(folder) if isinstance(setting, str) else setting
 
 
 def flat(config: Any, name: str = "") -> Iterator[tuple[str, Any]]:

@@ -8,6 +8,7 @@ page.
 
 from __future__ import annotations
 
+import html
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -51,6 +52,11 @@ class Line:
     high: np.ndarray | None = None
 
 
+def literal(text: str) -> str:
+    """Escape a name, because Plotly renders HTML tags in text."""
+    return html.escape(text, quote=False)
+
+
 def figure_of(traces: Sequence[Any], x: str = "", y: str = "", **layout: Any) -> Figure:
     """What all plots share. Text is the page's, so that it can be read in light and dark."""
     from plotly.graph_objects import Figure
@@ -64,8 +70,8 @@ def figure_of(traces: Sequence[Any], x: str = "", y: str = "", **layout: Any) ->
             "font": {"family": "system-ui, sans-serif", "size": 13},
             "margin": {"l": 10, "r": 10, "t": 10, "b": 10},
             "legend": {"orientation": "h", "yanchor": "bottom", "y": 1.02, "x": 0},
-            "xaxis": {"title": {"text": x}, **AXIS},
-            "yaxis": {"title": {"text": y}, **AXIS},
+            "xaxis": {"title": {"text": literal(x)}, **AXIS},
+            "yaxis": {"title": {"text": literal(y)}, **AXIS},
             "dragmode": False,
             **layout,
         },
@@ -87,8 +93,9 @@ def curves(title: str, lines: Sequence[Line], x: str, y: str, scale: Literal["li
         known = np.flatnonzero(np.isfinite(line.y) & np.isfinite(line.x))
         style = {"color": COLOURS[number % len(COLOURS)], "dash": "solid" if number < len(COLOURS) else "dot"}
         traces += curve(line, known[spread(len(known), MOST_POINTS)], style)
+        edges = line.low, line.high
         for place in known[spread(len(known), max(2, MOST_ROWS // len(lines)))]:
-            band = [written(edge[place]) if edge is not None else "" for edge in (line.low, line.high)]
+            band = ["" if edge is None or np.isnan(edge[place]) else written(edge[place]) for edge in edges]
             numbers.append([line.name, written(line.x[place]), written(line.y[place]), *band])
     head = ["", x, y, "lowest", "highest"]
     figure = figure_of(traces, x, y, showlegend=len(lines) > 1)
@@ -101,7 +108,8 @@ def level(line: Line, sides: tuple[float, float], dash: str) -> Any:
     """From side to side."""
     from plotly.graph_objects import Scatter
 
-    return Scatter(x=sides, y=[line.y[0]] * 2, mode="lines", line={"color": GREY, "dash": dash}, name=line.name)
+    style = {"color": GREY, "dash": dash}
+    return Scatter(x=sides, y=[line.y[0]] * 2, mode="lines", line=style, name=literal(line.name))
 
 
 def curve(line: Line, places: np.ndarray, style: dict[str, Any]) -> Iterator[Any]:
@@ -116,9 +124,8 @@ def curve(line: Line, places: np.ndarray, style: dict[str, Any]) -> Iterator[Any
         yield Scatter(x=x, y=line.high[places], **edge)
         yield Scatter(x=x, y=line.low[places], fill="tonexty", fillcolor=f"rgba({red}, {green}, {blue}, 0.15)", **edge)
     mode = "lines" if len(places) > 1 else "markers"
-    yield Scatter(
-        x=x, y=line.y[places], mode=mode, line=style, marker={"color": style["color"]}, name=line.name, **group
-    )
+    marker = {"color": style["color"]}
+    yield Scatter(x=x, y=line.y[places], mode=mode, line=style, marker=marker, name=literal(line.name), **group)
 
 
 def bars(title: str, x: Sequence[Any], y: Sequence[float], x_label: str, y_label: str) -> Plot:
@@ -201,5 +208,5 @@ def spread(count: int, most: int) -> np.ndarray:
 def written(value: float) -> str:
     """Large numbers with commas, others with four digits that count."""
     if not math.isfinite(value):
-        return ""
+        return f"diverged ({value})"
     return f"{value:,.0f}" if value == int(value) or abs(value) >= 10_000 else f"{value:.4g}"

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import re
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
 
 from lightning_fed.callbacks.federation.federation_summary import FILE, FederationSummary
+from lightning_fed.comparison.record import RESERVED
 from lightning_fed.comparison.results import History, read_rows
 
 # As `lightning-fed fit` and `lightning-fed compare` call them; the second has more, where both are.
 MEASURED = ("history.csv", "metrics.csv")
 # What FederationMonitor logs, under the names that `lightning-fed compare` has for it.
 SPENT = {"fed/bytes_sent": "bytes", "fed/virtual_seconds": "virtual_seconds"}
+# Columns of metrics.csv that are not results.
+COUNTERS = ("epoch", "step", "fed/round", *SPENT)
 OF_A_CLIENT = re.compile(r"(.+)/client_\d+")
 
 
@@ -28,6 +33,7 @@ class RunFolder:
         history: its metrics, an entry an epoch, from 1; NaN where nothing was logged.
         summary: of the federation; None without a FederationMonitor.
         checkpoints: files.
+        logged: every logged value of each metric in order, including those that are not finite.
     """
 
     folder: Path
@@ -35,6 +41,7 @@ class RunFolder:
     history: History
     summary: FederationSummary | None
     checkpoints: list[Path]
+    logged: dict[str, np.ndarray] = field(default_factory=dict, kw_only=True)
 
     @classmethod
     def read(cls, folder: Path) -> RunFolder | None:
@@ -43,12 +50,19 @@ class RunFolder:
         if not measured:
             return None
         config, summaries = folder / "config.yaml", sorted(folder.rglob(FILE))
+        rows, test = read_rows(measured[0]), folder / "test.json"
+        is_history = measured[0].name == MEASURED[0]
+        counters = (*COUNTERS, *RESERVED) if is_history else COUNTERS
+        logged = {name: values for name, (_, values) in logged_values(rows).items() if name not in counters}
+        if test.is_file():
+            logged = {name: np.array([value]) for name, value in json.loads(test.read_text()).items()} | logged
         return cls(
             folder,
-            config.read_text() if config.is_file() else "",
-            history_of(read_rows(measured[0])),
+            config.read_text(encoding="utf-8") if config.is_file() else "",
+            history_of(rows, first_epoch=int(is_history)),
             FederationSummary.read(summaries[0]) if summaries else None,
             sorted(folder.rglob("*.ckpt"), key=lambda path: path.stat().st_mtime),
+            logged=logged,
         )
 
 
@@ -58,26 +72,40 @@ def runs_within(folder: Path) -> list[Path]:
     return sorted(found, key=lambda path: path.stat().st_mtime)
 
 
-def history_of(rows: list[dict[str, str]]) -> History:
+def logged_values(rows: list[dict[str, str]]) -> dict[str, tuple[np.ndarray, np.ndarray]]:
+    """For each column with numbers, the rows that have one, and the numbers."""
+    found: dict[str, dict[int, float]] = {}
+    for number, row in enumerate(rows):
+        for name, text in row.items():
+            if name and text:
+                with suppress(ValueError):  # loggers also accept text
+                    value = float(text)
+                    found.setdefault(name, {})[number] = value
+    return {name: (np.array([*values]), np.array([*values.values()])) for name, values in found.items()}
+
+
+def history_of(rows: list[dict[str, str]], *, first_epoch: int = 0) -> History:
     """A run's metrics by epoch, of either file.
 
     CSVLogger writes several rows an epoch, each with some of the values, and counts epochs from 0: what was logged last
     in an epoch counts. Where each client's value was logged (``log_clients=True``), the smallest and the largest stay.
+    A row without an epoch, as LearningRateMonitor writes it, belongs to that of the next row that has one.
     """
     if not rows:
         return History({"epoch": np.zeros(0)})
-    columns = History.of_rows(rows).columns
-    epochs = np.unique(columns["epoch"])
-    place = np.searchsorted(epochs, columns.pop("epoch"))
-    merged = {"epoch": epochs + ("step" in columns)}
+    columns = logged_values(rows)
+    dated, dates = columns.pop("epoch", (np.zeros(1), np.full(1, float(first_epoch))))
+    following = np.searchsorted(dated, np.arange(len(rows))).clip(max=len(dated) - 1)
+    epochs, place = np.unique(dates[following], return_inverse=True)
+    merged = {"epoch": epochs + 1 - first_epoch}
     of_clients: dict[str, list[np.ndarray]] = {}
-    for name, values in columns.items():
-        by_epoch, known = np.full(len(epochs), np.nan), np.isfinite(values)
-        by_epoch[place[known]] = values[known]  # of several in one place, NumPy keeps the last
+    for name, (numbers, values) in columns.items():
+        by_epoch = np.full(len(epochs), np.nan)
+        by_epoch[place[numbers]] = values  # of several in one place, NumPy keeps the last
         if client := OF_A_CLIENT.fullmatch(name):
             of_clients.setdefault(client[1], []).append(by_epoch)
         else:
             merged[SPENT.get(name, name)] = by_epoch
     for name, each in of_clients.items():
-        merged |= {f"{name}/clients_min": np.min(each, axis=0), f"{name}/clients_max": np.max(each, axis=0)}
+        merged |= {f"{name}/clients_min": np.fmin.reduce(each), f"{name}/clients_max": np.fmax.reduce(each)}
     return History(merged)

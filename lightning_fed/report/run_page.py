@@ -10,15 +10,13 @@ import yaml
 
 from lightning_fed.callbacks.federation.federation_plots import COLOURS as DEEDS
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
-from lightning_fed.comparison.results import AXES, History
+from lightning_fed.comparison.results import AXES
 from lightning_fed.federation.checkpoints.manifest import Manifest, directories_for
 from lightning_fed.report.page import Page, Section
 from lightning_fed.report.plots import Line, Plot, Table, bars, curves, heat_map, network, raster, written
-from lightning_fed.report.run_folder import RunFolder
+from lightning_fed.report.run_folder import OF_A_CLIENT, RunFolder
 
-LABELS = {**AXES, "epoch": "epochs"}
-# Of what a run spends or counts, none is a result.
-NO_METRICS = {"epoch", "step", "steps", "seconds", "fed/round", *AXES}
+LABELS = {"epoch": "epochs", "bytes": AXES["bytes"], "virtual_seconds": AXES["virtual_seconds"]}
 STAGE = re.compile(r"^(train|val|valid|validation|test)[/_]")
 OVER_CLIENTS = re.compile(r"/(clients|own_split)_(min|mean|max)$")
 # Of a band.
@@ -35,7 +33,7 @@ def run_page(run: RunFolder) -> Page:
         federation = [
             Section("Federation", "No federation data was recorded: FederationMonitor was not among the callbacks.")
         ]
-    sections = [what_ran(run), *results(run.history), *federation, checkpoints([run]), *configuration(run.config)]
+    sections = [what_ran(run), *results(run), *federation, checkpoints([run]), *configuration(run.config)]
     return Page(title, sections)
 
 
@@ -50,28 +48,33 @@ def what_ran(run: RunFolder) -> Section:
     return Section("Run summary", table=[["", "of this run"], *rows])
 
 
-def results(history: History) -> Iterator[Section]:
+def results(run: RunFolder) -> Iterator[Section]:
     """Each metric over epochs, training and validation together, and what is measured in validation over bytes."""
-    columns = history.columns
+    columns, logged = run.history.columns, run.logged
     families: dict[str, list[str]] = {}
-    for name in sorted(columns, key=lambda name: (name.startswith("fed/"), not name.startswith("val"))):
-        if name not in NO_METRICS and np.isfinite(columns[name]).any():
+    for name in sorted(logged, key=lambda name: (name.startswith("fed/"), not name.startswith("val"))):
+        client = OF_A_CLIENT.fullmatch(name)
+        if client is None or not {client[1], f"{client[1]}/clients_mean"} & logged.keys():  # else it is in their band
             families.setdefault(OVER_CLIENTS.sub("", STAGE.sub("", name)), []).append(name)
     ends: Table = [["metric", "at the end", "lowest", "highest"]]
     plots = []
     for family, names in families.items():
-        values = {name: columns[name][np.isfinite(columns[name])] for name in names}
-        for name, some in values.items():
-            if not name.endswith(EDGES):
-                ends.append([name, *map(written, (some[-1], some.min(), some.max()))])
-        if all(some.min() == some.max() for some in values.values()):
+        finite = {name: logged[name][np.isfinite(logged[name])] for name in names}
+        for name, some in finite.items():
+            if not (name.endswith(EDGES) and f"{name[:-4]}_mean" in logged):
+                extremes = [written(some.min()), written(some.max())] if len(some) else ["", ""]
+                ends.append([name, written(logged[name][-1]), *extremes])
+        if all(len(np.unique(some)) < 2 for some in finite.values()):
             continue
+        names = [name for name in names if name in columns]
         for spent, label in LABELS.items():
             held_out = [name for name in names if name.startswith("val")]
             shown = names if spent == "epoch" else held_out
             if spent in columns and (lines := [*lines_of(columns, shown, spent)]):
                 plots.append(curves(f"{family} over {label}", lines, label, family))
-    yield Section("Results", table=ends, plots=plots)
+    diverged = [name for name, values in logged.items() if not np.isfinite(values).all()]
+    note = f"Not finite at some steps, which the plots leave out: {', '.join(diverged)}." if diverged else ""
+    yield Section("Results", note, table=ends, plots=plots)
 
 
 def lines_of(columns: dict[str, np.ndarray], names: Sequence[str], spent: str) -> Iterator[Line]:
@@ -94,7 +97,8 @@ def federation_sections(summary: FederationSummary) -> Iterator[Section]:
     if summary.client_metrics:
         plots = []
         for name, values in summary.client_metrics.items():
-            order = sorted(values, key=values.__getitem__)
+            ids = [*values]
+            order = [ids[place] for place in np.argsort([*values.values()], kind="stable")]  # NaN last
             metric = name.removesuffix("/clients_mean")
             title = f"{metric} of each client's own model, lowest first"
             plots.append(bars(title, order, [values[client] for client in order], "client", metric))

@@ -1,0 +1,81 @@
+"""Fingerprints of the files that a run's config names, to detect when they change."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterator
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from lightning_fed.compat.storage.records import read_record, write_record
+
+INPUTS = "inputs.json"
+# Larger inputs are compared by size and modification time instead of content.
+MAX_HASHED_BYTES = 256 << 20
+# An argument with one of these words in its name is an output.
+OUTPUT_WORDS = {"out", "output", "save", "log", "logs", "cache", "dirpath"}
+
+
+def record_inputs(folder: Path) -> None:
+    """Store the fingerprints of the inputs of the run in a folder, if it has a config."""
+    if folder.joinpath("config.yaml").is_file():
+        paths = input_paths(read_record(folder / "config.yaml"), folder)
+        write_record(folder / INPUTS, {"files": {str(path): fingerprint(path) for path in paths}})
+
+
+def changed_inputs(folder: Path) -> list[str]:
+    """The inputs that have changed since the run in a folder began."""
+    stored = read_record(folder / INPUTS).get("files", {}) if folder.joinpath(INPUTS).exists() else {}
+    return [path for path, known in stored.items() if os.path.exists(path) and fingerprint(Path(path)) != known]
+
+
+def input_paths(config: dict[str, Any], folder: Path) -> Iterator[Path]:
+    """Existing files and folders that a config names, except those that hold the run's own output."""
+    trainer, output = config.get("trainer") or {}, folder.resolve()
+    data = config.get("data") or {}
+    is_download = data.get("class_path") == "lightning_fed.data.VisionDataModule"  # other datasets share its root
+    data = {**data.get("init_args", {}), "root": None} if is_download else data
+    parts = [config.get("model"), data, config.get("ckpt_path")]
+    for text in dict.fromkeys(strings_in([*parts, trainer.get("strategy"), trainer.get("callbacks")])):
+        path = Path(os.path.expanduser(text))
+        if text and (os.path.isfile(path) or os.path.isdir(path)):
+            place = path.resolve()
+            if not (output.is_relative_to(place) or place.is_relative_to(output)):
+                yield path
+
+
+def strings_in(setting: Any) -> Iterator[str]:
+    if isinstance(setting, str):
+        yield setting
+    elif isinstance(setting, list):
+        for value in setting:
+            yield from strings_in(value)
+    elif isinstance(setting, dict):
+        yield from strings_in([value for key, value in setting.items() if OUTPUT_WORDS.isdisjoint(str(key).split("_"))])
+
+
+def fingerprint(path: Path) -> str:
+    """A hash of a file, or of the visible files in a folder and their names."""
+    files = {path: path.stat()} if path.is_file() else {file: file.stat() for file in visible_files(path)}
+    is_small = sum(stat.st_size for stat in files.values()) <= MAX_HASHED_BYTES
+    digest = hashlib.sha256()
+    for file, stat in files.items():
+        state = stat.st_size, stat.st_mtime_ns
+        content = content_hash(file.absolute(), *state, stat.st_ctime_ns) if is_small else state
+        digest.update(ascii((file.relative_to(path).as_posix(), content)).encode())
+    return digest.hexdigest()
+
+
+def visible_files(folder: Path) -> Iterator[Path]:
+    for path in sorted(folder.rglob("[!.]*")):
+        is_hidden = any(part.startswith((".", "__")) for part in path.relative_to(folder).parts)
+        if not is_hidden and path.is_file() and os.access(path, os.R_OK):
+            yield path
+
+
+@lru_cache(maxsize=100_000)
+def content_hash(file: Path, *state: int) -> str:
+    """Cached while the file's size and times stay the same, because all runs of a comparison share their inputs."""
+    return hashlib.sha256(file.read_bytes()).hexdigest()
