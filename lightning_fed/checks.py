@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Collection, Iterable, Mapping
+import reprlib
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from hashlib import blake2b
 from numbers import Integral, Real
 from pathlib import Path
 from typing import Any
+
+MAX_CLIENTS = 5_000_000
+MAX_FILE_BYTES = 500_000_000  # of a table, a graph or an attribute file
 
 # Names from papers and other libraries, and the options that mean the same here, in order of preference.
 SYNONYMS = {
@@ -89,6 +93,17 @@ def check_counts(least: int = 1, /, **counts: Any) -> None:
             raise ValueError(f"{name}={count!r} must be a whole number of at least {least}.")
         if count < least:
             raise ValueError(f"{name}={count} must be at least {least}.")
+
+
+def check_num_clients(num_clients: Any) -> None:
+    """Reject a number of clients that is not a whole number from 1 to ``MAX_CLIENTS``, before anything is allocated.
+
+    Raises:
+        ValueError: naming the value and the limit.
+    """
+    check_counts(num_clients=num_clients)
+    if num_clients > MAX_CLIENTS:
+        raise ValueError(f"num_clients={num_clients} is above the limit of {MAX_CLIENTS:,}. Use fewer clients.")
 
 
 def check_counts_or(word: str, /, **counts: Any) -> None:
@@ -178,6 +193,8 @@ def check_paths(**paths: Any) -> None:
 def content_of(path: str | os.PathLike[str]) -> str:
     """Words that tell a file by what it holds, for the ``repr`` of a setting that is read from one."""
     try:
+        if Path(path).stat().st_size > MAX_FILE_BYTES:  # its reader rejects it
+            return "too large"
         return f"content {blake2b(Path(path).read_bytes(), digest_size=4).hexdigest()}"
     except OSError:
         return "no file"
@@ -194,6 +211,18 @@ def check_kinds(kind: type | tuple[type, ...], /, **objects: Any) -> None:
     for name, value in objects.items():
         if not isinstance(value, kind):
             raise ValueError(f"{name}={value!r} must be a {wanted}{_object_meant(value, kinds)}.")
+
+
+def check_arrays(**arrays: Any) -> None:
+    """Reject a value that is not a list, tuple, range, array, tensor or pandas column.
+
+    Raises:
+        ValueError: naming the setting and its value.
+    """
+    for name, array in arrays.items():
+        is_array = hasattr(array, "__array__") and getattr(array, "ndim", 1) > 0
+        if not (is_array or isinstance(array, Sequence)) or isinstance(array, (str, bytes)):
+            raise ValueError(f"{name}={reprlib.repr(array)} must be a list, an array, a tensor or a pandas Series.")
 
 
 def check_callables(**functions: Any) -> None:

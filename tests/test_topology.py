@@ -248,8 +248,8 @@ def test_weights_from_a_directed_file(tmp_path):
         ("a.txt", "0 1\n1\n", "metropolis", "line 2 of .* is '1'"),
         ("a.txt", "0 1 .2\n1 0 .3\n", "file", "line 2 .* repeats edge 1-0"),
         ("a.txt", "0 1\n", "metropolis", "has 2 nodes, but num_clients=3"),
-        ("a.txt", "1 2\n2 3\n", "metropolis", r"must be labelled 0 \.\. 2"),
-        ("a.txt", "0 1\n1 2\n2 2\n", "metropolis", "self loop at node 2"),
+        ("a.txt", "1 2\n2 3\n3 4\n", "metropolis", "has 4 nodes, but num_clients=3"),
+        ("a.txt", "0 1 .2\n1 2 .2\n2 2 .5\n", "file", "self loop at node 2 with weight 0.5, but its edges leave 0.8"),
         ("a.txt", "0 1\n1 2\n", "uniform", "degrees range from 1 to 2: use mixing='metropolis'"),
         ("a.graphml", "no xml", "metropolis", "cannot be read as GraphML"),
     ],
@@ -266,7 +266,7 @@ def test_bad_graph_file(tmp_path, name, text, mixing, message):
         ([(0, 1, 0.4), (1, 2, 0.2), (2, 0, 0.1)], "file", "not doubly stochastic: column 0 sums to 1.3"),
         ([(0, 1, 1), (1, 2, 1), (2, 0, 1)], "metropolis", "is directed, where mixing='metropolis'"),
         ([(0, 1, 1), (1, 2, 1), (2, 0, 1), (0, 2, 1)], "uniform", "range from 1 to 2: make them equal"),
-        ([(0, 1, 1), (0, 1, 1), (1, 2, 1)], "metropolis", "parallel edges"),
+        ([(0, 1, 1), (0, 1, 1), (1, 2, 1)], "file", "parallel edges"),
     ],
 )
 def test_bad_directed_graph_file(tmp_path, edges, mixing, message):

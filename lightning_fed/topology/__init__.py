@@ -22,6 +22,8 @@ import networkx as nx
 import numpy as np
 
 from lightning_fed.checks import check_choice, check_counts, check_numbers, check_paths, content_of, given
+from lightning_fed.topology.graph_files import read_graph
+from lightning_fed.topology.graph_lists import ListFormat
 from lightning_fed.topology.mixing_matrix import checked_doubly_stochastic, frozen, metropolis_weights, uniform_weights
 
 if TYPE_CHECKING:
@@ -338,64 +340,41 @@ class Complete(Topology):
 
 
 class GraphFile(Topology):
-    """A graph read from a file when it is first needed; its nodes must be the integers ``0 .. N-1``.
+    """A graph read from a file when it is first needed. Its nodes, numbers or names, are the clients in sorted order.
+
+    Parallel edges count once, and self loops have no effect.
 
     Args:
-        path: GraphML (``.graphml``, undirected or directed), or an undirected edge list (any other suffix): one edge
-            ``u v`` or ``u v weight`` a line, separated by blanks or commas; ``#`` begins a comment.
+        path: GraphML (``.graphml``), GML (``.gml``) or GEXF (``.gexf``), undirected or directed. Any other file is an
+            undirected edge list (``u v`` or ``u v weight``), an adjacency list or a symmetric matrix; ``#`` begins a
+            comment.
         mixing: see :class:`Topology`; then ``weight`` attributes of edges are not used. Or ``"file"``: they are the
             off-diagonal entries of W (of a directed edge from u to v: ``W[v, u]``), and the diagonal is the remainder.
+        format: ``"edgelist"`` or ``"adjlist"``, for a text file that could be either.
     """
 
     mixings = (*get_args(Mixing), "file")
 
-    def __init__(self, path: str | Path, mixing: Literal["metropolis", "uniform", "file"] = "metropolis") -> None:
+    def __init__(
+        self,
+        path: str | Path,
+        mixing: Literal["metropolis", "uniform", "file"] = "metropolis",
+        *,
+        format: ListFormat = "auto",
+    ) -> None:
         super().__init__(cast(Mixing, mixing))
         check_paths(path=path)
+        check_choice("format", format, *get_args(ListFormat))
         self.path = Path(path)
+        self.format = format
 
     def __repr__(self) -> str:
         """Tells the graph by what the file holds, wherever it is and whatever it is called."""
-        return f"GraphFile({content_of(self.path)}, mixing={self.mixing!r})"
+        format = "" if self.format == "auto" else f", format={self.format!r}"
+        return f"GraphFile({content_of(self.path)}, mixing={self.mixing!r}{format})"
 
     def graph(self, num_clients: int, round: int = 0) -> nx.Graph:
-        if not self.path.is_file():
-            raise ValueError(f"the graph file path={str(self.path)!r} does not exist.")
-        graph = self._read_graphml() if self.path.suffix == ".graphml" else self._read_edge_list()
-        if set(graph) != set(range(num_clients)):
-            raise ValueError(
-                f"the graph file {self.path} has {len(graph)} nodes, but num_clients={num_clients}: its nodes must be "
-                f"labelled 0 .. {num_clients - 1}."
-            )
-        return graph
-
-    def _read_graphml(self) -> nx.Graph:
-        try:
-            graph = nx.read_graphml(self.path, node_type=int)
-        except Exception as error:  # the parser raises whatever the XML module does
-            raise ValueError(f"{self.path} cannot be read as GraphML with integer node labels: {error}.") from error
-        if graph.is_multigraph():
-            raise ValueError(f"the graph file {self.path} has parallel edges: keep one edge for each pair of clients.")
-        return graph
-
-    def _read_edge_list(self) -> nx.Graph:
-        graph = nx.Graph()
-        for number, line in enumerate(self.path.read_text().splitlines(), start=1):
-            fields = line.split("#")[0].replace(",", " ").split()
-            if not fields:
-                continue
-            try:
-                source, target = int(fields[0]), int(fields[1])
-                attributes = {"weight": float(fields[2])} if len(fields) > 2 else {}
-            except (ValueError, IndexError):
-                raise ValueError(
-                    f"line {number} of {self.path} is {line.strip()!r}, but must be `u v` or `u v weight` with "
-                    "integers u and v."
-                ) from None
-            if graph.edges.get((source, target), attributes) != attributes:
-                raise ValueError(f"line {number} of {self.path} repeats edge {source}-{target} with another weight.")
-            graph.add_edge(source, target, **attributes)
-        return graph
+        return read_graph(self.path, num_clients, self.format, uses_weights=self.mixing == "file")
 
     def _weigh(self, graph: nx.Graph) -> np.ndarray:
         if self.mixing != "file":

@@ -11,7 +11,7 @@ from typing import Literal
 
 import numpy as np
 
-from lightning_fed.checks import check_choice, check_kinds, check_numbers, check_paths, content_of, given
+from lightning_fed.checks import check_arrays, check_choice, check_kinds, check_numbers, check_paths, content_of, given
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.federation.plan.tables import read_table
 
@@ -174,7 +174,8 @@ class AvailabilityTrace(Availability):
     def _intervals(self, num_clients: int) -> dict[int, list[tuple[float, float]]]:
         """The online times of each client that has some, sorted and apart."""
         intervals: dict[int, list[tuple[float, float]]] = {}
-        for line in read_table("path", self.path, ("client", "from", "to")):
+        columns = "client", "from", "to"
+        for line in read_table("path", self.path, columns, id_columns=["client"], num_clients=num_clients):
             begin, end = line.values["from"], line.values["to"]
             if begin >= end:
                 raise line.error(f"from={begin:g} is not before to={end:g}: an interval ends after it begins.")
@@ -255,7 +256,9 @@ def by_round(setting: str, clients_of_round: dict[int, list[int]] | None) -> dic
     for key, clients in (clients_of_round or {}).items():
         if not str(key).isdecimal() or int(key) < 1:
             raise ValueError(f"{setting}: round {key!r} must be a whole number of at least 1.")
-        check_kinds((list, tuple), **{f"{setting}[{key}]": clients})
+        if not isinstance(clients, (set, frozenset)):
+            check_arrays(**{f"{setting}[{key}]": clients})
+        clients = clients.tolist() if hasattr(clients, "tolist") else clients
         wrong = [client for client in clients if not str(client).isdecimal()]
         if wrong:
             raise ValueError(f"{setting}: {wrong} of round {key} must be client indices, counted from 0.")

@@ -6,7 +6,7 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from itertools import accumulate
 
-from lightning_fed.checks import check_counts
+from lightning_fed.checks import check_counts, check_num_clients
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,8 @@ class Layout:
     site_ranks: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
-        check_counts(num_clients=self.num_clients, num_ranks=self.num_ranks, ranks_per_client=self.ranks_per_client)
+        check_num_clients(self.num_clients)
+        check_counts(num_ranks=self.num_ranks, ranks_per_client=self.ranks_per_client)
         if self.num_ranks % self.ranks_per_client:
             raise ValueError(
                 f"ranks_per_client={self.ranks_per_client} does not divide the {self.num_ranks} ranks of this run: "

@@ -196,7 +196,7 @@ class VirtualClock:
             latency, generator = np.empty(shape, dtype=np.float32), draws("latency", seed)
             for row in latency:
                 row[:] = self.latency.draw(generator, len(row))
-        if not np.isfinite(latency).all():
+        if not np.isfinite(latency[0] if isinstance(self.latency, Constant) else latency).all():
             raise ValueError("latency (seconds) must be finite: a message would never arrive.")
         return latency
 
@@ -343,7 +343,7 @@ def read_devices(path: str, num_clients: int) -> tuple[np.ndarray, np.ndarray, n
     """
     columns = "seconds_per_step", "upload", "download"
     devices = np.full((num_clients, len(columns)), np.nan)
-    for line in read_table("devices_csv", path, ("client", *columns)):
+    for line in read_table("devices_csv", path, ("client", *columns), id_columns=["client"], num_clients=num_clients):
         client = line.client("client", num_clients)
         if not np.isnan(devices[client, 0]):
             raise line.error(f"client {client} has a line already: keep one of them.")
@@ -369,7 +369,8 @@ def read_latencies(path: str, num_clients: int) -> np.ndarray:
         ValueError: for a client that is unknown, a pair that is named twice or missing, and a time out of range.
     """
     latency = np.full((num_clients, num_clients), np.nan, dtype=np.float64)
-    for line in read_table("latency_csv", path, ("from", "to", "seconds")):
+    ends = "from", "to"
+    for line in read_table("latency_csv", path, (*ends, "seconds"), id_columns=ends, num_clients=num_clients):
         pair, seconds = (line.client("from", num_clients), line.client("to", num_clients)), line.values["seconds"]
         if not np.isnan(latency[pair]):
             raise line.error(f"the pair from={pair[0]}, to={pair[1]} has a line already: keep one of them.")

@@ -1,0 +1,1 @@
+"""Reading users' files: encodings, tables, client ids and folders."""
