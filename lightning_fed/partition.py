@@ -9,13 +9,26 @@ depends only on the labels, the number of clients and the seed. To write your ow
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from heapq import heapreplace
+from collections.abc import Mapping, Sequence
+from os import PathLike
 from pathlib import Path
+from typing import get_args
 
 import numpy as np
 
-from lightning_fed.checks import check_counts, check_flags, check_kinds, check_names, check_numbers
+from lightning_fed.checks import (
+    check_arrays,
+    check_choice,
+    check_counts,
+    check_flags,
+    check_names,
+    check_num_clients,
+    check_numbers,
+    given,
+)
+from lightning_fed.files.attributes import read_attribute
+from lightning_fed.files.values import as_array, one_per_sample
+from lightning_fed.natural_clients import ClientOrder, NaturalShards, deal_groups
 
 DRAWS = 1000
 # What a client may still want of a class that its own draw left out, once the classes it prefers are used up.
@@ -46,15 +59,15 @@ class Partitioner(ABC):
         Raises:
             ValueError: if the samples do not suffice for this number of clients.
         """
-        labels = np.asarray(labels)
+        labels = as_array(labels)
         if labels.ndim != 1:
             raise ValueError(f"labels have shape {labels.shape}, but a partition needs one class per sample, [S].")
-        if num_clients < 1:
-            raise ValueError(f"num_clients={num_clients} must be at least 1.")
+        check_num_clients(num_clients)
         if seed < 0:
             raise ValueError(f"seed={seed} of the partition must not be negative.")
         parts = self.split(labels, num_clients, np.random.default_rng(seed))
-        return [np.sort(np.asarray(part, dtype=np.int64)) for part in parts]
+        shards = [np.sort(np.asarray(part, dtype=np.int64)) for part in parts]
+        return NaturalShards(shards, parts.ids, parts.size_order) if isinstance(parts, NaturalShards) else shards
 
     @abstractmethod
     def split(self, labels: np.ndarray, num_clients: int, draw: np.random.Generator) -> Sequence[np.ndarray]:
@@ -105,6 +118,7 @@ class Dirichlet(Partitioner):
 
     def _per_class(self, class_sizes: np.ndarray, num_clients: int, draw: np.random.Generator) -> np.ndarray:
         """Samples of each class for each client ``[K, N]``: each class is cut in its own proportions."""
+        check_enough_samples(int(class_sizes.sum()), num_clients, self.alpha, self.min_samples)
         for _ in range(DRAWS):
             proportions_KN = draw.dirichlet(np.full(num_clients, self.alpha), size=len(class_sizes))
             counts_KN = np.stack([cut(proportions, size) for proportions, size in zip(proportions_KN, class_sizes)])
@@ -179,6 +193,7 @@ class QuantitySkew(Partitioner):
         self.min_samples = min_samples
 
     def split(self, labels: np.ndarray, num_clients: int, draw: np.random.Generator) -> list[np.ndarray]:
+        check_enough_samples(len(labels), num_clients, self.alpha, self.min_samples)
         for _ in range(DRAWS):
             sizes = cut(draw.dirichlet(np.full(num_clients, self.alpha)), len(labels))
             if sizes.min() >= self.min_samples:
@@ -193,40 +208,54 @@ class QuantitySkew(Partitioner):
 class ByAttribute(Partitioner):
     """Natural clients: samples that share an attribute (writer, hospital, device) stay together.
 
-    With as many values as clients each client is one value. With more, whole groups are assigned, the largest first,
-    each to the client that has the fewest samples so far.
+    With as many values as clients each client is one value, in sorted order: ids ``0 .. N-1`` keep their numbers, and
+    ``site2`` comes before ``site10``. With more, whole groups are assigned, the largest first, each to the client that
+    has the fewest samples so far.
 
     Args:
-        attribute: the value of each training sample, in the order of the data set, ``[S]``; or a file of them:
-            ``.npy``, or text (``.csv``) with one value a line and no header. For a column of the data themselves see
-            :class:`ByColumn`.
+        attribute: the value of each training sample, in the order of the data set, ``[S]``: a list, array, tensor,
+            pandas Series or mapping from sample indices; or a file, ``.npy`` or a table with one line per sample. For a
+            column of the data themselves see :class:`ByColumn`.
+        column: name, or position from 0, of the column in a file that has several; by default ``client``, or else
+            ``site``, ``user``, ``writer``, ``hospital`` or ``speaker``, each also with ``_id``.
+        order: ``"size"`` numbers the clients from the largest down instead.
     """
 
     needs_labels = False
 
-    def __init__(self, attribute: list[int] | list[str] | str | Path) -> None:
-        check_kinds((list, tuple, np.ndarray, str, Path), attribute=attribute)
+    def __init__(
+        self,
+        attribute: list[int] | list[str] | str | Path,
+        *,
+        column: int | str | None = None,
+        order: ClientOrder = "id",
+    ) -> None:
+        if not isinstance(attribute, (str, PathLike)):
+            if not isinstance(attribute, Mapping):
+                check_arrays(attribute=attribute)
+            if column is not None:
+                raise ValueError(f"column={column!r} applies only to a file. Pass that column as attribute instead.")
+        if isinstance(column, str):
+            check_names(column=column)
+        else:
+            check_counts(0, **given(column=column))
+        check_choice("order", order, *get_args(ClientOrder))
         self.attribute = attribute
+        self.column = column
+        self.order = order
 
     def split(self, labels: np.ndarray, num_clients: int, draw: np.random.Generator) -> list[np.ndarray]:
-        values = self._values()
+        if isinstance(self.attribute, (str, PathLike)):
+            name = f"the attribute file {str(self.attribute)!r}"
+            values = read_attribute(Path(self.attribute), self.column, len(labels), num_clients)
+        else:
+            name, values = "attribute", one_per_sample("attribute", self.attribute)
         if values.shape != labels.shape:
             raise ValueError(
-                f"attribute has shape {values.shape}, but there are {len(labels)} training samples: give one value for "
+                f"{name} has shape {values.shape}, but there are {len(labels)} training samples: give one value for "
                 "each sample."
             )
-        return deal_groups("attribute", values, num_clients, draw)
-
-    def _values(self) -> np.ndarray:
-        if not isinstance(self.attribute, (str, Path)):
-            return np.asarray(self.attribute)
-        path = Path(self.attribute)
-        if not path.is_file():
-            raise ValueError(f"the attribute file {str(path)!r} does not exist.")
-        if path.suffix == ".npy":
-            values: np.ndarray = np.load(path, allow_pickle=False)
-            return values
-        return np.array([line.strip() for line in path.read_text().splitlines() if line.strip()])
+        return deal_groups(name, values, num_clients, draw, order=self.order)
 
 
 class ByColumn(Partitioner):
@@ -236,40 +265,19 @@ class ByColumn(Partitioner):
 
     Args:
         column: its name, such as ``"writer"``.
+        order: see :class:`ByAttribute`.
     """
 
     needs_labels = False
 
-    def __init__(self, column: str) -> None:
+    def __init__(self, column: str, *, order: ClientOrder = "id") -> None:
         check_names(column=column)
+        check_choice("order", order, *get_args(ClientOrder))
         self.column = column
+        self.order = order
 
     def split(self, labels: np.ndarray, num_clients: int, draw: np.random.Generator) -> list[np.ndarray]:
-        return deal_groups(f"column {self.column!r}", labels, num_clients, draw)
-
-
-def deal_groups(name: str, values: np.ndarray, num_clients: int, draw: np.random.Generator) -> list[np.ndarray]:
-    """Deal groups of samples with the same value ``[S]``, the largest first, to the client with the fewest samples.
-
-    Raises:
-        ValueError: naming the values, if there are fewer groups than clients.
-    """
-    group_of, sizes = np.unique(values, return_inverse=True, return_counts=True)[1:]
-    if len(sizes) < num_clients:
-        raise ValueError(
-            f"{name} has {len(sizes)} different values, too few for num_clients={num_clients}, because a group "
-            f"is never split: set num_clients={len(sizes)} or lower."
-        )
-    shuffled = draw.permutation(len(sizes))
-    largest_first = shuffled[np.argsort(-sizes[shuffled], kind="stable")]
-    client_of_group = np.empty(len(sizes), dtype=np.int64)
-    held = [(0, client) for client in range(num_clients)]  # a heap: the client with the fewest samples is on top
-    for group in largest_first:
-        samples, client = held[0]
-        client_of_group[group] = client
-        heapreplace(held, (samples + int(sizes[group]), client))
-    owner = client_of_group[group_of]
-    return [np.flatnonzero(owner == client) for client in range(num_clients)]
+        return deal_groups(f"column {self.column!r}", labels, num_clients, draw, order=self.order)
 
 
 def label_counts(indices: Sequence[np.ndarray], labels: np.ndarray, num_classes: int) -> np.ndarray:
@@ -305,6 +313,15 @@ def cut(proportions: np.ndarray, total: int) -> np.ndarray:
     edges = np.floor(proportions.cumsum() * total).astype(np.int64)
     edges[-1] = total
     return np.diff(np.minimum(edges, total), prepend=0)
+
+
+def check_enough_samples(total: int, num_clients: int, alpha: float, min_samples: int) -> None:
+    """Raise a ValueError, before any draw, if no partition can give every client ``min_samples``."""
+    if total < num_clients * min_samples:
+        raise ValueError(
+            f"no draw with alpha={alpha} over num_clients={num_clients} can give every client min_samples="
+            f"{min_samples} of the {total} samples: lower num_clients or min_samples."
+        )
 
 
 def check_concentration(alpha: float, min_samples: int) -> None:

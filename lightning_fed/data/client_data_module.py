@@ -7,21 +7,23 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 from torch.utils.data import DataLoader, Dataset
 
-from lightning_fed._lightning import LightningDataModule
+from lightning_fed._lightning import LightningDataModule, rank_zero_info
 from lightning_fed.checks import (
+    check_arrays,
     check_callables,
     check_counts,
     check_flags,
     check_kinds,
     check_names,
+    check_num_clients,
     check_numbers,
     given,
 )
-from lightning_fed.data.federated_dataset import FederatedDataset, check_samples
+from lightning_fed.data.federated_dataset import FederatedDataset, Numbering, check_samples
 from lightning_fed.data.labels import as_labels, column_of, labels_of, one_for_each
+from lightning_fed.natural_clients import NaturalShards
 from lightning_fed.partition import IID, ByColumn, Partitioner, label_counts
 
 
@@ -88,7 +90,8 @@ class ClientDataModule(LightningDataModule):
         collate_fn: Callable[[list[Any]], Any] | None = None,
     ) -> None:
         super().__init__()
-        check_counts(num_clients=num_clients, batch_size=batch_size, eval_batch_size=eval_batch_size)
+        check_num_clients(num_clients)
+        check_counts(batch_size=batch_size, eval_batch_size=eval_batch_size)
         check_counts(0, num_workers=num_workers, seed=seed)
         check_numbers("[0, 1)", client_eval_split=client_eval_split)
         check_flags(drop_last=drop_last)
@@ -96,7 +99,7 @@ class ClientDataModule(LightningDataModule):
         if isinstance(labels, str):
             check_names(labels=labels)
         else:
-            check_kinds((list, tuple, np.ndarray, torch.Tensor), **given(labels=labels))
+            check_arrays(**given(labels=labels))
         check_callables(**given(collate_fn=collate_fn))
         check_samples(**given(train=train, val=val, test=test))
         self.num_clients = num_clients
@@ -137,11 +140,18 @@ class ClientDataModule(LightningDataModule):
         else:
             values = np.zeros(len(train), dtype=np.int64) if labels is None else labels  # type: ignore[arg-type]
         shards = self.partitioner(values, self.num_clients, self.seed)
+        if isinstance(shards, NaturalShards) and [*map(str, shards.ids)] != [*map(str, range(len(shards)))]:
+            listed = ", ".join(f"{client} is {value!r}" for client, value in enumerate(shards.ids[:10]))
+            rank_zero_info(f"Client {listed}{', ...' * (len(shards) > 10)} (see train_dataset.client_ids).")
         if self.client_eval_split == 0:
             return FederatedDataset(train, shards, labels=labels)
-        parts = [self._hold_out(shard, client) for client, shard in enumerate(shards)]
-        kept, held_out = [part[0] for part in parts], [part[1] for part in parts]
-        return FederatedDataset(train, kept, held_out, self.datasets.train_for_evaluation, labels)
+        dataset = FederatedDataset(train, *self._hold_out_all(shards), self.datasets.train_for_evaluation, labels)
+        if isinstance(shards, NaturalShards):  # which samples are held out depends on the client's number
+            dataset.client_ids, order = shards.ids, shards.size_order
+            kept, held_out = self._hold_out_all([shards[client] for client in order])
+            ids = [shards.ids[client] for client in order]
+            dataset.by_size = None if shards.is_in_size_order else Numbering(kept, held_out, ids)
+        return dataset
 
     @cached_property
     def labels(self) -> np.ndarray:
@@ -193,6 +203,10 @@ class ClientDataModule(LightningDataModule):
         return DataLoader(
             dataset, batch_size=self.eval_batch_size, num_workers=self.num_workers, collate_fn=self.collate_fn
         )
+
+    def _hold_out_all(self, shards: Sequence[np.ndarray]) -> tuple[list[np.ndarray], list[np.ndarray]]:
+        parts = [self._hold_out(shard, client) for client, shard in enumerate(shards)]
+        return [part[0] for part in parts], [part[1] for part in parts]
 
     def _hold_out(self, shard: np.ndarray, client: int) -> tuple[np.ndarray, np.ndarray]:
         """One client's samples, divided at random into those to train on and those to evaluate on."""

@@ -9,7 +9,7 @@ import numpy as np
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_fed._lightning import CombinedLoader
-from lightning_fed.checks import check_counts, given
+from lightning_fed.checks import check_num_clients
 
 
 class ClientLoaders:
@@ -36,7 +36,8 @@ class ClientLoaders:
         sizes: Sequence[int] | None = None,
         **loader_options: Any,
     ) -> None:
-        check_counts(**given(num_clients=num_clients))
+        if num_clients is not None:
+            check_num_clients(num_clients)
         if isinstance(clients, Mapping):
             is_numbered = set(clients) == set(range(len(clients)))
             clients = [clients[key] for key in (sorted(clients) if is_numbered else clients)]

@@ -4,13 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from torch.utils.data import Dataset
 
-from lightning_fed.checks import check_kinds, given
+from lightning_fed.checks import check_arrays, given
 from lightning_fed.data.labels import labels_of, one_for_each
+from lightning_fed.files.values import as_array, in_client_order
+from lightning_fed.natural_clients import NaturalShards
+
+Indices = Sequence[Any] | Mapping[Any, Any]
+
+
+class Numbering(NamedTuple):
+    """One order of the clients: their training samples, held-out samples and ids."""
+
+    indices: list[np.ndarray]
+    eval_indices: list[np.ndarray] | None
+    ids: list[Any] | None
 
 
 class FederatedDataset(Dataset[Any]):
@@ -20,7 +32,8 @@ class FederatedDataset(Dataset[Any]):
 
     Args:
         dataset: any map-style data set, of S samples.
-        client_indices: for each of N clients, the indices of its training samples, in ``0 .. S-1``.
+        client_indices: for each of N clients, the indices of its training samples, in ``0 .. S-1``; or a mapping
+            from client ids to them, which is taken in the sorted order of the ids.
         client_eval_indices: for each client, samples of the same data set on which its own model is evaluated; None if
             clients hold out nothing.
         eval_dataset: the same samples in the same order without random augmentation; held-out samples are read from it.
@@ -30,17 +43,25 @@ class FederatedDataset(Dataset[Any]):
     Attributes:
         client_indices: list of N int64 arrays.
         client_eval_indices: list of N int64 arrays, or None.
+        client_ids: the id of each client, if a mapping or a partition into natural clients gave them; otherwise None.
+        by_size: natural clients as earlier checkpoints number them, for :meth:`number_by_size`; None if that is
+            the same order, and for other clients.
 
     Raises:
         ValueError: if an index is out of range or not an integer, the numbers of clients differ, the two data sets
             differ in length, or there is not one integer label for each sample.
     """
 
+    client_eval_indices: list[np.ndarray] | None = None
+    client_ids: list[Any] | None = None
+    by_size: Numbering | None = None
+    _by_id: Numbering | None = None  # while the clients are numbered by size
+
     def __init__(
         self,
         dataset: Dataset[Any],
-        client_indices: Sequence[np.ndarray],
-        client_eval_indices: Sequence[np.ndarray] | None = None,
+        client_indices: Indices,
+        client_eval_indices: Indices | None = None,
         eval_dataset: Dataset[Any] | None = None,
         labels: np.ndarray | None = None,
     ) -> None:
@@ -48,11 +69,24 @@ class FederatedDataset(Dataset[Any]):
         self.dataset = dataset
         self._labels = None if labels is None else one_for_each(labels, len(self))
         self.client_indices = checked_indices("client_indices", client_indices, len(self))
-        self.client_eval_indices: list[np.ndarray] | None = None
         self._eval_dataset: Dataset[Any] | None = None
-        if client_eval_indices is None:
-            return
-        self.client_eval_indices = checked_indices("client_eval_indices", client_eval_indices, len(self))
+        if client_eval_indices is not None:
+            self._hold_out(client_eval_indices, eval_dataset)
+        if isinstance(client_indices, Mapping):
+            self.client_ids = in_client_order({key: key for key in client_indices})
+            if isinstance(client_eval_indices, Mapping) and client_eval_indices.keys() != client_indices.keys():
+                raise ValueError("client_eval_indices and client_indices have different keys. Use the same client ids.")
+        elif isinstance(client_indices, NaturalShards) and len(client_indices) == len(client_indices.ids):
+            self.client_ids, order, held_out = client_indices.ids, client_indices.size_order, self.client_eval_indices
+            by_size = Numbering(
+                [self.client_indices[client] for client in order],
+                held_out and [held_out[client] for client in order],
+                [self.client_ids[client] for client in order],
+            )
+            self.by_size = None if client_indices.is_in_size_order else by_size
+
+    def _hold_out(self, indices: Indices, eval_dataset: Dataset[Any] | None) -> None:
+        self.client_eval_indices = checked_indices("client_eval_indices", indices, len(self))
         if len(self.client_eval_indices) != len(self.client_indices):
             raise ValueError(
                 f"client_eval_indices are for {len(self.client_eval_indices)} clients, but client_indices for "
@@ -64,6 +98,16 @@ class FederatedDataset(Dataset[Any]):
             self._eval_dataset = eval_dataset
             self._held_out = np.zeros(len(self), dtype=bool)
             self._held_out[np.concatenate(self.client_eval_indices)] = True
+
+    def number_by_size(self, enabled: bool) -> None:
+        """Number natural clients by size, or by id again; a strategy calls this to match its checkpoint."""
+        numbering = self.by_size if enabled else self._by_id
+        if numbering is None or enabled == (self._by_id is not None):
+            return
+        self._by_id = Numbering(self.client_indices, self.client_eval_indices, self.client_ids) if enabled else None
+        self.client_indices, held_out, self.client_ids = numbering
+        if held_out is not None:
+            self._hold_out(held_out, self._eval_dataset)
 
     @cached_property
     def labels(self) -> np.ndarray:
@@ -99,14 +143,16 @@ def check_samples(**datasets: Any) -> None:
             raise ValueError(f"{name}={dataset!r} must be a map-style dataset with __len__ and __getitem__.")
 
 
-def checked_indices(name: str, indices: Sequence[np.ndarray], size: int) -> list[np.ndarray]:
+def checked_indices(name: str, indices: Indices, size: int) -> list[np.ndarray]:
     """Copies of each client's sample indices as int64 arrays; refuses numbers outside ``0 .. size-1``."""
     checked = []
-    check_kinds((list, tuple, np.ndarray), **{name: indices})
+    if isinstance(indices, Mapping):
+        indices = in_client_order(indices)
+    check_arrays(**{name: indices})
     for client, samples in enumerate(indices):
-        if np.ndim(samples) == 0:
+        array = as_array(samples)
+        if array.ndim == 0:
             raise ValueError(f"{name}[{client}]={samples!r} must list sample indices.")
-        array = np.asarray(samples)
         if array.ndim != 1 or (array.size and array.dtype.kind not in "iu"):
             raise ValueError(
                 f"{name}[{client}] has shape {array.shape} and type {array.dtype}, but must list sample indices."

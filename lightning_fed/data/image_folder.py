@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ from torch.utils.data import Dataset
 
 from lightning_fed.checks import check_counts, check_flags, check_paths
 from lightning_fed.data.client_data_module import ClientDataModule, Splits, client_options
+from lightning_fed.data.image_listing import ImageListing, list_images
 from lightning_fed.partition import Partitioner
 
 
@@ -45,7 +46,9 @@ def in_colours(image: Image.Image) -> Image.Image | Tensor:
 class ImageFolderDataModule(ClientDataModule):
     """The image files under ``root/train/<class>/`` and, if it is there, ``root/val/<class>/``.
 
-    Images without classes lie in ``root/train/`` and ``root/val/`` themselves, or all in ``root``; their class is 0.
+    Without ``train/``, the class folders are in ``root``. Images without classes lie in ``root/train/`` and
+    ``root/val/`` themselves, or all in ``root``; their class is 0. Hidden and system files are ignored, and other files
+    that are not used are counted in a warning.
 
     Images are float32 ``[3, image_size, image_size]`` in [-1, 1], as generators expect: the shorter side is resized,
     with antialiasing, and the middle is cut out. In training they are mirrored at random. Classes are numbered in the
@@ -69,7 +72,7 @@ class ImageFolderDataModule(ClientDataModule):
 
     Raises:
         ValueError: as :class:`ClientDataModule`; when the data are first used, if there is no such folder of images, or
-            the classes of ``val`` are not those of ``train``.
+            ``val`` has a class that ``train`` lacks.
     """
 
     def __init__(
@@ -99,73 +102,50 @@ class ImageFolderDataModule(ClientDataModule):
 
     @property
     def num_classes(self) -> int:
-        """K, the number of ``classes``; by default the largest training label plus one."""
-        return super().num_classes if self.classes is None else len(self.classes)
+        """K, the number of ``classes``; by default that of the training set's class folders."""
+        return len(self.classes or getattr(self.datasets.train, "classes", ())) or super().num_classes
 
     def splits(self) -> Splits:
-        train = self._folder("train", self.mirror)
-        val = self._folder("val", mirror=False) if (self.root / "val").is_dir() else None
-        if val is not None and val.classes != train.classes:
-            different = sorted(set(val.classes) ^ set(train.classes))
-            raise ValueError(f"root={str(self.root)!r}: train and val have different classes: {different[:5]}.")
-        return Splits(train, val, train_for_evaluation=self._folder("train", mirror=False))
+        train, val = list_images(self.root, self.classes)
+        plain = self._transform(mirror=False)
+        return Splits(
+            ImageFiles(train, self._transform(self.mirror)),
+            None if val is None else ImageFiles(val, plain),
+            train_for_evaluation=ImageFiles(train, plain),
+        )
 
-    def _folder(self, part: str, mirror: bool) -> Any:
-        from torchvision import datasets
+    def _transform(self, mirror: bool) -> Any:
         from torchvision.transforms import v2
 
-        folder = self.root / part if part == "val" or (self.root / "train").is_dir() else self.root
         crop = [v2.Resize(self.image_size), v2.CenterCrop(self.image_size)]
         flip = [v2.RandomHorizontalFlip()] if mirror else []
         scale = [v2.ToImage(), v2.ToDtype(torch.float32, scale=True), v2.Normalize([0.5] * 3, [0.5] * 3)]
-        transform = v2.Compose([*crop, *flip, *scale])
-        try:
-            if any(path.is_dir() for path in folder.glob("*")):
-                return self._numbered(datasets.ImageFolder(self.root / part, transform, loader=load_image))
-            return ImagesWithoutClasses(folder, transform)
-        except FileNotFoundError as error:
-            raise ValueError(
-                f"root={str(self.root)!r}: {error} The images must be in {part}/<class>/ under it, or, without "
-                "classes, all in one folder."
-            ) from error
-
-    def _numbered(self, images: Any) -> Any:
-        """An ``ImageFolder`` with the labels of ``classes``."""
-        if self.classes is None:
-            return images
-        if unknown := [name for name in images.classes if name not in self.classes]:
-            raise ValueError(f"{str(images.root)!r} has the folders {unknown[:5]}. Add them to classes, or move them.")
-        labels = [self.classes.index(name) for name in images.classes]
-        images.samples = images.imgs = [(path, labels[label]) for path, label in images.samples]
-        images.targets = [label for _, label in images.samples]
-        images.classes, images.class_to_idx = self.classes, {name: label for label, name in enumerate(self.classes)}
-        return images
+        return v2.Compose([*crop, *flip, *scale])
 
 
-class ImagesWithoutClasses(Dataset[tuple[Tensor, int]]):
-    """The images that lie in one folder, in the order of their names; all are of class 0.
+class ImageFiles(Dataset[tuple[Tensor, int]]):
+    """Images that are read when they are needed, with the attributes of torchvision's ``ImageFolder``.
 
     Args:
-        folder: where they are.
+        listing: the files and their classes.
         transform: from an image to a model's input.
-
-    Raises:
-        FileNotFoundError: if there are none.
     """
 
-    classes = ("",)
+    def __init__(self, listing: ImageListing, transform: Callable[[Any], Tensor]) -> None:
+        self.root, self.transform = listing.folder, transform
+        self.classes = listing.classes
+        self.class_to_idx = {name: label for label, name in enumerate(self.classes)}
+        self.samples = self.imgs = listing.samples
+        self.targets = [label for _, label in self.samples]
 
-    def __init__(self, folder: Path, transform: Callable[[Any], Tensor]) -> None:
-        from torchvision.datasets.folder import is_image_file
-
-        self.paths = sorted(str(path) for path in folder.glob("*") if is_image_file(path.name))
-        if not self.paths:
-            raise FileNotFoundError(f"there are no images in {str(folder)!r}.")
-        self.targets = [0] * len(self.paths)
-        self.transform = transform
+    @property
+    def paths(self) -> Sequence[str]:
+        """The file of each sample."""
+        return [path for path, _ in self.samples]
 
     def __len__(self) -> int:
-        return len(self.paths)
+        return len(self.samples)
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
-        return self.transform(load_image(self.paths[index])), 0
+        path, label = self.samples[index]
+        return self.transform(load_image(path)), label

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 from torch.utils.data import Dataset
 
-from lightning_fed.checks import check_counts, check_kinds
-from lightning_fed.data.federated_dataset import check_samples
+from lightning_fed._lightning import isolate_rng
+from lightning_fed.checks import check_arrays, check_counts
+from lightning_fed.data.federated_dataset import Numbering, check_samples
+from lightning_fed.data.labels import label_position, scalar_columns
+from lightning_fed.files.values import as_array
 
 
 class LabelFlip(Dataset[Any]):
@@ -20,7 +24,8 @@ class LabelFlip(Dataset[Any]):
 
     Args:
         source: a data set of S samples with ``client_indices``, for example ``DigitsDataModule().train_dataset``. A
-            sample is a tuple or list whose last element is the label, or a mapping with a ``"label"`` or ``"labels"``.
+            sample is a tuple or list whose last element is the label, ``(x, y, index)``, or a mapping with a
+            ``"label"`` or ``"labels"``.
         clients: the clients whose labels are flipped.
         num_classes: K; labels are 0 .. K - 1.
 
@@ -32,10 +37,12 @@ class LabelFlip(Dataset[Any]):
         ValueError: if ``source`` is not partitioned, or a client index is out of range.
     """
 
-    def __init__(self, source: Dataset[Any], clients: Sequence[int], num_classes: int) -> None:
+    def __init__(self, source: Dataset[Any], clients: Sequence[int] | Set[int], num_classes: int) -> None:
         check_counts(2, num_classes=num_classes)
         check_samples(source=source)
-        check_kinds((list, tuple, range, np.ndarray), clients=clients)
+        if not isinstance(clients, Set):
+            check_arrays(clients=clients)
+        clients = as_array(clients).tolist()
         indices = getattr(source, "client_indices", None)
         if indices is None:
             raise ValueError(
@@ -47,12 +54,28 @@ class LabelFlip(Dataset[Any]):
             raise ValueError(
                 f"clients={clients!r} must be some of the {len(known)} clients 0 .. {len(known) - 1}, each once."
             )
-        self.source = source
+        self.source: Any = source
         self.num_classes = num_classes
-        self.client_indices = [np.asarray(shard, dtype=np.int64) for shard in indices]
+        self._clients = clients
+        self._index_copies()
+
+    @property
+    def by_size(self) -> Numbering | None:
+        """That of ``source``; see :class:`FederatedDataset`."""
+        return getattr(self.source, "by_size", None)
+
+    def number_by_size(self, enabled: bool) -> None:
+        """See :meth:`FederatedDataset.number_by_size`."""
+        if self.by_size is not None:
+            self.source.number_by_size(enabled)
+            self._index_copies()
+
+    def _index_copies(self) -> None:
+        source, clients = self.source, self._clients
+        self.client_indices = [np.asarray(shard, dtype=np.int64) for shard in source.client_indices]
         self.client_eval_indices = getattr(source, "client_eval_indices", None)
         self._originals = np.concatenate([self.client_indices[client] for client in clients])
-        start = self._size = len(source)  # type: ignore[arg-type]
+        start = self._size = len(source)
         for client in clients:
             stop = start + len(self.client_indices[client])
             self.client_indices[client] = np.arange(start, stop)
@@ -70,5 +93,14 @@ class LabelFlip(Dataset[Any]):
         if isinstance(sample, Mapping):
             name = "label" if "label" in sample else "labels"
             return {**sample, name: self.num_classes - 1 - sample[name]}
-        *inputs, label = sample
-        return (*inputs, self.num_classes - 1 - label)
+        elements, place = list(sample), self._label_position if len(sample) > 2 else -1
+        elements[place] = self.num_classes - 1 - elements[place]
+        return tuple(elements)
+
+    @cached_property
+    def _label_position(self) -> int:
+        """Found in more samples than there are classes, so that a label must repeat."""
+        count = min(self._size, self.num_classes + 64)
+        with isolate_rng(include_cuda=False):
+            columns = scalar_columns(self.source[index * self._size // count] for index in range(count))
+        return label_position(columns, "source")

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
-import torch
 from torch.utils.data import Dataset, Subset, TensorDataset
+
+from lightning_fed.files.values import as_array
 
 
 def labels_of(dataset: Dataset[Any]) -> np.ndarray:
@@ -16,7 +17,7 @@ def labels_of(dataset: Dataset[Any]) -> np.ndarray:
 
     Looks for ``dataset.targets`` or ``dataset.labels``, the last tensor of a ``TensorDataset``, the labels behind a
     ``Subset``, the column ``"label"`` or ``"labels"``; else reads every sample and takes its last element, or its
-    ``"label"`` or ``"labels"``.
+    ``"label"`` or ``"labels"``. In ``(x, y, index)`` or ``(x, y, path)`` it is y.
 
     Returns:
         int64 ``[S]``.
@@ -29,7 +30,8 @@ def labels_of(dataset: Dataset[Any]) -> np.ndarray:
         labels: np.ndarray = labels_of(dataset.dataset)[np.asarray(dataset.indices)]
         return labels
     if isinstance(dataset, TensorDataset):
-        return as_labels(dataset.tensors[-1], f"the last tensor of {name}")
+        place = label_position(dataset.tensors, name)
+        return as_labels(dataset.tensors[place], f"{'the last tensor' if place == -1 else 'a tensor'} of {name}")
     for attribute in ("targets", "labels"):
         if hasattr(dataset, attribute):
             return as_labels(getattr(dataset, attribute), f"{name}.{attribute}")
@@ -37,7 +39,67 @@ def labels_of(dataset: Dataset[Any]) -> np.ndarray:
         column = "labels" if "labels" in columns and "label" not in columns else "label"
         return as_labels(column_of(dataset, column), f"column {column!r}")
     samples = range(len(dataset))  # type: ignore[arg-type]
-    return as_labels([label_of(dataset[sample]) for sample in samples], f"the labels read from {name}")
+    columns = scalar_columns(dataset[sample] for sample in samples)
+    return as_labels(columns[label_position(columns, name)], f"the labels read from {name}")
+
+
+def labels_in_batches(batches: Iterable[Any], source: str) -> np.ndarray:
+    """The same for the samples of some minibatches; ``source`` names them in errors."""
+    parts = [[_if_flat(element, 1) for element in _elements(batch)] for batch in batches]
+    columns = [None if any(part is None for part in column) else np.concatenate(column) for column in zip(*parts)]
+    return as_labels(columns[label_position(columns, source)], source)
+
+
+def scalar_columns(samples: Iterable[Any]) -> list[list[Any]]:
+    """The values at each position of some samples, counted from the end; None for those that are not scalars."""
+    rows = [[_if_flat(element, 0) for element in reversed(_elements(sample))] for sample in samples]
+    return [list(column) for column in zip(*rows)][::-1] or [[]]
+
+
+def label_position(columns: Sequence[Any], source: str) -> int:
+    """Which element of a sample is its label, counted from the end: the last, unless that is an index or a name.
+
+    Args:
+        columns: the values of each element over the samples.
+        source: names the samples in errors.
+
+    Raises:
+        ValueError: if the last element is an index, and it is not clear which of the others is the label.
+    """
+    if len(columns) < 3:
+        return -1
+    arrays = {place: _if_flat(columns[place], 1) for place in range(1 - len(columns), 0)}
+    integers = {place: array for place, array in arrays.items() if array is not None and array.dtype.kind in "iub"}
+    repeating = [place for place, array in integers.items() if len(np.unique(array)) < len(array)]
+    last = arrays[-1]
+    if last is None or len(last) < 2 or -1 in repeating or last.dtype.kind not in "iuUS":
+        return -1
+    is_index = -1 in integers and bool((last[1:] > last[:-1]).all())
+    candidates = repeating or [place for place in integers if place != -1 and is_index]
+    if len(candidates) == 1:
+        return candidates[0]
+    if candidates or is_index:
+        raise ValueError(
+            f"{source}: the last of a sample's {len(columns)} elements is an index or a name, and it is not clear "
+            "which is the class. Pass labels=..., or return samples as mappings with the key 'label'."
+        )
+    return -1
+
+
+def _elements(sample: Any) -> Sequence[Any]:
+    return sample if isinstance(sample, (tuple, list)) else [label_of(sample)]
+
+
+def _if_flat(value: Any, ndim: int) -> np.ndarray | None:
+    """Integers, floats or strings with so many dimensions as an array; None for anything else, such as an image."""
+    first = value[0] if ndim and isinstance(value, (tuple, list)) and value else value
+    if not (np.isscalar(first) or hasattr(first, "ndim")) or getattr(value, "ndim", ndim) != ndim:
+        return None
+    try:
+        array = as_array(value)
+    except (TypeError, ValueError):  # a type that NumPy lacks, or entries of different shapes
+        return None
+    return array if array.ndim == ndim else None
 
 
 def column_of(dataset: Any, column: str) -> np.ndarray:
@@ -80,7 +142,7 @@ def label_of(sample: Any) -> Any:
 
 def as_labels(labels: Any, source: str) -> np.ndarray:
     """An int64 array ``[S]``; refuses anything else, naming its source."""
-    array = labels.numpy(force=True) if isinstance(labels, torch.Tensor) else np.asarray(labels)
+    array = as_array(labels)
     if array.ndim != 1 or array.dtype.kind not in "iub":
         raise ValueError(
             f"{source}: {reprlib.repr(labels)} has shape {array.shape} and type {array.dtype}, but a partition by "

@@ -12,9 +12,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils.data import Dataset, DistributedSampler
 
-from lightning_fed.checks import check_counts, check_kinds, check_numbers
+from lightning_fed.checks import check_arrays, check_counts, check_numbers
 from lightning_fed.data.federated_dataset import check_samples
 from lightning_fed.data.labels import column_of, labels_of
+from lightning_fed.files.values import one_per_sample
 
 
 class TemperatureSampler(DistributedSampler[Any]):
@@ -60,8 +61,8 @@ class TemperatureSampler(DistributedSampler[Any]):
         elif isinstance(groups, str):
             values = column_of(dataset, groups)
         else:
-            check_kinds((list, tuple, np.ndarray, Tensor), groups=groups)
-            values = np.asarray(groups)
+            check_arrays(groups=groups)
+            values = one_per_sample("groups", groups)
         if values.shape != (size := len(dataset),):  # type: ignore[arg-type]
             raise ValueError(
                 f"groups have shape {list(values.shape)}, but there are {size} samples: pass one group per sample."

@@ -87,7 +87,7 @@ CATALOGUE: Catalogue = {
     ),
     MNIST5kDataModule: Case(CLIENTS),
     ImageFolderDataModule: Case(
-        {"root": PATH, "image_size": COUNT, "mirror": FLAG, **CLIENTS},
+        {"root": PATH, "image_size": COUNT, "mirror": FLAG, "classes": ("cat", 3, ["cat", "cat"]), **CLIENTS},
         valid=lambda: {"root": "images", "image_size": 8},
     ),
     ModularArithmeticDataModule: Case(

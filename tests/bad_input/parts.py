@@ -72,13 +72,16 @@ CATALOGUE: Catalogue = {
     ErdosRenyi: Case(
         {"probability": SHARE, "seed": COUNT_FROM_ZERO, "mixing": CHOICE}, valid=lambda: {"probability": 0.5}
     ),
-    GraphFile: Case({"path": PATH, "mixing": CHOICE}, valid=lambda: {"path": "graph.edgelist"}),
+    GraphFile: Case({"path": PATH, "mixing": CHOICE, "format": CHOICE}, valid=lambda: {"path": "graph.edgelist"}),
     IID: Case(),
     Dirichlet: Case({"alpha": POSITIVE, "min_samples": COUNT_FROM_ZERO, "balanced": FLAG}),
     Shards: Case({"shards_per_client": COUNT}),
     QuantitySkew: Case({"alpha": POSITIVE, "min_samples": COUNT_FROM_ZERO}),
-    ByAttribute: Case({"attribute": (3, None)}, valid=lambda: {"attribute": "writers.npy"}),
-    ByColumn: Case({"column": NAME}, valid=lambda: {"column": "writer"}),
+    ByAttribute: Case(
+        {"attribute": (3, None), "column": ("", -1, 1.5, True), "order": CHOICE},
+        valid=lambda: {"attribute": "writers.npy"},
+    ),
+    ByColumn: Case({"column": NAME, "order": CHOICE}, valid=lambda: {"column": "writer"}),
     Identity: Case(),
     TopK: Case({"ratio": SHARE, "scope": CHOICE}, valid=lambda: {"ratio": 0.1}),
     RandK: Case({"ratio": SHARE, "scope": CHOICE, "unbiased": FLAG}, valid=lambda: {"ratio": 0.1}),

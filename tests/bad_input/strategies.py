@@ -331,7 +331,13 @@ CATALOGUE: Catalogue = {
         }
     ),
     Layout: Case(
-        {"num_clients": COUNT, "num_ranks": COUNT, "ranks_per_client": COUNT}, valid=lambda: {"num_clients": 4}
+        {
+            "num_clients": COUNT,
+            "num_ranks": COUNT,
+            "ranks_per_client": COUNT,
+            "site_ranks": Fine("the strategy counts them"),
+        },
+        valid=lambda: {"num_clients": 4},
     ),
     FullParticipation: Case(),
     UniformSample: Case({"size": optional(COUNT), "fraction": optional(SHARE)}, make=cohort),

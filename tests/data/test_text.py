@@ -62,6 +62,6 @@ def test_a_folder_without_usable_text(tmp_path: Path) -> None:
     speakers(tmp_path, ann="short")
     with pytest.raises(ValueError, match="no text of more than length=80 characters"):
         TextDataModule(tmp_path)
-    (tmp_path / "bob.txt").write_bytes("für".encode("latin-1"))
-    with pytest.raises(ValueError, match="is not in UTF-8"):
+    (tmp_path / "bob.txt").write_bytes("привет".encode("cp1251"))
+    with pytest.raises(ValueError, match=r"bob\.txt' is not in UTF-8"):
         TextDataModule(tmp_path)

@@ -7,7 +7,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 
@@ -245,7 +245,7 @@ def merge_intervals(intervals: list[tuple[float, float]]) -> list[tuple[float, f
     return merged
 
 
-def by_round(setting: str, clients_of_round: dict[int, list[int]] | None) -> dict[int, list[int]]:
+def by_round(setting: str, clients_of_round: dict[int, Any] | None) -> dict[int, list[int]]:
     """A schedule with whole numbers as keys: in YAML and on the command line they may arrive as text.
 
     Raises:

@@ -1,0 +1,72 @@
+"""Natural clients: samples that share a value, such as a site, are assigned together."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from heapq import heapreplace
+from typing import Any, Literal
+
+import numpy as np
+
+from lightning_fed.files.client_ids import id_order
+
+ClientOrder = Literal["id", "size"]
+
+
+class NaturalShards(list[np.ndarray]):
+    """The sample indices of clients that have one id each.
+
+    Attributes:
+        ids: of each client.
+        size_order: the clients from the largest down, which is how earlier checkpoints number them.
+    """
+
+    def __init__(self, shards: Iterable[np.ndarray], ids: list[Any], size_order: list[int]) -> None:
+        super().__init__(shards)
+        self.ids = ids
+        self.size_order = size_order
+
+    @property
+    def is_in_size_order(self) -> bool:
+        return self.size_order == sorted(self.size_order)
+
+
+def deal_groups(
+    name: str,
+    values: np.ndarray,
+    num_clients: int,
+    draw: np.random.Generator,
+    *,
+    order: ClientOrder = "id",
+    names: Sequence[str] | None = None,
+) -> list[np.ndarray]:
+    """Assign groups of samples with the same value ``[S]`` to clients.
+
+    With one group per client and ``order="id"``, clients are in the order of the values. Otherwise each group, the
+    largest first, goes to the client with the fewest samples. With ``names``, values are positions in that list of ids.
+
+    Raises:
+        ValueError: naming the values, if there are fewer groups than clients.
+    """
+    unique, group_of, sizes = np.unique(values, return_inverse=True, return_counts=True)
+    if len(sizes) < num_clients:
+        raise ValueError(
+            f"{name} has {len(sizes)} different values, too few for num_clients={num_clients}, because a group "
+            f"is never split: set num_clients={len(sizes)} or lower."
+        )
+    shuffled = draw.permutation(len(sizes))
+    largest_first = shuffled[np.argsort(-sizes[shuffled], kind="stable")]
+    client_of_group = np.empty(len(sizes), dtype=np.int64)
+    held = [(0, client) for client in range(num_clients)]  # a heap: the client with the fewest samples is on top
+    for group in largest_first:
+        samples, client = held[0]
+        client_of_group[group] = client
+        heapreplace(held, (samples + int(sizes[group]), client))
+    owner = client_of_group[group_of]
+    shards = np.split(np.argsort(owner, kind="stable"), np.bincount(owner).cumsum()[:-1])
+    if len(sizes) > num_clients:
+        return shards
+    ids = unique.tolist() if names is None else [names[value] for value in unique]
+    groups = largest_first.tolist() if order == "size" else sorted(range(len(ids)), key=lambda at: id_order(ids[at]))
+    ranks = client_of_group[groups]
+    return NaturalShards((shards[rank] for rank in ranks), [ids[group] for group in groups], ranks.argsort().tolist())
