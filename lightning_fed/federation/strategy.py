@@ -428,7 +428,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         federation.applied_rates = AppliedRates()
         federation.consensus_is_shown = True
         federation.turns = np.zeros(self.num_clients, dtype=np.int64)
-        federation.legacy_data_order = False
+        federation.legacy_data_order = federation.numbers_by_size = False
         exchange.reset_counts()
         exchange.riders = bank.buffers if policy.float_buffers == "mix" else None
         if self.clock is not None:

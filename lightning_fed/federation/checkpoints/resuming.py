@@ -182,6 +182,7 @@ class FederationCheckpoint:
         federation.applied_rates = AppliedRates(self.header.get("applied_rates"))
         federation.turns[:] = self.header["turns"]
         federation.legacy_data_order = self.header.get("legacy_data_order", False)
+        federation.numbers_by_size = self.header.get("numbers_by_size", True)
         exchange.sent_bytes[:] = np.array(self.header["sent_bytes"], dtype=np.int64)
         exchange.deals_evenly &= self.header.get("sources") is None
         exchange.server_bytes = self.header["server_bytes"]

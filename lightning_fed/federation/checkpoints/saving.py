@@ -233,6 +233,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -
         "epoch_start": federation.epoch_start,
         "turns": federation.turns.tolist(),
         "legacy_data_order": federation.legacy_data_order,
+        "numbers_by_size": federation.numbers_by_size,
         "sources": None if federation.sources is None else federation.sources.description,
         "participation": federation.participation.state(),
         "cohorts": list(map(np.ndarray.tolist, federation.cohorts_of(federation.round))) if is_chosen else None,

@@ -23,6 +23,7 @@ from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
 from lightning_fed.federation.clients.rows import trainable_parameters
 from lightning_fed.federation.plan.local_work import LocalWork
+from lightning_fed.federation.plan.numbering import require_unplanned
 from lightning_fed.federation.trainer.checkpoint_lookup import with_lookup
 from lightning_fed.federation.trainer.facts import FederationFacts
 from lightning_fed.federation.trainer.initial_model import common_tensors
@@ -121,6 +122,9 @@ class CheckpointHooks(FederationFacts):
             self._resume.open_files(checkpoint, self, weights_only)
         if self._resume is not None and self._resume.is_of_another_site(self.federation):
             self._take_personal_values(checkpoint, self._resume)
+        is_planned = fitting and self.lightning_module.trainer.train_dataloader is not None
+        if is_planned and self._resume is not None and self._resume.header.get("numbers_by_size", True):
+            require_unplanned(self._training_data)
         if fitting:
             guard(checkpoint)
         return checkpoint

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed._lightning import isolate_rng
-from lightning_fed.data.labels import as_labels, label_of, labels_of
+from lightning_fed.data.labels import labels_in_batches, labels_of
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.joint_batch import JointBatch
@@ -102,8 +102,7 @@ class FederationFacts(FederationProcesses):
         """
         if self._training_data is None and (sources := self.federation.sources) is not None:
             with isolate_rng(include_cuda=False):
-                batches = sources.preview(client)
-                return np.concatenate([as_labels(label_of(batch), f"client {client}'s labels") for batch in batches])
+                return labels_in_batches(sources.preview(client), f"client {client}'s labels")
         if self._labels is None:
             self._labels = labels_of(self._training_data.data_of_user)
         return self._labels[self.shards[client]]

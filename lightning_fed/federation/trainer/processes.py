@@ -24,7 +24,7 @@ from lightning_fed._lightning import (
     rank_zero_warn,
     reset_seed,
 )
-from lightning_fed.checks import check_choice, check_counts, check_seconds, given
+from lightning_fed.checks import check_choice, check_counts, check_num_clients, check_seconds, given
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
 from lightning_fed.federation.clients.logs import Logs
 from lightning_fed.federation.elastic.addresses import gloo_listening_at
@@ -88,6 +88,7 @@ class FederationProcesses(FederationCollectives):
         check_choice("on_peer_loss", on_peer_loss, "raise", "drop")
         check_choice("start_method", start_method, "popen", "spawn", "fork", "forkserver")
         check_counts(ranks_per_client=ranks_per_client, **given(num_clients=num_clients, min_sites=min_sites))
+        check_num_clients(num_clients or 1)
         check_components(components)
         timeout = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         check_seconds(timeout=timeout, ping_timeout=ping_timeout, **given(start_timeout=start_timeout))

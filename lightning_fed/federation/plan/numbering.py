@@ -1,0 +1,34 @@
+"""Natural clients are numbered by id, but a run that began with an earlier release keeps its numbering by size."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.plan.sources.loaders import members_of
+
+
+def can_renumber(dataset: Any) -> bool:
+    """Whether a dataset has natural clients whose order by id is not their order by size."""
+    return hasattr(dataset, "number_by_size") and dataset.by_size is not None
+
+
+def apply_numbering(loader: Any, by_size: bool) -> None:
+    """Put the natural clients of a training loader in the order of this run."""
+    for dataset in (getattr(member, "dataset", None) for member in members_of(loader)):
+        if dataset is not None and can_renumber(dataset):
+            dataset.number_by_size(by_size)
+            if by_size:
+                rank_zero_warn(
+                    "This run began with an earlier release, so its natural clients stay numbered by size and not by "
+                    "id. Pass order='size' to the partitioner to get the same numbers in other programs."
+                )
+
+
+def require_unplanned(dataset: Any) -> None:
+    """Raise a ValueError if rounds were planned for clients in id order before such a run's checkpoint was read."""
+    if can_renumber(dataset):
+        raise ValueError(
+            "The checkpoint numbers natural clients by size, but the training data were requested before it was read, "
+            "for example by estimated_stepping_batches in setup. Pass order='size' to ByAttribute or ByColumn."
+        )

@@ -1,0 +1,153 @@
+"""Natural clients come from files and Python values, keep their ids, and resume in the order that they had."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from federations import Classifier, samples, silent_trainer
+from lightning.pytorch import seed_everything
+from torch.utils.data import DataLoader, TensorDataset
+
+from lightning_fed import GossipStrategy
+from lightning_fed.data import ClientDataModule, FederatedDataset, LabelFlip, labels_of
+from lightning_fed.data.labels import labels_in_batches
+from lightning_fed.federation.checkpoints import saving
+from lightning_fed.partition import ByAttribute
+
+SITES = ["Zürich", "Genève", "Zürich", "Zürich", "Genève"]
+EXPECTED = [[1, 4], [0, 2, 3]]
+COLUMN = "".join(f"{site}\n" for site in SITES)
+TABLE = "".join(f"{number}.png,{site},cat\n" for number, site in enumerate(SITES))
+
+
+def shards(attribute: Any, **settings: Any) -> list[list[int]]:
+    return [shard.tolist() for shard in ByAttribute(attribute, **settings)(np.zeros(5), 2, 0)]
+
+
+@pytest.mark.filterwarnings("ignore:.*(Windows-1252|are not used)")
+@pytest.mark.parametrize(
+    ("text", "column"),
+    [
+        (COLUMN, None),
+        ("Sites in May\n\nplace\n" + COLUMN, None),
+        ("site\n1\n0\n1\n1\n0\n", None),
+        (COLUMN.replace("Genève", "Genève, GE"), None),
+        (pd.Series(SITES, name="site").to_csv(), None),
+        ("file,site,class\n" + TABLE, None),
+        (TABLE, 1),
+        ("file,place,class\n" + TABLE, 1),
+        ("file;Place;class\n" + TABLE.replace(",", ";"), "place"),
+        ("file,Client ID,class\n" + TABLE, None),
+    ],
+)
+def test_attribute_files(tmp_path: Path, text: str, column: Any) -> None:
+    for encoding in ("utf-8-sig", "utf-16", "cp1252"):
+        (tmp_path / "sites.csv").write_text(text, encoding=encoding)
+        assert shards(tmp_path / "sites.csv", column=column) == EXPECTED
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (TABLE, "line 1: there are 3 columns"),
+        (TABLE.replace(",", " "), "another value on every line"),
+        ("site\n1\n0\n1\n1\n", "has 4 values from line 2 on, but there are 5"),
+        (COLUMN + "Genève\n", "has 6 values from line 1 on"),
+        ("Ulm\nBern\nUlm\nULM\nBern\n", "line 4: 'ULM' differs from 'Ulm'"),
+        ("NaN\n0\n1\n1\n0\n", "line 1: the value is missing"),
+        ("1\n0\n#N/A\n1\n0\n", "line 3: the value is missing"),
+    ],
+)
+def test_bad_attribute_files(tmp_path: Path, text: str, message: str) -> None:
+    (tmp_path / "sites.csv").write_text(text, encoding="utf-8")
+    with pytest.raises(ValueError, match=f"sites.csv'.*{message}"):
+        shards(tmp_path / "sites.csv")
+
+
+def test_equivalent_characters_are_one_value(tmp_path: Path) -> None:
+    text = COLUMN.replace("ü", "u\N{COMBINING DIAERESIS}", 1).replace("G", "\N{FULLWIDTH LATIN CAPITAL LETTER G}", 1)
+    (tmp_path / "sites.csv").write_text(text, encoding="utf-8")
+    assert shards(tmp_path / "sites.csv") == EXPECTED
+
+
+def test_python_values() -> None:
+    column = pd.Series(SITES, index=[9, 8, 7, 6, 5])
+    forms = [column, column.values, column.astype("category"), column.to_frame(), dict(enumerate(SITES))]
+    for values in (*forms, torch.tensor([7, 3, 7, 7, 3]), ["s10", "s2", "s10", "s10", "s2"]):
+        assert shards(values) == EXPECTED
+    for missing in (None, float("nan")):
+        with pytest.raises(ValueError, match="no value for 1 samples, first for sample 4"):
+            shards([*SITES[:4], missing])
+    dataset = FederatedDataset(samples(5), {"10": {3, 0, 2}, "2": torch.tensor([1, 4])})
+    assert [shard.tolist() for shard in dataset.client_indices] == EXPECTED and dataset.client_ids == ["2", "10"]
+    data = ClientDataModule(samples(3), num_clients=1, labels=pd.Series([2, 0, 1], dtype="Int64"))
+    assert data.labels.tolist() == [2, 0, 1]
+
+
+def test_an_index_or_a_path_is_not_a_label() -> None:
+    x, y, index = torch.zeros(6, 2), torch.tensor([2, 0, 1, 1, 0, 2]), torch.arange(6)
+    indexed, named = TensorDataset(x, y, index), [(x[n], int(y[n]), f"{n}.png") for n in range(6)]
+    for dataset in (indexed, [*zip(x, y, index.flip(0))], named, TensorDataset(x, index, y)):
+        assert labels_of(dataset).tolist() == labels_in_batches(DataLoader(dataset, 4), "data").tolist() == y.tolist()
+    assert LabelFlip(FederatedDataset(indexed, [range(6)]), {0}, 3)[7][1:] == (2, 1)
+    for dataset in (TensorDataset(x, y, y, index), TensorDataset(x, y.float(), index)):
+        with pytest.raises(ValueError, match="is an index or a name, and it is not clear which is the class"):
+            labels_of(dataset)
+
+
+IDS = np.repeat(range(4), [5, 10, 20, 10])
+
+
+def test_ids_keep_their_numbers(tmp_path: Path) -> None:
+    ids = np.repeat(range(12), range(1, 13))
+    np.savetxt(tmp_path / "ids.csv", ids, fmt="%d")
+    for attribute in (ids, tmp_path / "ids.csv"):
+        assert [ids[shard[0]] for shard in ByAttribute(attribute)(ids, 12, 0)] == [*range(12)]
+    assert [IDS[shard[0]] for shard in ByAttribute(IDS, order="size")(IDS, 4, 0)] == [2, 1, 3, 0]
+
+
+def held_out(order: Any) -> Any:
+    partitioner = ByAttribute(IDS, order=order)
+    return ClientDataModule(samples(45), num_clients=4, partitioner=partitioner, client_eval_split=0.2).train_dataset
+
+
+def flipped(order: Any) -> Any:
+    return LabelFlip(FederatedDataset(samples(45), ByAttribute(IDS, order=order)(IDS, 4, 0)), [0], 4)
+
+
+def fit(dataset: Any, epochs: int, start: Path | None = None, module: Any = Classifier) -> Any:
+    seed_everything(0, verbose=False)
+    trainer = silent_trainer(GossipStrategy(num_clients=4, local_steps=1), max_epochs=epochs, limit_val_batches=0)
+    trainer.fit(module(norm=False), DataLoader(dataset, 4), ckpt_path=start)
+    return trainer
+
+
+class EarlyRequest(Classifier):
+    def setup(self, stage: str) -> None:
+        self.total_steps = self.trainer.estimated_stepping_batches
+
+
+@pytest.mark.parametrize("make", [held_out, flipped])
+def test_an_earlier_run_keeps_its_order(make: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    header_of = saving.header_of
+
+    def earlier_header(*arguments: Any, **keywords: Any) -> dict[str, Any]:
+        return {name: value for name, value in header_of(*arguments, **keywords).items() if name != "numbers_by_size"}
+
+    with monkeypatch.context() as patch:
+        patch.setattr(saving, "header_of", earlier_header)
+        fit(make("size"), 1).save_checkpoint(tmp_path / "1.ckpt")
+    for epochs in (2, 3):  # the second time from a checkpoint of this release
+        with pytest.warns(UserWarning, match="stay numbered by size"):
+            resumed = fit(dataset := make("id"), epochs, tmp_path / f"{epochs - 1}.ckpt")
+        resumed.save_checkpoint(tmp_path / f"{epochs}.ckpt")
+    assert torch.equal(resumed.strategy.bank.rows.matrix, fit(make("size"), 3).strategy.bank.rows.matrix)
+    np.testing.assert_equal(dataset.client_eval_indices, make("size").client_eval_indices)
+    np.testing.assert_equal(fit(dataset, 1).strategy.shards, make("id").client_indices)
+    with pytest.raises(ValueError, match="Pass order='size'"):
+        fit(make("id"), 2, tmp_path / "1.ckpt", EarlyRequest)
