@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import PosixPath
+from pickle import UnpicklingError
 from typing import Any, TypeVar
 
 import torch
@@ -65,7 +65,7 @@ class FederationCollectives(ReusableStrategy):
         try:
             with torch.serialization.safe_globals([PosixPath]):
                 received = decode(content)
-        except pickle.UnpicklingError:
+        except UnpicklingError:
             raise ValueError(
                 "With data='own', broadcast sends only tensors, paths and plain Python values, because unpickling "
                 "other objects could run another site's code. Convert the object to a dict or a list."
