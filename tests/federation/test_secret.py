@@ -97,9 +97,9 @@ def test_what_a_stranger_writes_over_a_value_is_put_back(store: dist.TCPStore) -
     assert second.get() == first.get() == 0
     store.set("over", "true")
     assert SignedStore(store, Signatures(b"a" * 16, "run")).value("over", flag).get() is None
-    with pytest.raises(ValueError, match=f"use a different secret. Set {SECRET_VARIABLE}"):
-        for key in (b"a" * 16, b"b" * 16):
-            SignedStore(store, Signatures(key, "run")).require_equal_secret()
+    with pytest.raises(ValueError, match=f"use a different secret than rank or site 1. Set {SECRET_VARIABLE}"):
+        for rank, key in enumerate((b"a" * 16, b"b" * 16)):
+            SignedStore(store, Signatures(key, "run")).require_equal_secret(rank)
 
 
 NO_COUNTS = [b"", b"two", b"-1", b"1.5", b"\xff\xfe", b"9" * 30, b"1" * 100_000]
@@ -199,7 +199,7 @@ def fit(with_hostile: bool) -> Any:
 @pytest.mark.integration
 def test_ranks_bear_a_hostile_one_and_strangers() -> None:
     with ElasticRanks(NUM_RANKS, fit, True) as ranks:
-        ranks.await_key(f"{FIRST_FIT}/started")
+        ranks.await_key(f"{FIRST_FIT}/told/started/0")
         for rank in range(NUM_RANKS):
             for forged in ('{"kind": "stop"}', '{"kind": "note", "sender": 0, "header": {"kind": "stop"}}', "\0"):
                 ranks.store.queue_push(f"{FIRST_FIT}/mail/{rank}/1", forged)
