@@ -160,11 +160,14 @@ def test_a_lost_disk_never_restarts_the_run(tmp_path):
 
 
 def fit_and_report(site, epochs):
-    store = torch.distributed.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]))
+    store, rank = torch.distributed.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"])), os.environ["RANK"]
 
     class Report(Callback):
         def on_train_start(self, trainer, module):
-            store.set(f"began/{os.environ['RANK']}", str(trainer.strategy.round))
+            store.set(f"began/{rank}", str(trainer.global_step))
+
+        def on_train_batch_start(self, trainer, module, batch, index):
+            store.set(f"step/{trainer.global_step}/{rank}", "")
 
     try:
         return fit(site, epochs, "newest" if site else "last", callbacks=[Report()], saving={"every_n_train_steps": 2})
@@ -174,19 +177,23 @@ def fit_and_report(site, epochs):
 
 @pytest.mark.slow
 def test_thirty_kills_at_random_moments(tmp_path):
-    sizes, epochs, draw = (1, 1, 2), 60, random.Random(0)
+    sizes, epochs, draw = (1, 1, 2), 50, random.Random(0)
     (tmp_path / "whole").mkdir()
     whole = run_sites(sizes, tmp_path / "whole", fit_and_report, epochs)
-    starts, while_saving = [], 0
+    starts, saved, while_saving = [], 0, 0
     for kill in range(30):
         with Sites(sizes, tmp_path, fit_and_report, epochs) as sites:
             starts.append(int(sites.await_key("began/0", timeout=120)))
             assert {int(sites.await_key(f"began/{rank}")) for rank in range(4)} == {starts[-1]}
-            time.sleep(draw.uniform(0, 0.6))
+            assert starts[-1] >= saved
+            step = starts[-1] + draw.randrange(8)
+            sites.await_key(f"step/{step}/3")  # the last site is the largest, so it takes every step
+            saved = step - step % 2
+            time.sleep(draw.uniform(0, 0.05))
             while kill % 2 and not any(tmp_path.glob("site*/checkpoints/*.writing")):
                 time.sleep(0.001)
             sites.kill(draw.randrange(4))
         while_saving += any(tmp_path.glob("site*/checkpoints/*/unfinished"))
-    print(f"resumed in rounds {starts}; {while_saving} kills left an unfinished save")
-    assert starts == sorted(starts) and 0 < starts[-1] < epochs and while_saving >= 10
+    print(f"resumed at steps {starts}; {while_saving} kills left an unfinished save")
+    assert while_saving >= 10
     assert [weights for weights, _ in run_sites(sizes, tmp_path, fit_and_report, epochs)] == [w for w, _ in whole]
