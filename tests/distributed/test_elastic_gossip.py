@@ -247,7 +247,7 @@ def test_a_diverged_client_starts_again_from_its_neighbours() -> None:
     ],
 )
 def test_what_cannot_be_elastic_is_refused(make: Any, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    strategy = make(num_clients=NUM_CLIENTS, on_peer_loss="drop")
-    monkeypatch.setattr(type(strategy), "is_elastic", True)
+    monkeypatch.setattr(FederatedStrategy, "is_elastic", True)
     with pytest.raises(ValueError, match=message):
+        strategy = make(num_clients=NUM_CLIENTS, on_peer_loss="drop")
         silent_trainer(strategy).fit(Classifier(), *loaders(clients(NUM_CLIENTS)))
