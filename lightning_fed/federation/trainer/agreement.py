@@ -39,7 +39,7 @@ TRAINER_SETTINGS = (
 def find_difference(federation: Federation, topic: str, facts: Mapping[str, Any]) -> str:
     """The first fact in which two ranks differ, in words; empty if there is none. A collective call.
 
-    Fault-tolerant ranks do not wait for each other, and compare with the first one to get here.
+    Fault-tolerant ranks do not synchronize: each compares with the facts that were first written to the store.
     """
     ranks, mine = federation.ranks, json.loads(json.dumps(facts, default=str))
     first = ranks.global_rank - ranks.lockstep.global_rank

@@ -17,6 +17,7 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.trainer.agreement import refuse
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.leaders_results import saving_callbacks
+from lightning_fed.federation.trainer.patching import patched
 
 
 def adapt_checkpointing(federation: Federation, trainer: Trainer) -> ExitStack:
@@ -24,8 +25,7 @@ def adapt_checkpointing(federation: Federation, trainer: Trainer) -> ExitStack:
     undo, ranks = ExitStack(), federation.ranks
 
     def patch(owner: object, name: str, replacement: Any) -> None:
-        vars(owner)[name] = partial(replacement, federation, trainer, getattr(owner, name))
-        undo.callback(vars(owner).pop, name, None)
+        undo.enter_context(patched(owner, name, partial(replacement, federation, trainer, getattr(owner, name))))
 
     patch(trainer._checkpoint_connector, "hpc_save_path", requeue_path)
     if ranks.world_size > 1:
@@ -53,11 +53,8 @@ def set_up_at_site(federation: Federation, _: Trainer, setup: Any, trainer: Trai
             claim = partial(folder_of_site, path_of(callback.dirpath), federation.exchange.host, claims=True)
             callback.dirpath = ranks.site.of_first(lambda: str(claim()))
         return
-    vars(trainer.strategy)["broadcast"] = lambda value, src=0: value
-    try:
+    with patched(trainer.strategy, "broadcast", lambda value, src=0: value):
         setup(trainer, *args, **kwargs)
-    finally:
-        del vars(trainer.strategy)["broadcast"]
     # Below the site's own root, the logger's name and version are those of rank 0, the only rank that logs.
     root = str(next((logger.save_dir for logger in trainer.loggers[:1]), None) or trainer.default_root_dir)
     below = ranks.gather_plain(str(callback.dirpath).removeprefix(root).lstrip("/") if is_default else "")[0]

@@ -7,8 +7,8 @@ Trainer earlier, so the patch is applied there.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from lightning_fed.federation.checkpoints.durable_files import UrlPath, path_of
 from lightning_fed.federation.checkpoints.manifest import files_in
 from lightning_fed.federation.checkpoints.requeue import HPC, numbers_in
 from lightning_fed.federation.trainer.leaders_results import saving_callbacks
+from lightning_fed.federation.trainer.patching import patched
 
 
 class InProcessLauncher(_Launcher):
@@ -78,15 +79,3 @@ def find_last(callback: ModelCheckpoint, find: Callable[[Trainer], set[str]], tr
         return find(trainer)
     files = [path for path in files_in(folder) if path.suffix == callback.FILE_EXTENSION]
     return {str(path) for path in files if re.match(callback.CHECKPOINT_NAME_LAST, path.stem)}
-
-
-@contextmanager
-def patched(owner: object, name: str, replacement: Any) -> Iterator[None]:
-    """Replace a method of one object."""
-    earlier = {name: vars(owner)[name]} if name in vars(owner) else {}
-    vars(owner)[name] = replacement
-    try:
-        yield
-    finally:
-        del vars(owner)[name]
-        vars(owner).update(earlier)

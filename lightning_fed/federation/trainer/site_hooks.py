@@ -15,6 +15,7 @@ from lightning_fed.federation.trainer.agreement import refuse, require_agreement
 from lightning_fed.federation.trainer.collectives import metrics_within
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.leaders_results import saving_callbacks
+from lightning_fed.federation.trainer.patching import patched
 
 
 class SiteHooks:
@@ -42,8 +43,7 @@ class SiteHooks:
             vars(module)[hook] = partial(self._end_evaluation, getattr(module, hook))
         for loop in (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
             source = loop._data_source
-            vars(source)["dataloader"] = partial(self._checked_loaders, source.dataloader)
-            undo.callback(vars(source).pop, "dataloader", None)
+            undo.enter_context(patched(source, "dataloader", partial(self._checked_loaders, source.dataloader)))
         return undo
 
     def publish_training(self) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 from lightning_fed._lightning import ModelCheckpoint, WandbLogger, _scan_checkpoints, rank_zero_warn
 from lightning_fed.federation.checkpoints.durable_files import followed, known_digest
 from lightning_fed.federation.checkpoints.manifest import MANIFEST, manifests_in
+from lightning_fed.federation.trainer.patching import patched
 
 
 @contextmanager
@@ -17,7 +18,7 @@ def with_client_files(logger: WandbLogger, callback: ModelCheckpoint, is_private
     """Complete each artifact that the logger makes of a callback's new checkpoints, just before it is logged."""
     run = logger.experiment
     paths = [Path(path) for _, path, *_ in _scan_checkpoints(callback, logger._logged_model_time)]
-    log_artifact, own = run.log_artifact, vars(run).get("log_artifact")
+    log_artifact = run.log_artifact
 
     def complete_and_log(artifact: Any, *args: Any, **kwargs: Any) -> Any:
         name = artifact.metadata.get("original_filename")
@@ -26,13 +27,8 @@ def with_client_files(logger: WandbLogger, callback: ModelCheckpoint, is_private
             add_client_files(artifact, followed(path), is_private)
         return log_artifact(artifact, *args, **kwargs)
 
-    vars(run)["log_artifact"] = complete_and_log
-    try:
+    with patched(run, "log_artifact", complete_and_log):
         yield
-    finally:
-        del vars(run)["log_artifact"]
-        if own is not None:
-            vars(run)["log_artifact"] = own
 
 
 def add_client_files(artifact: Any, path: Path, is_private: bool) -> None:

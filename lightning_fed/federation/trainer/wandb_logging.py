@@ -10,6 +10,7 @@ from typing import Any
 
 from lightning_fed._lightning import ModelCheckpoint, Trainer, TrainerFn, WandbLogger, rank_zero_only
 from lightning_fed.federation.trainer.fit import Fit
+from lightning_fed.federation.trainer.patching import patched
 from lightning_fed.federation.trainer.wandb_artifacts import with_client_files
 from lightning_fed.federation.trainer.wandb_clients import client_table, is_private
 from lightning_fed.federation.trainer.wandb_config import add_settings
@@ -103,12 +104,7 @@ class WandbLogging:
 
     def _patch(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         """Call ``wrapper(method, ...)`` instead of a method."""
-        attributes = vars(owner)
-        if name in attributes:
-            self._undo.callback(attributes.update, {name: attributes[name]})
-        else:
-            self._undo.callback(attributes.pop, name, None)
-        attributes[name] = Patch(wrapper, getattr(owner, name))
+        self._undo.enter_context(patched(owner, name, Patch(wrapper, getattr(owner, name))))
 
     def _choose_run(self, setup_environment: Callable[[], None]) -> None:
         """The only moment at which peers are connected and Lightning has not opened the run yet."""
