@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import random
 import signal
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -94,6 +95,8 @@ def leave_the_process_as_it_was() -> Iterator[None]:
     dtype = torch.get_default_dtype()
     seed_generators()
     yield
+    if (wandb := sys.modules.get("wandb")) is not None:
+        wandb.teardown()  # a session ignores the environment variables of later tests
     # As it was before all tests: fixtures of a module come before this one, and may have left PL_GLOBAL_SEED.
     for name in os.environ.keys() - ENVIRONMENT.keys() - {"PYTEST_CURRENT_TEST"}:
         del os.environ[name]

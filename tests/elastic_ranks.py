@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 import time
@@ -13,7 +12,7 @@ from multiprocessing.connection import Connection, wait
 from typing import Any
 
 import torch.distributed as dist
-from ranks import context
+from ranks import context, leave_fork_server
 
 from lightning_fed.federation.elastic.store import STORE_VARIABLE
 
@@ -147,10 +146,7 @@ class ElasticRanks:
 def _run_rank(
     sender: Connection, rank: int, world_size: int, port: int, function: Callable[..., Any], args: tuple[Any, ...]
 ) -> None:
-    import torch
-
-    gc.freeze()  # a collection would copy every page inherited from the fork server
-    torch.set_num_threads(1)
+    leave_fork_server()
     os.environ.update(
         {
             STORE_VARIABLE: f"127.0.0.1:{port}",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import multiprocessing
 import os
@@ -10,6 +11,8 @@ import traceback
 from collections.abc import Callable
 from multiprocessing.connection import Connection, wait
 from typing import Any
+
+import torch
 
 context = multiprocessing.get_context("forkserver")  # see conftest.py for the modules that it preloads
 
@@ -56,13 +59,17 @@ def _collect(pipes: list[Connection], timeout: float) -> list[Any]:
     return [results[rank] for rank in range(len(pipes))]
 
 
+def leave_fork_server() -> None:
+    """The first call in a forked rank."""
+    gc.freeze()  # a collection would copy every page inherited from the fork server
+    atexit._clear()  # the server's handlers would delete temporary folders that later ranks need, such as W&B's
+    torch.set_num_threads(1)
+
+
 def _run_rank(
     sender: Connection, rank: int, world_size: int, port: int, function: Callable[..., Any], args: tuple[Any, ...]
 ) -> None:
-    import torch
-
-    gc.freeze()  # a collection would copy every page inherited from the fork server
-    torch.set_num_threads(1)
+    leave_fork_server()
     os.environ.update(
         MASTER_ADDR="127.0.0.1",
         MASTER_PORT=str(port),

@@ -33,12 +33,10 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(autouse=True)
-def offline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def offline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name, value in quiet_environment(tmp_path).items():
         monkeypatch.setenv(name, value)
-    yield
-    wandb.teardown()
 
 
 def fit(logger: WandbLogger, strategy: Any = None, ckpt_path: Any = None, data: Any = None, **settings: Any) -> Trainer:

@@ -144,7 +144,6 @@ def test_a_late_site_is_weighted_by_its_size(tmp_path):
 
 def fit_and_exit(site):
     """Exit handlers run, as in an interpreter of its own."""
-    atexit._clear()
     try:
         return fit(site, "diloco", 5, (1,), {"min_sites": 2, "start_timeout": 120.0})
     except SystemExit:
