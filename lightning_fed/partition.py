@@ -9,10 +9,10 @@ depends only on the labels, the number of clients and the seed. To write your ow
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from os import PathLike
 from pathlib import Path
-from typing import get_args
+from typing import Any, get_args
 
 import numpy as np
 
@@ -84,11 +84,15 @@ class IID(Partitioner):
 
 
 class Dirichlet(Partitioner):
-    """Label skew by Dirichlet draws. Two constructions share the name, and their results are not comparable.
+    """Label skew by Dirichlet draws. Three constructions share the name, and their results are not comparable.
 
     The default draws *per class over clients*: the samples of class k are cut in proportions ``p_k ~ Dir(alpha 1_N)``
     (Yurochkin et al. 2019; Li et al. 2022), so clients differ in size too, and every sample is used. The whole
     partition is drawn again until every client has ``min_samples``.
+
+    ``capped=True`` is the split of NIID-Bench and PFLlib: classes are cut in the order of their labels, and a client
+    that already has its even share of all samples gets nothing of the later ones. Clients then have more similar sizes
+    and fewer classes. NIID-Bench also sets ``min_samples=10``.
 
     ``balanced=True`` draws *per client over classes* (Hsu, Qi, Brown 2019): client sizes are equal (within one), and
     each sample of client i is of a class drawn from ``q_i ~ Dir(alpha 1_K)``. A class that is used up is no longer
@@ -99,14 +103,20 @@ class Dirichlet(Partitioner):
         alpha: concentration, above 0. Small: few classes per client; large: nearly IID.
         min_samples: samples that every client must have.
         balanced: equal client sizes; see above.
+        capped: limit client sizes; see above.
     """
 
-    def __init__(self, alpha: float = 0.3, min_samples: int = 1, balanced: bool = False) -> None:
+    def __init__(
+        self, alpha: float = 0.3, min_samples: int = 1, balanced: bool = False, *, capped: bool = False
+    ) -> None:
         check_concentration(alpha, min_samples)
-        check_flags(balanced=balanced)
+        check_flags(balanced=balanced, capped=capped)
+        if balanced and capped:
+            raise ValueError("balanced=True and capped=True are different partitions. Set only one of them.")
         self.alpha = alpha
         self.min_samples = min_samples
         self.balanced = balanced
+        self.capped = capped
 
     def split(self, labels: np.ndarray, num_clients: int, draw: np.random.Generator) -> list[np.ndarray]:
         class_sizes = np.unique(labels, return_counts=True)[1]
@@ -120,8 +130,14 @@ class Dirichlet(Partitioner):
         """Samples of each class for each client ``[K, N]``: each class is cut in its own proportions."""
         check_enough_samples(int(class_sizes.sum()), num_clients, self.alpha, self.min_samples)
         for _ in range(DRAWS):
-            proportions_KN = draw.dirichlet(np.full(num_clients, self.alpha), size=len(class_sizes))
-            counts_KN = np.stack([cut(proportions, size) for proportions, size in zip(proportions_KN, class_sizes)])
+            counts_KN = np.zeros((len(class_sizes), num_clients), dtype=np.int64)
+            is_open_N, sizes_N = np.ones(num_clients, dtype=bool), np.zeros(num_clients, dtype=np.int64)
+            for counts_N, size in zip(counts_KN, class_sizes):
+                # The proportions of the open clients, renormalized, are Dirichlet with the same alpha.
+                counts_N[is_open_N] = cut(draw.dirichlet(np.full(is_open_N.sum(), self.alpha)), size)
+                if self.capped:
+                    sizes_N += counts_N
+                    is_open_N = sizes_N * num_clients < class_sizes.sum()
             if counts_KN.sum(axis=0).min() >= self.min_samples:
                 return counts_KN
         raise ValueError(
@@ -175,6 +191,80 @@ class Shards(Partitioner):
         shards = np.array_split(shuffled_by_label(labels, draw), num_shards)
         hands = draw.permutation(num_shards).reshape(num_clients, self.shards_per_client)
         return [np.concatenate([shards[shard] for shard in hand]) for hand in hands]
+
+
+class ClassesPerClient(Partitioner):
+    """Each client has exactly k classes, or the listed ones. A class is split evenly among the clients that have it.
+
+    With a number, the classes are first assigned in turn until every client has one and every class has a client; the
+    others are drawn at random. With at least as many clients as classes this is NIID-Bench's ``#C = k``.
+
+    Args:
+        classes: k, or one list of labels per client, such as ``[[0, 9], [1, 8]]``. Samples of classes that no list
+            names are not used.
+    """
+
+    def __init__(self, classes: int | list[list[int]] = 2) -> None:
+        if isinstance(classes, Mapping) and {*classes} == {*range(len(classes))}:
+            classes = [classes[client] for client in range(len(classes))]
+        if np.isscalar(classes) or not isinstance(classes, Iterable) or isinstance(classes, Mapping):
+            check_counts(classes=classes)
+        else:
+            classes = [listed_classes(client, labels) for client, labels in enumerate(classes)]
+            check_counts(**{"the number of lists in classes": len(classes)})
+        self.classes = classes
+
+    def split(self, labels: np.ndarray, num_clients: int, draw: np.random.Generator) -> list[np.ndarray]:
+        values_K, sizes_K = np.unique(labels, return_counts=True)
+        if isinstance(self.classes, list):
+            holds_KN = self._listed(self.classes, values_K, num_clients)
+        else:
+            holds_KN = self._drawn(self.classes, len(values_K), num_clients, draw)
+        parts: list[list[np.ndarray]] = [[] for _ in range(num_clients)]
+        by_class = np.split(shuffled_by_label(labels, draw), sizes_K.cumsum()[:-1])
+        for value, samples, holders in zip(values_K, by_class, map(np.flatnonzero, holds_KN)):
+            if len(samples) < len(holders):
+                raise ValueError(
+                    f"class {value} has {len(samples)} samples for {len(holders)} clients. Lower num_clients, or give "
+                    "fewer clients this class."
+                )
+            for client, part in zip(holders, np.array_split(samples, max(len(holders), 1))):
+                parts[client].append(part)
+        return [np.concatenate(each) for each in parts]
+
+    @staticmethod
+    def _drawn(k: int, num_classes: int, num_clients: int, draw: np.random.Generator) -> np.ndarray:
+        if not k <= num_classes <= k * num_clients:
+            raise ValueError(
+                f"num_clients={num_clients} with classes={k} each cannot hold exactly the {num_classes} classes of the "
+                f"data. Set classes between {-(-num_classes // num_clients)} and {num_classes}, or list the classes."
+            )
+        priority_KN, turns = draw.random((num_classes, num_clients)), np.arange(max(num_classes, num_clients))
+        priority_KN[turns % num_classes, turns % num_clients] = -1
+        return np.asarray(priority_KN.argsort(axis=0).argsort(axis=0) < k)
+
+    @staticmethod
+    def _listed(classes: list[list[int]], values_K: np.ndarray, num_clients: int) -> np.ndarray:
+        if len(classes) != num_clients:
+            raise ValueError(f"classes has {len(classes)} lists, but num_clients={num_clients}. Give one per client.")
+        for client, own in enumerate(classes):
+            if unknown := sorted({*own} - {*values_K.tolist()}):
+                raise ValueError(
+                    f"classes[{client}] lists {unknown}, which no training sample has. Use labels of the data, which "
+                    f"range from {values_K.min()} to {values_K.max()}."
+                )
+        return np.stack([np.isin(values_K, own) for own in classes], axis=1)
+
+
+def listed_classes(client: int, labels: Any) -> list[int]:
+    """One client's entry of ``ClassesPerClient(classes)`` as plain integers."""
+    values = as_array(sorted(labels) if isinstance(labels, (set, frozenset)) else labels)
+    if values.ndim != 1 or values.dtype.kind not in "iu" or not 0 < len(values) == len({*values.tolist()}):
+        raise ValueError(
+            f"classes[{client}]={labels!r} must be a list of distinct integer labels. Give one list per client, such "
+            "as classes=[[0, 9], [1, 8]], or the number of classes per client."
+        )
+    return [*map(int, values)]
 
 
 class QuantitySkew(Partitioner):

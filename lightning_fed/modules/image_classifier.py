@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Literal
 
 import timm
@@ -13,9 +14,11 @@ from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_fed._lightning import LightningModule, OptimizerLRScheduler
 from lightning_fed.checks import check_choice, check_counts, check_flags, check_kinds, check_numbers, given
-from lightning_fed.modules.networks import MLP, SmallConvNet, resnet18_cifar
+from lightning_fed.modules.networks import MLP, SmallConvNet, fedavg_cnn, lenet, resnet18_cifar
 
 Batch = tuple[Tensor, Tensor]
+OF_ONE_SIZE: dict[str, Callable[..., nn.Module]] = {"mlp": MLP, "lenet": lenet, "fedavg_cnn": fedavg_cnn}
+OF_ANY_SIZE: dict[str, Callable[..., nn.Module]] = {"small_convnet": SmallConvNet, "resnet18_cifar": resnet18_cifar}
 
 
 class ImageClassifier(LightningModule):
@@ -25,15 +28,15 @@ class ImageClassifier(LightningModule):
     are mean cross-entropies in nats (in training: ``loss``, or with label smoothing), accuracies lie in [0, 1].
 
     Args:
-        model: ``"small_convnet"``, ``"mlp"``, ``"resnet18_cifar"``, the name of any timm model, or a network that maps
-            images to logits.
+        model: ``"small_convnet"``, ``"mlp"``, ``"lenet"``, ``"fedavg_cnn"``, ``"resnet18_cifar"``, the name of any
+            timm model, or a network that maps images to logits.
             A network given as an object is not stored in the checkpoint's hyperparameters, so it must be given again:
             ``ImageClassifier.load_from_checkpoint(path, model=network)``.
         num_classes: number of classes.
         in_channels: channels of the images. 1 fits the digits; photographs have 3. Ignored for a network given as an
             object.
-        image_size: side of the square images in pixels, for networks that depend on it (``"mlp"``, vision
-            transformers). None is the network's own default: 8 for ``"mlp"``, usually 224 in timm.
+        image_size: side of the square images in pixels, for networks that depend on it. None is the network's own
+            default: 8 for ``"mlp"``, 28 for ``"lenet"`` and ``"fedavg_cnn"``, usually 224 for vision transformers.
         pretrained: whether to start from timm's pretrained weights, which timm downloads.
         optimizer: ``"sgd"`` or ``"adamw"``.
         lr: learning rate of every local step.
@@ -162,7 +165,7 @@ def create_network(
     """A freshly initialized network that maps images ``[B, in_channels, H, W]`` to logits ``[B, num_classes]``.
 
     Args:
-        name: ``"small_convnet"``, ``"mlp"``, ``"resnet18_cifar"`` or the name of a timm model.
+        name: a built-in network (see :class:`ImageClassifier`) or the name of a timm model.
         num_classes: size of the output.
         in_channels: channels of the images.
         image_size: side of the square images in pixels; None is the network's own default.
@@ -172,18 +175,18 @@ def create_network(
         ValueError: if no network has that name, or a setting does not apply to it.
     """
     any_size = f"image_size={image_size}: {name!r} takes images of any size. Leave image_size out."
-    if name in ("small_convnet", "mlp", "resnet18_cifar"):
+    if name in OF_ONE_SIZE or name in OF_ANY_SIZE:
         if pretrained:
             raise ValueError(f"pretrained=True: {name!r} has no pretrained weights. Drop it, or name a timm model.")
-        if name == "mlp":
-            return MLP(num_classes, in_channels) if image_size is None else MLP(num_classes, in_channels, image_size)
+        if name in OF_ONE_SIZE:
+            return OF_ONE_SIZE[name](num_classes, in_channels, **given(image_size=image_size))
         if image_size is not None:
             raise ValueError(any_size)
-        return (SmallConvNet if name == "small_convnet" else resnet18_cifar)(num_classes, in_channels)
+        return OF_ANY_SIZE[name](num_classes, in_channels)
     if not timm.is_model(name):
         raise ValueError(
-            f"model={name!r} is unknown: use 'small_convnet', 'mlp', 'resnet18_cifar', or a name from "
-            "timm.list_models()."
+            f"model={name!r} is unknown: use 'small_convnet', 'mlp', 'lenet', 'fedavg_cnn', 'resnet18_cifar', or a "
+            "name from timm.list_models()."
         )
     size: dict[str, Any] = {} if image_size is None else {"img_size": image_size}
     try:

@@ -1,6 +1,9 @@
-"""Networks for small images: two that train on a CPU within seconds on 8x8 digits, and the ResNet-18 of CIFAR."""
+"""Networks for small images: two for 8x8 digits, and those that federated learning papers use."""
 
 from __future__ import annotations
+
+from collections import OrderedDict
+from itertools import pairwise
 
 import timm
 from torch import Tensor, nn
@@ -69,6 +72,42 @@ class MLP(nn.Module):
 
     def forward(self, images: Tensor) -> Tensor:
         return self.layers(images)
+
+
+def lenet(num_classes: int = 10, in_channels: int = 1, image_size: int = 28) -> nn.Module:
+    """LeNet with ReLU and max pooling, as in NIID-Bench: 44,426 parameters for Fashion-MNIST.
+
+    Args:
+        num_classes: size of the output.
+        in_channels: channels of the images.
+        image_size: side of the square images in pixels, at least 16.
+    """
+    return two_convolutions((in_channels, 6, 16), (120, 84, num_classes), image_size)
+
+
+def fedavg_cnn(num_classes: int = 10, in_channels: int = 1, image_size: int = 28) -> nn.Module:
+    """The CNN of McMahan et al. (2017) without padding, as in PFLlib: 582,026 parameters for Fashion-MNIST.
+
+    Args:
+        num_classes: size of the output.
+        in_channels: channels of the images.
+        image_size: side of the square images in pixels, at least 16.
+    """
+    return two_convolutions((in_channels, 32, 64), (512, num_classes), image_size)
+
+
+def two_convolutions(channels: tuple[int, int, int], widths: tuple[int, ...], image_size: int) -> nn.Sequential:
+    """Two 5x5 convolutions with max pooling, then linear layers; its parts are ``features`` and the last ``head``."""
+    check_counts(in_channels=channels[0], num_classes=widths[-1])
+    check_counts(16, image_size=image_size)
+    layers: list[nn.Module] = []
+    for before, after in pairwise(channels):
+        layers += [nn.Conv2d(before, after, 5), nn.MaxPool2d(2), nn.ReLU()]  # equal to ReLU first, and cheaper
+    layers.append(nn.Flatten())
+    side = ((image_size - 4) // 2 - 4) // 2
+    for before, after in pairwise((channels[-1] * side**2, *widths[:-1])):
+        layers += [nn.Linear(before, after), nn.ReLU()]
+    return nn.Sequential(OrderedDict(features=nn.Sequential(*layers), head=nn.Linear(widths[-2], widths[-1])))
 
 
 def resnet18_cifar(num_classes: int = 10, in_channels: int = 3) -> nn.Module:

@@ -51,17 +51,17 @@ def scaffold(problem: Problem, eta_g: float = 1.0, rho: float = 0.0) -> np.ndarr
     return np.stack(models)
 
 
-def fedspeed(problem: Problem, alpha: float, rho: float = 0.0, share: float = 1.0) -> np.ndarray:
+def fedspeed(problem: Problem, alpha: float, rho: float = 0.0, share: float = 1.0, by_size: bool = False) -> np.ndarray:
     """Sun et al. 2023; without rho FedDyn (Acar et al. 2021). The server has the mean of all N clients' drifts."""
     N, x, models = problem.num_clients, problem.start, []
-    h_i = np.zeros((N, len(x)))
+    h_i, alphas = np.zeros((N, len(x))), alpha / (problem.sizes / problem.sizes.mean() if by_size else np.ones(N))
     for round in range(problem.rounds):
         ys = []
         for i in problem.cohort(round):
             y = x
             for minibatch in problem.minibatches(i, round):
                 g = at_worst_point(problem, y, minibatch, rho, share)
-                y = y - problem.rates * (g + alpha * (y - x) + alpha * h_i[i])
+                y = y - problem.rates * (g + alphas[i] * (y - x) + alphas[i] * h_i[i])
             h_i[i] += y - x
             ys.append(y)
         x = np.mean(ys, axis=0) + h_i.mean(axis=0)
@@ -215,6 +215,12 @@ def fedamd(problem: Problem, probability: float) -> np.ndarray:
             id="scaffold+sam",
         ),
         pytest.param(lambda **f: FedDynStrategy(alpha=0.2, **f), lambda p: fedspeed(p, 0.2), rows(2), id="feddyn"),
+        pytest.param(
+            lambda **f: FedDynStrategy(alpha=0.2, weighting="samples", **f),
+            lambda p: fedspeed(p, 0.2, by_size=True),
+            rows(2),
+            id="feddyn by size",
+        ),
         pytest.param(
             lambda **f: FedSpeedStrategy(rho=0.1, share=0.7, alpha=0.2, **f),
             lambda p: fedspeed(p, 0.2, 0.1, 0.7),

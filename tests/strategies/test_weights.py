@@ -160,7 +160,6 @@ def test_labels_are_asked_for_before_the_first_step() -> None:
             {"weighting": FedDisco(a=9, b=0)},
             r"weighting=FedDisco\(a=9, .* round 0 the weights \[0.0, 0.0\], .* not all 0",
         ),
-        ({"weighting": FedNova()}, r"weighting=FedNova\(.*momentum=0.9.* without momentum"),
         ({"weighting": FedCE(), "cohort_size": 1}, r"weighting=FedCE\(.* requires full participation"),
         ({"weighting": FedAU(), "on_peer_loss": "drop"}, r"weighting=FedAU\(.* requires all ranks to stay alive"),
     ],

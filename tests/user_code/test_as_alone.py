@@ -263,12 +263,15 @@ def test_what_clients_would_share_is_refused(module: type[Net], message: str) ->
         fit(module())
 
 
-@pytest.mark.parametrize("strategy", [ScaffoldStrategy, FedCMStrategy])
 @pytest.mark.parametrize(
-    ("optimizer", "says"),
-    [(lambda p: torch.optim.SGD(p, 0.1, momentum=0.9), r"SGD\(momentum=0.9\)"), (torch.optim.Adam, "Adam")],
-    ids=["momentum", "Adam"],
+    ("strategy", "optimizer", "says"),
+    [
+        (FedCMStrategy, lambda p: torch.optim.SGD(p, 0.1, momentum=0.9), r"SGD\(momentum=0.9\)"),
+        (FedCMStrategy, torch.optim.Adam, "Adam"),
+        (ScaffoldStrategy, torch.optim.Adam, "Adam. Use torch.optim.SGD with or without momentum"),
+    ],
+    ids=["FedCM with momentum", "FedCM with Adam", "SCAFFOLD with Adam"],
 )
 def test_algorithms_that_count_on_plain_steps_refuse_others(strategy: Any, optimizer: Any, says: str) -> None:
-    with pytest.raises(ValueError, match=f"{strategy.__name__} requires plain SGD steps, .* diverge with {says}"):
+    with pytest.raises(ValueError, match=f"{strategy.__name__} requires (plain )?SGD steps, .* diverge with {says}"):
         fit(Net(optimizer), strategy(num_clients=3))

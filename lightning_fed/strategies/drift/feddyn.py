@@ -6,7 +6,9 @@ from torch import Tensor
 
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.algorithm import Local
+from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.server.server import ServerStrategy
+from lightning_fed.strategies.weights.client_weights import BySamples, Uniform, weights_named
 
 
 class FedDynStrategy(ServerStrategy):
@@ -18,6 +20,9 @@ class FedDynStrategy(ServerStrategy):
     h_i      ``-(gradient of client i's linear term) / alpha``
     h        ``-h / alpha``, the server's state
     ======== ============================================
+
+    Clients count equally by default. With ``weighting="samples"`` client i uses ``alpha / (N p_i)``, p_i its share of
+    all samples, and the server's means stay uniform, as in the authors' code: this minimizes ``sum_i p_i f_i``.
 
     Args:
         alpha: weight of the proximal and of the linear term. 0.1 is the default of the published simulations.
@@ -31,11 +36,23 @@ class FedDynStrategy(ServerStrategy):
 
     def __init__(self, alpha: float = 0.1, **server: Any) -> None:
         check_numbers("(0, inf)", alpha=alpha)
+        self.needs_uniform_weights = not isinstance(weights_named(server.get("weighting") or "uniform"), BySamples)
         super().__init__(**server)
         self.alpha = alpha
 
+    def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
+        super().setup_algorithm(rows, exchange)
+        self.client_weights, self._mean_size = Uniform(), 0.0
+
+    def alpha_i(self, like: Tensor, local: Local) -> Tensor | float:
+        """The alpha of the clients that are taking a step, ``[M, 1]``, or one for all."""
+        if self.needs_uniform_weights:
+            return self.alpha
+        self._mean_size = self._mean_size or sum(map(len, self.shards)) / self.num_clients
+        return like.new_tensor([[self.alpha * self._mean_size / len(self.shards[i])] for i in local.clients])
+
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
-        g += self.alpha * (y - self.x + self.h_i[local.slots])
+        g += self.alpha_i(g, local) * (y - self.x + self.h_i[local.slots])
 
     def server_step(self, rows: Tensor) -> None:
         self.h_i += self.here * (rows - self.x)

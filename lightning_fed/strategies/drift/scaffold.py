@@ -18,7 +18,7 @@ class ScaffoldStrategy(ServerStrategy):
     """
 
     shared, own, sent_down = ("c",), ("c_i",), ("x", "c")
-    needs_uniform_weights = needs_plain_steps = True
+    needs_uniform_weights = needs_plain_steps = allows_momentum = True
     c: Tensor
     c_i: Tensor
 
@@ -28,7 +28,7 @@ class ScaffoldStrategy(ServerStrategy):
         self.server_lr = server_lr
 
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
-        g += self.c - self.c_i[local.slots]
+        g += self.past_momentum(self.c - self.c_i[local.slots], local)
 
     def server_step(self, rows: Tensor) -> None:
         change = self.here * ((self.x - rows) / self.rate_sums - self.c)  # c_i+ - c_i

@@ -41,5 +41,10 @@ class FedAvgStrategy(ServerStrategy):
         g.add_(y - self.x, alpha=self.mu)  # g + mu (y - x)
 
     @property
+    def proximal_weight(self) -> float:
+        """mu, which FedNova's normalization reads."""
+        return self.mu
+
+    @property
     def corrects(self) -> bool:
         return self.mu > 0

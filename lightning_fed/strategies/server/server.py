@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import replace
 from typing import Any, ClassVar, Literal
@@ -20,7 +20,6 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 import torch
 from torch import Tensor
-from torch.optim import SGD, Optimizer
 from typing_extensions import override
 
 from lightning_fed._lightning import LRSchedulerCallable, OptimizerCallable, Trainer, TrainerFn, rank_zero_warn
@@ -28,12 +27,14 @@ from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_callables, check_counts, check_kinds, check_numbers, given
 from lightning_fed.company import Member, check_company, members_of, shown, without_own_row
 from lightning_fed.compression import Layer
+from lightning_fed.federation.algorithm import Local
 from lightning_fed.federation.clients.state import declared, state_dtype
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.inner_products import inner_products
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
 from lightning_fed.federation.rounds.learning_rates import StepWeight, mean_rates, per_element
+from lightning_fed.federation.rounds.momentum import bypass_momentum, check_sgd
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.privacy import (
     SecretSample,
@@ -76,6 +77,7 @@ class ServerStrategy(FederatedStrategy):
         sent_down: names of the vectors ``[P]`` that clients download: ``"x"`` and any shared state.
         needs_uniform_weights: whether the algorithm requires uniform client weights.
         needs_plain_steps: whether it requires local SGD without momentum.
+        allows_momentum: it accepts momentum all the same, see :meth:`past_momentum`.
         looks_at_updates: whether it reads client updates outside :meth:`upload`, which privacy would not cover.
         may_skip_updates: whether :meth:`server_step` may leave the global model unchanged without a warning.
 
@@ -85,8 +87,9 @@ class ServerStrategy(FederatedStrategy):
 
     shared: ClassVar[Sequence[str]] = ("server", "server_buffers", "aggregation", "client_weights")
     sent_down: ClassVar[Sequence[str]] = ("x",)
-    needs_uniform_weights: ClassVar[bool] = False
+    needs_uniform_weights: bool = False
     needs_plain_steps: ClassVar[bool] = False
+    allows_momentum: ClassVar[bool] = False
     looks_at_updates: ClassVar[bool] = False
     may_skip_updates: ClassVar[bool] = False
 
@@ -241,6 +244,10 @@ class ServerStrategy(FederatedStrategy):
             rates = (self.aggregation_weights()[self.cohort] * self.federation.local_steps) @ rates / self.mean_steps
         return self.mean_steps * per_element(self.federation, rates)
 
+    def past_momentum(self, term: Tensor, local: Local) -> Tensor:
+        """What to add to the gradients so that each local step moves by ``eta * term``, whatever SGD's momentum."""
+        return bypass_momentum(self.federation, term, local.step)
+
     def updates(self, rows: Tensor) -> Tensor:
         """The client updates y_k - x, ``[C, P]``, with x rounded to the dtype in which clients received it."""
         return rows - self.x.to(rows).to(self.x.dtype)
@@ -380,11 +387,11 @@ class ServerStrategy(FederatedStrategy):
         super().setup(trainer)
         if trainer.state.fn != TrainerFn.FITTING:
             return
-        self.federation.reckons = type(self).__name__ if self.needs_plain_steps else None
-        if self.client_weights.needs_plain_steps:
-            self.federation.reckons = f"weighting={self.client_weights!r}"
-        if self.federation.reckons is not None:
-            check_plain(self.optimizers, self.federation.reckons)
+        self.federation.reckons = None
+        for name, part in ((type(self).__name__, self), (f"weighting={self.client_weights!r}", self.client_weights)):
+            if part.needs_plain_steps:
+                self.federation.reckons = name
+                check_sgd(self.optimizers, name, part.allows_momentum)
         if self.privacy is not None:
             buffers = self.bank.buffers.width, self.bank.counters.width
             check_frozen(self.bank.named_parameters())
@@ -446,19 +453,3 @@ class ServerStrategy(FederatedStrategy):
 
     def measure(self, exchange: Exchange) -> dict[str, float]:
         return {"epsilon": self.epsilon()} if self.privacy is not None else {}
-
-
-def check_plain(optimizers: Iterable[Optimizer], algorithm: str) -> None:
-    """Refuse optimizers that do not step along the gradient, times their rate.
-
-    Raises:
-        ValueError: naming the optimizer.
-    """
-    for optimizer in optimizers:
-        momentum = [group["momentum"] for group in optimizer.param_groups if group.get("momentum")]
-        if momentum or not isinstance(optimizer, SGD):
-            what = f"SGD(momentum={momentum[0]})" if momentum else type(optimizer).__name__
-            raise ValueError(
-                f"{algorithm} requires plain SGD steps, and training may diverge with {what}. Use torch.optim.SGD "
-                "without momentum."
-            )

@@ -21,6 +21,7 @@ class ClientWeights(ABC):
         are_uniform: everybody counts the same.
         are_shares: the numbers are brought to a sum of 1. If not, the server's model moves by ``sum_k w_k (y_k - x)``.
         needs_plain_steps: they are right for local steps of SGD without momentum only.
+        allows_momentum: they account for momentum all the same.
         remembers: how many numbers of each client the rule keeps in :attr:`history`.
         history: float64 ``[remembers, N]``, 0 at first, equal on every rank, and in checkpoints.
         present: what :meth:`weigh` has found in the present round.
@@ -30,6 +31,7 @@ class ClientWeights(ABC):
     are_uniform: ClassVar[bool] = False
     are_shares: ClassVar[bool] = True
     needs_plain_steps: ClassVar[bool] = False
+    allows_momentum: ClassVar[bool] = False
     remembers: ClassVar[int] = 0
     history: np.ndarray = np.empty((0, 0))
     present: np.ndarray = np.empty(0)

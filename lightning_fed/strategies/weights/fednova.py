@@ -6,15 +6,16 @@ import numpy as np
 
 from lightning_fed.checks import check_choice
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.rounds.learning_rates import mean_rates
+from lightning_fed.federation.rounds.momentum import unit_distances
+from lightning_fed.federation.steps.rules import Proximal
 from lightning_fed.strategies.weights.client_weights import ClientWeights, weights_named
 
 
 class FedNova(ClientWeights):
-    """``x <- x + K sum_k p_k (y_k - x) / K_k``, K_k the client's local steps, K their mean ``sum_k p_k K_k``.
+    """``x <- x + tau sum_k p_k (y_k - x) / a_k``, with ``a_k`` the total weight of client k's gradients in y_k.
 
-    For SGD without momentum, where the paper's ``||a_k||_1`` is K_k. Under a per-step scheduler, K_k is the sum of
-    the client's learning rates.
+    ``a_k``, the paper's ``||a_k||_1``, is the number of local steps under plain SGD, more under momentum and less under
+    FedProx's term. ``tau = sum_k p_k a_k``, computed without that term as in the authors' code.
 
     Args:
         shares: p_k, proportional to the clients' numbers of ``"samples"``, as in the paper, or ``"uniform"``.
@@ -24,7 +25,7 @@ class FedNova(ClientWeights):
     """
 
     are_shares = False
-    needs_plain_steps = True
+    needs_plain_steps = allows_momentum = True
 
     def __init__(self, shares: Literal["samples", "uniform"] = "samples") -> None:
         check_choice("shares", shares, "samples", "uniform")
@@ -32,8 +33,9 @@ class FedNova(ClientWeights):
 
     def of(self, contributors: np.ndarray, federation: Federation) -> np.ndarray:
         p = np.asarray(weights_named(self.shares).of(contributors, federation))
-        p, K = p / p.sum(), federation.steps_of(contributors)
-        if (eta := mean_rates(federation, contributors)).ndim > 1:
-            K = K * eta.sum(axis=1)
-            return np.divide(p * (p @ K), K, out=p.copy(), where=K > 0)  # a warm-up may begin at 0
-        return p * (p @ K) / K
+        p = p / p.sum()
+        mu = getattr(federation.algorithm, "proximal_weight", 0.0)
+        mu += sum(rule.mu for rule in federation.rules if isinstance(rule, Proximal))
+        a = unit_distances(federation, contributors, mu).sum(axis=1)
+        tau = p @ (unit_distances(federation, contributors, 0.0).sum(axis=1) if mu else a)
+        return np.divide(p * tau, a, out=p.copy(), where=a != 0)  # a warm-up may begin at 0
