@@ -211,7 +211,8 @@ class ClassesPerClient(Partitioner):
             check_counts(classes=classes)
         else:
             classes = [listed_classes(client, labels) for client, labels in enumerate(classes)]
-            check_counts(**{"the number of lists in classes": len(classes)})
+            if not classes:
+                raise ValueError("classes=[] lists no client. Give one list of labels per client, or a number.")
         self.classes = classes
 
     def split(self, labels: np.ndarray, num_clients: int, draw: np.random.Generator) -> list[np.ndarray]:

@@ -6,6 +6,7 @@ from inspect import isabstract
 from pathlib import Path
 
 import pytest
+import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.loggers import Logger
 
@@ -49,6 +50,14 @@ def test_a_configuration_for_gpus_is_valid(name: str, in_tmp_path: Path) -> None
     )
     assert isinstance(cli.trainer, Trainer) and all(isinstance(logger, Logger) for logger in cli.trainer.loggers)
     assert cli.trainer.strategy.num_clients == cli.datamodule.num_clients >= 100
+
+
+@pytest.mark.parametrize("path", sorted(CONFIGS.glob("reproductions/*.yaml")), ids=lambda path: path.stem)
+def test_a_reproduction_trains(path: Path, in_tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    samples = torch.randint(256, (400, 1, 28, 28), dtype=torch.uint8), torch.arange(400) % 10
+    monkeypatch.setattr("lightning_fed.data.vision.read_published", lambda *_, **__: samples)
+    cli = FederatedCLI(["fit", "--config", str(path), "--trainer.max_epochs", "1"])
+    assert cli.trainer.global_step >= 1 and cli.trainer.callback_metrics["val/loss"].isfinite()
 
 
 @pytest.mark.parametrize("strategy", OTHER_SERVERS)

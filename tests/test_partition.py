@@ -5,13 +5,24 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lightning_fed.partition import IID, ByAttribute, Dirichlet, Partitioner, QuantitySkew, Shards, label_counts
+from lightning_fed.partition import (
+    IID,
+    ByAttribute,
+    ClassesPerClient,
+    Dirichlet,
+    Partitioner,
+    QuantitySkew,
+    Shards,
+    label_counts,
+)
 
 LABELS = np.random.default_rng(0).integers(0, 10, 2000)
 PARTITIONERS = [
     IID(),
     Dirichlet(0.3),
     Dirichlet(0.3, balanced=True),
+    Dirichlet(0.3, capped=True),
+    ClassesPerClient(3),
     Shards(2),
     QuantitySkew(0.5),
     ByAttribute((np.arange(2000) % 60).tolist()),
@@ -50,7 +61,7 @@ def test_partition_is_a_function_of_the_seed(partitioner):
 
 @pytest.mark.parametrize("partitioner", PARTITIONERS, ids=lambda partitioner: type(partitioner).__name__)
 def test_only_partitioners_that_need_labels_look_at_them(partitioner):
-    parts, without = partitioner(LABELS, 10, 0), partitioner(np.zeros_like(LABELS), 10, 0)
+    parts, without = partitioner(LABELS, 10, 0), partitioner(LABELS[::-1], 10, 0)
     unchanged = all(np.array_equal(a, b) for a, b in zip(parts, without))
     assert unchanged is not partitioner.needs_labels
 
@@ -161,3 +172,53 @@ def test_a_partitioner_of_ones_own():
 def test_bad_setting(call, message):
     with pytest.raises(ValueError, match=message):
         call()
+
+
+@pytest.mark.parametrize(
+    ("alpha", "num_clients", "capped", "largest", "classes"),
+    [(0.5, 10, True, 8333, 8.7), (0.1, 20, True, 6611, 5.05), (0.1, 20, False, 9243, 6.0)],
+)
+def test_dirichlet_has_the_statistics_of_the_published_splits(alpha, num_clients, capped, largest, classes):
+    """The capped means are of 200 draws of NIID-Bench's procedure, which masks and renormalizes the proportions."""
+    labels, partitioner = np.arange(60_000) % 10, Dirichlet(alpha, min_samples=10, capped=capped)
+    counts = np.stack([label_counts(partitioner(labels, num_clients, seed), labels, 10) for seed in range(40)])
+    assert counts.sum(axis=2).max(axis=1).mean() == pytest.approx(largest, rel=0.08)
+    assert (counts > 0).sum(axis=2).mean() == pytest.approx(classes, abs=0.2)
+    is_full = counts.cumsum(axis=2)[:, :, :-1] >= 60_000 / num_clients
+    assert counts[:, :, 1:][is_full].any() != capped
+
+
+@pytest.mark.parametrize(("k", "num_clients"), [(1, 10), (2, 5), (2, 10), (3, 4), (3, 25), (10, 1)])
+def test_every_client_has_exactly_k_classes(k, num_clients):
+    for seed in range(5):
+        parts = ClassesPerClient(k)(LABELS, num_clients, seed)
+        assert_partition(parts, len(LABELS), num_clients)
+        counts = label_counts(parts, LABELS, 10)
+        assert ((counts > 0).sum(axis=1) == k).all()
+        assert all(np.ptp(column[column > 0]) <= 1 for column in counts.T)
+        assert all(counts[client, client % 10] for client in range(num_clients))
+
+
+@pytest.mark.parametrize(
+    "classes", [[[10, 30], [30, 20]], ((10, 30), {20, 30}), np.array([[10, 30], [20, 30]]), {1: [20, 30], 0: [10, 30]}]
+)
+def test_listed_classes_are_label_values(classes):
+    labels = np.repeat([10, 20, 30, 40], 4)
+    first, second = ClassesPerClient(classes)(labels, 2, 0)
+    assert labels[first].tolist() == [10] * 4 + [30] * 2 and labels[second].tolist() == [20] * 4 + [30] * 2
+    assert not {*first} & {*second}
+
+
+@pytest.mark.parametrize(
+    ("classes", "num_clients", "message"),
+    [
+        (11, 5, "Set classes between 2 and 10"),
+        (2, 4, "Set classes between 3 and 10"),
+        ([[0], [1]], 3, "2 lists, but num_clients=3"),
+        ([[0], [1, 12]], 2, r"classes\[1\] lists \[12\]"),
+        (10, 500, r"class 0 has \d+ samples for 500 clients"),
+    ],
+)
+def test_classes_that_cannot_be_assigned(classes, num_clients, message):
+    with pytest.raises(ValueError, match=message):
+        ClassesPerClient(classes)(LABELS, num_clients, 0)

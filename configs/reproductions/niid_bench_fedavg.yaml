@@ -1,4 +1,4 @@
-# NIID-Bench (Li et al. 2022) on Fashion-MNIST, Dirichlet 0.5: FedAvg. The published figure is the best round's val/acc.
+# NIID-Bench (Li et al. 2022) on Fashion-MNIST, Dirichlet 0.5: FedAvg. Published is the best round's val/acc.
 seed_everything: 0
 trainer:
   accelerator: cpu

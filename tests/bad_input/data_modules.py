@@ -125,6 +125,8 @@ CATALOGUE: Catalogue = {
             "augment": FLAG,
             "val_fraction": SHARE_BELOW_ONE,
             "pixels": CHOICE,
+            "validate_on": CHOICE,
+            "pool_test": FLAG,
             **CLIENTS,
         },
         valid=lambda: {"name": "cifar10"},

@@ -30,7 +30,7 @@ from lightning_fed.compression import Identity, LowRank, Quantize, RandK, Scaled
 from lightning_fed.data import DigitsDataModule
 from lightning_fed.merging import Judge
 from lightning_fed.modules import ImageClassifier
-from lightning_fed.partition import IID, ByAttribute, ByColumn, Dirichlet, QuantitySkew, Shards
+from lightning_fed.partition import IID, ByAttribute, ByColumn, ClassesPerClient, Dirichlet, QuantitySkew, Shards
 from lightning_fed.proximal import L1Norm
 from lightning_fed.sharpness import RhoSteps
 from lightning_fed.topology import (
@@ -74,7 +74,8 @@ CATALOGUE: Catalogue = {
     ),
     GraphFile: Case({"path": PATH, "mixing": CHOICE, "format": CHOICE}, valid=lambda: {"path": "graph.edgelist"}),
     IID: Case(),
-    Dirichlet: Case({"alpha": POSITIVE, "min_samples": COUNT_FROM_ZERO, "balanced": FLAG}),
+    Dirichlet: Case({"alpha": POSITIVE, "min_samples": COUNT_FROM_ZERO, "balanced": FLAG, "capped": FLAG}),
+    ClassesPerClient: Case({"classes": (*COUNT, [], [0, 1], [[0], []], [[0, 0]], [[0.5]], [["cat"]], {"a": [0]})}),
     Shards: Case({"shards_per_client": COUNT}),
     QuantitySkew: Case({"alpha": POSITIVE, "min_samples": COUNT_FROM_ZERO}),
     ByAttribute: Case(

@@ -1,9 +1,12 @@
 from __future__ import annotations
 
+import gzip
+import hashlib
 import importlib
 import pickle
 import shutil
 import struct
+import tarfile
 from pathlib import Path
 
 import lightning.pytorch as pl
@@ -373,3 +376,71 @@ def test_download_fetches_into_root(vision_root, tmp_path, monkeypatch):
     data = VisionDataModule("mnist", root, num_clients=2, download=True)
     data.prepare_data()
     assert len(data.datasets.test) == 20
+
+
+def published_files(root: Path, folder: str = "", gzipped: bool = True, dot: bool = False) -> Path:
+    """MNIST's four files below ``root / "published"``, which is returned."""
+    write_mnist(root, "MNIST")
+    (root / "published" / folder).mkdir(parents=True)
+    for file in (root / "MNIST" / "raw").iterdir():
+        name = (file.name.replace("-idx", ".idx") if dot else file.name) + ".gz" * gzipped
+        content = gzip.compress(file.read_bytes()) if gzipped else file.read_bytes()
+        (root / "published" / folder / name).write_bytes(content)
+    return root / "published"
+
+
+@pytest.mark.parametrize("layout", [{}, {"folder": "MNIST/raw"}, {"folder": "mnist", "gzipped": False, "dot": True}])
+def test_published_files_are_read_where_they_are(tmp_path, layout):
+    root = published_files(tmp_path, **layout)
+    before = sorted(root.rglob("*"))
+    data = VisionDataModule("mnist", root, download=True, pixels="unit", validate_on="test")
+    data.prepare_data()
+    expected = importlib.import_module("torchvision.datasets").MNIST(tmp_path)
+    torch.testing.assert_close(data.datasets.train.tensors[0][:, 0], expected.data / 255)
+    assert torch.equal(data.datasets.train.tensors[1], expected.targets)
+    assert data.datasets.val is data.datasets.test and len(data.datasets.test) == 20
+    assert sorted(root.rglob("*")) == before
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (lambda old: old[:-9], "damaged gzip file"),
+        (lambda old: gzip.decompress(old)[:-1], r"declares shape \[60\], but has 59 bytes"),
+        (lambda old: b"<html>Not found</html>", "is not an IDX file"),
+        (lambda old: struct.pack(">II", 0x801, 2) + bytes(2), "has 60 images, but .* has 2 labels"),
+        (
+            lambda old: struct.pack(">II", 0x801, 60) + bytes([9, 0, 0, 3, 0, 2, 7, 2, 5, 5] * 6),
+            "belongs to fashion-mnist, not to mnist",
+        ),
+    ],
+)
+def test_a_wrong_published_file_is_named(tmp_path, content, message):
+    file = published_files(tmp_path) / "train-labels-idx1-ubyte.gz"
+    file.write_bytes(content(file.read_bytes()))
+    with pytest.raises(ValueError, match=message) as error:
+        VisionDataModule("mnist", file.parent).setup("fit")
+    assert file.name in str(error.value)
+
+
+def test_a_cifar_archive_is_unpacked_without_a_download(vision_root, monkeypatch):
+    dataset, root = importlib.import_module("torchvision.datasets").CIFAR10, vision_root / "archive"
+    root.mkdir()
+    with tarfile.open(root / dataset.filename, "w:gz") as archive:
+        archive.add(vision_root / dataset.base_folder, dataset.base_folder)
+    monkeypatch.setattr(dataset, "tgz_md5", hashlib.md5((root / dataset.filename).read_bytes()).hexdigest())
+    monkeypatch.setattr("urllib.request.urlopen", None)
+    data = VisionDataModule("cifar10", root)
+    data.prepare_data()
+    assert len(data.datasets.test) == 20
+
+
+def test_pooled_test_images_are_partitioned_too(tmp_path):
+    write_mnist(tmp_path, "MNIST")
+    data = VisionDataModule("mnist", tmp_path, 2, pool_test=True, val_fraction=0, client_eval_split=0.25)
+    train = data.train_dataset
+    assert [*map(len, train.client_indices), *map(len, train.client_eval_indices)] == [30, 30, 10, 10]
+    assert data.datasets.test is None
+    for contradiction in ({"pool_test": True}, {"val_fraction": 0.2}):
+        with pytest.raises(ValueError, match="Remove one"):
+            VisionDataModule("mnist", tmp_path, validate_on="test", **contradiction)

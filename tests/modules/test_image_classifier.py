@@ -212,3 +212,13 @@ def test_impossible_settings_are_refused(settings, message):
 def test_images_with_other_channels_are_refused():
     with pytest.raises(ValueError, match="in_channels=1, but the images have 3 channels: set in_channels=3"):
         ImageClassifier()(torch.rand(2, 3, 8, 8))
+
+
+@pytest.mark.parametrize(
+    ("name", "channels", "size", "parameters"),
+    [("lenet", 1, None, 44_426), ("lenet", 3, 32, 62_006), ("fedavg_cnn", 1, None, 582_026)],
+)
+def test_networks_of_papers_have_their_published_sizes(name, channels, size, parameters):
+    module = ImageClassifier(name, in_channels=channels, image_size=size)
+    assert sum(parameter.numel() for parameter in module.parameters()) == parameters
+    assert module(torch.zeros(2, channels, size or 28, size or 28)).shape == (2, 10)
