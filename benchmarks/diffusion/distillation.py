@@ -195,9 +195,9 @@ def digits(seed: int, options: argparse.Namespace) -> dict[str, Tensor]:
         teacher("consistency")
     for steps, divergence in itertools.product(options.steps, options.divergences):
         if "f-distill" in options.models:
-            further = {"sampling_steps": steps, "divergence": divergence}
+            further = {"sampling_steps": steps, "divergence": divergence, "match": options.match}
             student = FDistill(teacher("consistency").generator, **further, **below, **STUDENT)
-            train(f"f-distill, {divergence}", student, 400 * student.student_every, steps)
+            train(f"f-distill, {divergence}", student, 400 * student.student_every, *range(1, steps + 1))
     if "LoRA" in options.models:
         adapter = peft.LoraConfig(r=8, target_modules=["conv1", "conv2"])
         adapted = peft.get_peft_model(teacher("consistency").generator.copy(boundary=True).network, adapter)  # type: ignore[arg-type]
@@ -310,6 +310,7 @@ def main() -> None:
     parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
     parser.add_argument("--divergences", nargs="*", choices=DIVERGENCES, default=list(DIVERGENCES))
     parser.add_argument("--steps", type=int, nargs="+", default=[1], help="of students of f-distill")
+    parser.add_argument("--match", choices=["final", "any"], help="which steps of these students are matched")
     parser.add_argument("--scale", type=float, default=2.0, help="of guidance, where the digit is told; 1 is none")
     parser.add_argument("--guided-below", type=float, default=1.0, help="noise levels with guidance in f-distill")
     parser.add_argument("--teachers", type=Path, help="a folder in which teachers are kept for later runs")

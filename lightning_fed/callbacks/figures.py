@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec
@@ -94,7 +95,7 @@ def save_figure(trainer: Trainer, directory: Path, name: str, figure: Figure) ->
     path = directory / f"{name.split('/')[-1]}.png"
     for title in figure.texts:  # they name the user's classes and data
         title.set_parse_math(False)
-    try:
+    with warning_on_failure(path):
         directory.mkdir(parents=True, exist_ok=True)
         figure.savefig(path, dpi=150)
         step = trainer.fit_loop.epoch_loop._batches_that_stepped
@@ -103,6 +104,13 @@ def save_figure(trainer: Trainer, directory: Path, name: str, figure: Figure) ->
                 logger.log_image(name, [str(path)], step=step)
             elif isinstance(logger, TensorBoardLogger):
                 logger.experiment.add_figure(name, figure, global_step=step)
+    return path
+
+
+@contextmanager
+def warning_on_failure(path: Path) -> Iterator[None]:
+    """Turn an error in writing or logging a plot into a warning, so that training continues."""
+    try:
+        yield
     except Exception as error:
         rank_zero_warn(f"The plot {path} could not be saved or logged: {error!r}")
-    return path

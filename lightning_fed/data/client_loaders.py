@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from lightning_fed._lightning import CombinedLoader
 from lightning_fed.checks import check_num_clients
+from lightning_fed.files.client_ids import id_order
 
 
 class ClientLoaders:
@@ -18,10 +19,12 @@ class ClientLoaders:
     Without a federated strategy it yields the minibatches of one client after another.
 
     Args:
-        clients: one loader per client, as a list or as the values of a dict, or a function ``client -> loader`` that
-            is called on the rank that hosts the client. With ``loader_options`` these are datasets instead.
+        clients: one loader per client, as a list, a dict by client id, or a function ``client -> loader`` that is
+            called on the rank that hosts the client. With ``loader_options`` these are datasets instead. Ids are
+            sorted, as in graph files and traces.
         num_clients: number of clients of a function; by default that of the strategy.
-        sizes: each client's number of samples, for weighting; by default taken from the loaders.
+        sizes: each client's number of samples, for weighting, in the order of ``clients``; by default
+            taken from the loaders.
         **loader_options: arguments of a ``DataLoader`` around each dataset, such as ``batch_size`` and ``shuffle``.
 
     Raises:
@@ -38,9 +41,12 @@ class ClientLoaders:
     ) -> None:
         if num_clients is not None:
             check_num_clients(num_clients)
+        self.client_ids: list[Any] | None = None
         if isinstance(clients, Mapping):
-            is_numbered = set(clients) == set(range(len(clients)))
-            clients = [clients[key] for key in (sorted(clients) if is_numbered else clients)]
+            self.client_ids = sorted(clients, key=id_order)
+            if sizes is not None and np.ndim(sizes) == 1 and len(sizes) == len(clients):
+                sizes = [*map(dict(zip(clients, sizes)).__getitem__, self.client_ids)]
+            clients = [clients[key] for key in self.client_ids]
         if not callable(clients) and not (isinstance(clients, (list, tuple)) and clients):
             raise ValueError(f"clients={clients!r} must be a list with one loader per client, or a function.")
         if sizes is not None and (np.ndim(sizes) != 1 or np.asarray(sizes).dtype.kind not in "iu" or min(sizes) < 1):

@@ -95,6 +95,7 @@ class Federation:
         dropped: int64, clients that were left out of the present round, because they were not finite.
         legacy_data_order: the run began in checkpoint format 1 and keeps its minibatches: the automatic IID split is
             unsorted, and idle clients also count a turn.
+        client_ids: the ids of natural clients, unless they equal the clients' numbers.
         numbers_by_size: the run began when natural clients were numbered by size, and keeps that order.
         turns: int64 ``[N]``, that each client has taken before the present round: one in each phase in which it took
             part, unless the rule of the cohort says otherwise.
@@ -133,6 +134,7 @@ class Federation:
         self.legacy_data_order = self.numbers_by_size = False
         self.turns: np.ndarray = np.array([], dtype=np.int64)
         self.shards: list[np.ndarray] = []
+        self.client_ids: list[str] | None = None
         self.sources: ClientSources | None = None
         self.buffers_before = torch.empty(0)
         self.consensus_is_stale = False

@@ -132,25 +132,29 @@ def bars(title: str, x: Sequence[Any], y: Sequence[float], x_label: str, y_label
     """A bar each, such as one of each client."""
     from plotly.graph_objects import Bar
 
-    figure = figure_of([Bar(x=[*map(str, x)], y=[*y], marker={"color": COLOURS[0]})], x_label, y_label, bargap=0.15)
+    labels = [literal(str(each)) for each in x]
+    figure = figure_of([Bar(x=labels, y=[*y], marker={"color": COLOURS[0]})], x_label, y_label, bargap=0.15)
     figure.update_xaxes(type="category", showgrid=False, nticks=20)
     rows = [[str(x[place]), written(y[place])] for place in spread(len(y), MOST_ROWS)]
     return Plot(title, figure, [[x_label, y_label], *rows])
 
 
-def heat_map(title: str, counts_NK: np.ndarray, x: str, y: str) -> Plot:
+def heat_map(title: str, counts_NK: np.ndarray, x: str, y: str, *, ids: Sequence[str] = ()) -> Plot:
     """Clients from left to right, classes from below; nothing has no colour."""
     from plotly.graph_objects import Heatmap
 
     scale = [[0, "rgba(47, 116, 200, 0)"], [1, COLOURS[0]]]
     figure = figure_of([Heatmap(z=counts_NK.T, colorscale=scale, colorbar={"thickness": 12, "outlinewidth": 0})], x, y)
-    figure.update_xaxes(showgrid=False).update_yaxes(showgrid=False)
+    figure.update_xaxes(showgrid=False, **ticks_of(ids)).update_yaxes(showgrid=False)
+    ids = ids or [*map(str, range(len(counts_NK)))]
     shown = spread(len(counts_NK), MOST_ROWS)
     head = [x, *(f"{y} {number}" for number in range(counts_NK.shape[1]))]
-    return Plot(title, figure, [head, *([str(client), *map(str, counts_NK[client])] for client in shown)])
+    return Plot(title, figure, [head, *([ids[client], *map(str, counts_NK[client])] for client in shown)])
 
 
-def raster(title: str, seen: np.ndarray, names: Sequence[str], per_column: int, x: str, y: str) -> Plot:
+def raster(
+    title: str, seen: np.ndarray, names: Sequence[str], per_column: int, x: str, y: str, *, ids: Sequence[str] = ()
+) -> Plot:
     """What each client did ``[N, columns]``: 0, or from 1 the place of a name, of which each has its colour."""
     from plotly.graph_objects import Heatmap, Scatter
 
@@ -165,13 +169,14 @@ def raster(title: str, seen: np.ndarray, names: Sequence[str], per_column: int, 
         for number in used
     ]
     figure = figure_of([cells, *legend], x, y, showlegend=True)
-    figure.update_xaxes(showgrid=False).update_yaxes(showgrid=False, autorange="reversed")
-    rows = [[str(client), *(str((seen[client] == number).sum()) for number in used)] for client in range(len(seen))]
+    figure.update_xaxes(showgrid=False).update_yaxes(showgrid=False, autorange="reversed", **ticks_of(ids))
+    clients = zip(ids or map(str, range(len(seen))), seen)
+    rows = [[client, *(str((row == number).sum()) for number in used)] for client, row in clients]
     head = [y, *(f"{names[number - 1]}, {x}s" for number in used)]
     return Plot(title, figure, [head, *(rows[place] for place in spread(len(rows), MOST_ROWS))])
 
 
-def network(title: str, num_clients: int, edges: Sequence[tuple[int, int]]) -> Plot:
+def network(title: str, num_clients: int, edges: Sequence[tuple[int, int]], *, ids: Sequence[str] = ()) -> Plot:
     """Clients on a circle."""
     from plotly.graph_objects import Scatter
 
@@ -180,24 +185,32 @@ def network(title: str, num_clients: int, edges: Sequence[tuple[int, int]]) -> P
     ends = [[place[one], place[other], None] for place in (x, y) for one, other in edges]
     along = [[value for end in half for value in end] for half in (ends[: len(edges)], ends[len(edges) :])]
     joints = Scatter(x=along[0], y=along[1], mode="lines", line={"color": GREY, "width": 1}, hoverinfo="skip")
+    beside = {"textposition": "top center", "textfont": {"color": GREY}, "cliponaxis": False} if ids else {}
+    ids = ids or [*map(str, range(num_clients))]
     size = max(8, min(26, 600 / num_clients))
     nodes = Scatter(
         x=x,
         y=y,
         mode="markers+text" if num_clients <= 40 else "markers",
-        text=[*map(str, range(num_clients))],
+        text=[*map(literal, ids)],
         marker={"color": COLOURS[0], "size": size},
         textfont={"color": "#ffffff", "size": 12},
         hovertemplate="client %{text}<extra></extra>",
-    )
+    ).update(beside)
     figure = figure_of([joints, nodes], showlegend=False)
     figure.update_xaxes(visible=False).update_yaxes(visible=False, scaleanchor="x")
     neighbours: list[list[str]] = [[] for _ in range(num_clients)]
     for one, other in edges:
-        neighbours[one].append(str(other))
-        neighbours[other].append(str(one))
-    rows = [[str(client), ", ".join(neighbours[client])] for client in spread(num_clients, MOST_ROWS)]
+        neighbours[one].append(ids[other])
+        neighbours[other].append(ids[one])
+    rows = [[ids[client], ", ".join(neighbours[client])] for client in spread(num_clients, MOST_ROWS)]
     return Plot(title, figure, [["client", "neighbours"], *rows])
+
+
+def ticks_of(ids: Sequence[str]) -> dict[str, Any]:
+    """Settings of an axis of clients that show their ids, if they have any."""
+    places = spread(len(ids), 20).tolist()
+    return {"tickvals": places, "ticktext": [literal(ids[place]) for place in places]} if ids else {}
 
 
 def spread(count: int, most: int) -> np.ndarray:

@@ -91,17 +91,19 @@ def lines_of(columns: dict[str, np.ndarray], names: Sequence[str], spent: str) -
 
 def federation_sections(summary: FederationSummary) -> Iterator[Section]:
     """Who holds what, who talks to whom, who trained when, and how clients differ."""
-    clients, note = range(min(summary.num_clients, SHOWN_CLIENTS)), ""
+    ids, note = summary.client_ids or [], ""
+    clients = ids[:SHOWN_CLIENTS] or range(min(summary.num_clients, SHOWN_CLIENTS))
     if summary.num_clients > SHOWN_CLIENTS:
         note = f"The first {SHOWN_CLIENTS:,} of {summary.num_clients:,} clients."
     if summary.client_metrics:
         plots = []
         for name, values in summary.client_metrics.items():
-            ids = [*values]
-            order = [ids[place] for place in np.argsort([*values.values()], kind="stable")]  # NaN last
+            numbers = [*values]
+            order = [numbers[place] for place in np.argsort([*values.values()], kind="stable")]  # NaN last
+            labels = [ids[int(client)] for client in order] if ids else order
             metric = name.removesuffix("/clients_mean")
             title = f"{metric} of each client's own model, lowest first"
-            plots.append(bars(title, order, [values[client] for client in order], "client", metric))
+            plots.append(bars(title, labels, [values[client] for client in order], "client", metric))
         yield Section("Client heterogeneity", "At the last validation.", plots=plots)
     else:
         how = "With evaluate: both, clients' own models are evaluated too, and shown here."
@@ -109,13 +111,16 @@ def federation_sections(summary: FederationSummary) -> Iterator[Section]:
     plots = [bars("Training samples of each client", clients, summary.samples[:SHOWN_CLIENTS], "client", "samples")]
     if summary.label_counts is not None:
         counts = np.array(summary.label_counts[:SHOWN_CLIENTS])
-        plots.append(heat_map("Samples of each class", counts, "client", "class"))
+        plots.append(heat_map("Samples of each class", counts, "client", "class", ids=ids[:SHOWN_CLIENTS]))
     yield Section("Data distribution", note, plots=plots)
+    if ids:
+        rows = [[name, f"client_{number}"] for number, name in enumerate(ids[:SHOWN_CLIENTS])]
+        yield Section("Client ids", note, table=[["id", "in logged names"], *rows])
     yield from who_talks_to_whom(summary)
     if summary.participation:
         seen = np.array([[*map(int, row)] for row in summary.participation], dtype=np.uint8)
         names = [name for _, _, name in DEEDS]
-        shown = raster("Client activity", seen, names, summary.rounds_per_column, "round", "client")
+        shown = raster("Client activity", seen, names, summary.rounds_per_column, "round", "client", ids=ids)
         yield Section("Client participation", plots=[shown])
     if summary.staleness:
         title = "Server updates during a client's local training"
@@ -125,11 +130,12 @@ def federation_sections(summary: FederationSummary) -> Iterator[Section]:
 
 def who_talks_to_whom(summary: FederationSummary) -> Iterator[Section]:
     plots: list[Plot] = []
+    ids = summary.client_ids or []
     if summary.edges:
-        plots.append(network("Communication graph", summary.num_clients, summary.edges))
+        plots.append(network("Communication graph", summary.num_clients, summary.edges, ids=ids))
     if len({*summary.sent_bytes}) > 1:
         sent = summary.sent_bytes[:SHOWN_CLIENTS]
-        plots.append(bars("Bytes sent per client", range(len(sent)), sent, "client", "bytes"))
+        plots.append(bars("Bytes sent per client", ids[:SHOWN_CLIENTS] or range(len(sent)), sent, "client", "bytes"))
     server = "Clients communicate with a server." if summary.server_bytes else ""
     if plots or server:
         yield Section("Communication topology", server, plots=plots)

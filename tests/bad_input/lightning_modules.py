@@ -365,6 +365,7 @@ CATALOGUE: Catalogue = {
             "sampling_steps": optional(COUNT),
             "sampling_sigmas": SIGMAS,
             "ema_decay": EMA,
+            "match": optional(CHOICE),
         },
         valid=lambda: {"teacher": Teacher(), "student": Teacher(), "fake_score": Teacher()},
     ),

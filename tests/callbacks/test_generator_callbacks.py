@@ -598,3 +598,13 @@ def test_a_rank_may_die_and_the_other_speaks(tmp_path: Path) -> None:
     assert [done for done, _ in results[0]["curve"]] == [1, 2, 3] and len(results[0]["noise"]) > 3
     assert results[0]["curve"][-1][1] == pytest.approx(results[0]["last"], rel=1e-4)
     assert len(list(tmp_path.glob("epoch=*.png"))) == 3
+
+
+def test_plotting_failures_do_not_end_the_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("matplotlib.figure.Figure.add_subplot", None)
+    callbacks = [SampleGrid(every_n_epochs=1), DiffusionMonitor(), GenerativeMetrics(every_n_epochs=1, num=32)]
+    with pytest.warns(UserWarning, match="could not be (drawn|saved)") as warned:
+        trainer = fit(callbacks, default_root_dir=tmp_path)
+    assert trainer.state.finished
+    for plot in ("epoch=0001.png", "draw_losses", "draw_curves"):
+        assert any(plot in str(warning.message) for warning in warned)

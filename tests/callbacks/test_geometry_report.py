@@ -49,6 +49,11 @@ def test_each_panel_has_its_place_and_no_place_is_empty(number: int) -> None:
     assert draw_panels([drawn.append] * number).axes == drawn and len(set(drawn)) == number
 
 
+def test_a_panel_that_fails_only_warns() -> None:
+    with pytest.warns(UserWarning, match="could not be drawn .*draw_panels.*ZeroDivisionError"):
+        assert draw_panels([lambda axes: 1 / 0]).texts
+
+
 class Shown(WandbLogger):
     """Weights & Biases without a run."""
 

@@ -14,10 +14,14 @@ from lightning.pytorch import seed_everything
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import GossipStrategy
-from lightning_fed.data import ClientDataModule, FederatedDataset, LabelFlip, labels_of
+from lightning_fed.callbacks import FederationMonitor
+from lightning_fed.callbacks.federation.federation_summary import FederationSummary
+from lightning_fed.data import ClientDataModule, ClientLoaders, FederatedDataset, LabelFlip, labels_of
 from lightning_fed.data.labels import labels_in_batches
 from lightning_fed.federation.checkpoints import saving
+from lightning_fed.federation.trainer.wandb_clients import client_table
 from lightning_fed.partition import ByAttribute
+from lightning_fed.report.run_page import federation_sections
 
 SITES = ["Zürich", "Genève", "Zürich", "Zürich", "Genève"]
 EXPECTED = [[1, 4], [0, 2, 3]]
@@ -151,3 +155,41 @@ def test_an_earlier_run_keeps_its_order(make: Any, tmp_path: Path, monkeypatch: 
     np.testing.assert_equal(fit(dataset, 1).strategy.shards, make("id").client_indices)
     with pytest.raises(ValueError, match="Pass order='size'"):
         fit(make("id"), 2, tmp_path / "1.ckpt", EarlyRequest)
+
+
+def test_loaders_by_id_are_sorted_like_the_nodes_of_a_graph():
+    datasets = {"site10": samples(3), "site2": samples(5)}
+    data = ClientLoaders(datasets, sizes=[30, 50], batch_size=2)
+    assert (data.client_ids, data.sizes) == (["site2", "site10"], [50, 30])
+    assert data.loader(0).dataset is datasets["site2"]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("source", ["partition", "loaders"])
+def test_plots_reports_and_tables_show_ids(tmp_path, monkeypatch, source):
+    sizes, figures = {"Zug": 4, "$a_$ <b>": 8, "Bern": 6}, {}
+    ids = ["$a_$ <b>", "Bern", "Zug"]
+    if source == "partition":
+        partitioner = ByAttribute(np.repeat([*sizes], [*sizes.values()]))
+        data = ClientDataModule(samples(18), num_clients=3, partitioner=partitioner)
+    else:
+        data = ClientLoaders({name: samples(size) for name, size in sizes.items()}, batch_size=2)
+
+    def draw(figure, path, **_):
+        figure.draw_without_rendering()
+        figures[path.stem] = figure
+
+    monkeypatch.setattr("matplotlib.figure.Figure.savefig", draw)
+    trainer = silent_trainer(GossipStrategy(num_clients=3), max_epochs=1, callbacks=[FederationMonitor(str(tmp_path))])
+    trainer.fit(Classifier(), data)
+
+    shown = [r"\$a_\$ <b>", *ids[1:]]
+    assert [text.get_text() for text in figures["topology"].axes[0].texts] == shown
+    if source == "partition":
+        assert [text for label in figures["labels"].axes[1].get_xticklabels() if (text := label.get_text())] == shown
+    sections = {each.title: each for each in federation_sections(FederationSummary.read(tmp_path / "federation.json"))}
+    assert sections["Data distribution"].plots[0].numbers[1:] == [[name, str(sizes[name])] for name in ids]
+    assert sections["Communication topology"].plots[0].numbers[2] == ["Bern", "$a_$ <b>, Zug"]
+    assert sections["Client ids"].table[3] == ["Zug", "client_2"]
+    columns, rows = client_table(trainer.strategy.fit, trainer)
+    assert columns[:3] == ["client", "id", "samples"] and rows[1][:3] == [1, "Bern", 6]

@@ -27,6 +27,7 @@ from lightning_fed.callbacks.federation.federation_plots import (
     draw_progress,
     draw_timeline,
     draw_topology,
+    label_clients,
     raster_of,
 )
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
@@ -242,6 +243,8 @@ class FederationMonitor(Callback):
 
     def _save(self, trainer: Trainer, name: str, figure: Figure) -> None:
         assert self._images is not None and self._summary is not None
+        if self._summary.client_ids is not None:
+            label_clients(figure, self._summary.client_ids)
         figure.suptitle(self._summary.title, fontsize=6 + figure.get_figwidth())
         save_figure(trainer, self._images, f"fed/{name}", figure)
 

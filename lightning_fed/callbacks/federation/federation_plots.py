@@ -190,6 +190,19 @@ def draw_timeline(arrivals: Sequence[Arrival]) -> Figure:
     return figure
 
 
+def label_clients(figure: Figure, ids: Sequence[str]) -> None:
+    """Show ids in place of the clients' numbers, on every axis named ``client`` and on the nodes of a graph."""
+    names = {number: name.replace("$", r"\$") for number, name in enumerate(ids)}
+    for axes in figure.axes:
+        for axis in (axes.xaxis, axes.yaxis):
+            if axis.get_label_text() == "client":
+                axis.set_major_formatter(lambda value, _: names.get(value, ""))
+                axis.set_tick_params(labelrotation=45 * (axis is axes.xaxis))
+        for text in () if axes.axison else axes.texts:
+            if text.get_text().isdecimal():
+                text.set(text=names[int(text.get_text())], bbox={"boxstyle": "round", "color": "C0"}, clip_on=False)
+
+
 def plot_accuracies(axes: Axes, accuracies: dict[str, Points], x: int) -> None:
     """One line for each metric, one band from each ``..._min`` to its ``..._max``; ``x`` is the abscissa in a point."""
     bands = {name: f"{name.removesuffix('_min')}_max" for name in accuracies if name.endswith("_min")}

@@ -42,6 +42,7 @@ class FederationSummary:
         sent_bytes: of each client ``[N]``; ``server_bytes`` are the server's.
         client_metrics: by metric and client the value at the last validation, if clients' own models are evaluated.
         seconds: that this fit took.
+        client_ids: the ids of natural clients, ``[N]``; None if clients only have numbers.
     """
 
     title: str
@@ -57,6 +58,7 @@ class FederationSummary:
     server_bytes: int = 0
     client_metrics: dict[str, dict[str, float]] = field(default_factory=dict)
     seconds: float = 0.0
+    client_ids: list[str] | None = None
 
     def write(self, folder: Path) -> None:
         try:
@@ -83,6 +85,7 @@ class FederationSummary:
             samples=[*map(len, strategy.shards)],
             label_counts=None if counts is None else counts.tolist(),
             edges=edges,
+            client_ids=strategy.federation.client_ids,
         )
 
 

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_info
-from lightning_fed.callbacks.figures import figure_directory, new_figure, plot_line, save_figure
+from lightning_fed.callbacks.figures import figure_directory, new_figure, or_placeholder, plot_line, save_figure
 from lightning_fed.callbacks.generators.drawn_samples import diffusion_module, speaks
 from lightning_fed.callbacks.geometry.feature_pass import is_elastic
 from lightning_fed.checks import check_counts, check_flags, check_names, check_paths, given
@@ -231,6 +231,7 @@ def by_noise(curves: dict[str, list[tuple[int, float]]], name: str) -> dict[int,
     return {done: sorted(levels[done]) for done in sorted(levels)}
 
 
+@or_placeholder
 def draw_losses(curves: dict[str, list[tuple[int, float]]]) -> Figure:
     """Mean loss over noise level, of the first, the last and some epochs between."""
     from matplotlib import colormaps
@@ -250,6 +251,7 @@ def draw_losses(curves: dict[str, list[tuple[int, float]]]) -> Figure:
     return figure
 
 
+@or_placeholder
 def draw_ratios(ratios: list[tuple[int, list[int]]], curves: dict[str, list[tuple[int, float]]]) -> Figure:
     """The histogram of log r in the first and the last epoch; the mean weight by noise level, if there is one."""
     weights = by_noise(curves, "weight")

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from lightning_fed.callbacks.figures import new_figure
+from lightning_fed.callbacks.figures import new_figure, or_placeholder
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -66,6 +66,7 @@ def best(found: Mapping[float, Mapping[str, float]]) -> list[float]:
     return [scale for scale, own in found.items() if not any(is_beaten(own, other) for other in found.values())]
 
 
+@or_placeholder
 def draw_fronts(found: Mapping[float, Mapping[str, float]]) -> Figure:
     """A panel for each two measures, with a point for each scale; filled if no other scale is better.
 

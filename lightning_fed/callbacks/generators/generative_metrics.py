@@ -17,7 +17,7 @@ from torchmetrics import MeanMetric, Metric
 from torchmetrics.image.fid import FrechetInceptionDistance
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, is_overridden, rank_zero_info
-from lightning_fed.callbacks.figures import figure_directory, new_figure, save_figure
+from lightning_fed.callbacks.figures import figure_directory, new_figure, or_placeholder, save_figure
 from lightning_fed.callbacks.generators.drawn_samples import (
     diffusion_module,
     drawable_module,
@@ -384,6 +384,7 @@ def evaluated(network: nn.Module, images: Tensor) -> Tensor:
     return results[0].float()
 
 
+@or_placeholder
 def draw_curves(curves: Curves) -> Figure:
     """A panel for each kind of measure that there is, over epochs."""
     shown = [panel for panel in PANELS if any(name in curves for name in panel[1])]

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed._lightning import Callback, LightningModule, TensorBoardLogger, Trainer, WandbLogger, rank_zero_info
-from lightning_fed.callbacks.figures import figure_directory, new_figure
+from lightning_fed.callbacks.figures import figure_directory, new_figure, warning_on_failure
 from lightning_fed.callbacks.generators.drawn_samples import diffusion_module, drawable_module, labels_in_turn, speaks
 from lightning_fed.callbacks.geometry.feature_pass import undisturbed
 from lightning_fed.checks import check_counts, check_kinds, check_names, check_paths, given
@@ -106,12 +106,13 @@ class SampleGrid(Callback):
             samples = self._drawn(trainer, diffusion_module(pl_module, self)) if trainer.is_global_zero else None
         if samples is not None and self._images is not None:
             path = self._images / f"epoch={done:04d}.png"
-            path.parent.mkdir(parents=True, exist_ok=True)
-            if samples.shape[1:] == (2, 1, 1):
-                draw_points(samples, modes_of(trainer)).savefig(path, dpi=100)
-            else:
-                write_grid(samples, path)
-            show(trainer, self.prefix, path)
+            with warning_on_failure(path):
+                path.parent.mkdir(parents=True, exist_ok=True)
+                if samples.shape[1:] == (2, 1, 1):
+                    draw_points(samples, modes_of(trainer)).savefig(path, dpi=100)
+                else:
+                    write_grid(samples, path)
+                show(trainer, self.prefix, path)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self._images is not None and self._images.is_dir():

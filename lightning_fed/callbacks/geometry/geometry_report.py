@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_info
-from lightning_fed.callbacks.figures import figure_directory, new_figure, plot_line, save_figure, style
+from lightning_fed.callbacks.figures import figure_directory, new_figure, or_placeholder, plot_line, save_figure, style
 from lightning_fed.callbacks.geometry.loss_monitor import LossMonitor
 from lightning_fed.callbacks.geometry.neural_collapse import NeuralCollapseMonitor
 from lightning_fed.callbacks.geometry.neural_collapse_plots import Curves
@@ -82,6 +82,7 @@ def collapse_of(trainer: Trainer) -> list[Callable[[Axes], None]]:
     return [partial(draw_collapse, monitor.curves) for monitor in monitors[:1]]
 
 
+@or_placeholder
 def draw_panels(panels: list[Callable[[Axes], None]]) -> Figure:
     """Up to three in a row; four are a square."""
     columns = 2 if len(panels) == 4 else min(len(panels), 3)

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed.callbacks.figures import new_figure, plot_line
+from lightning_fed.callbacks.figures import new_figure, or_placeholder, plot_line
 from lightning_fed.metrics import Moments
 
 if TYPE_CHECKING:
@@ -93,6 +93,7 @@ def in_plane(values: Tensor, plane: Tensor) -> Tensor:
     return torch.nn.functional.pad(coordinates, (0, 2 - plane.shape[1]))
 
 
+@or_placeholder
 def draw_curves(curves: Curves) -> Figure:
     """Four panels over epochs; a logarithmic scale for NC1."""
     figure = new_figure(10, 6)
@@ -119,6 +120,7 @@ def plot_measures(axes: Axes, curves: Curves, names: Sequence[str], logarithmic:
         axes.legend(frameon=False)
 
 
+@or_placeholder
 def draw_depth(curves: Curves, layers: Sequence[str]) -> Figure:
     """NC1 and NC4 through depth at the last measurement, and at the first one."""
     figure = new_figure(10, 3.6)
@@ -135,6 +137,7 @@ def draw_depth(curves: Curves, layers: Sequence[str]) -> Figure:
     return figure
 
 
+@or_placeholder
 def draw_gram(snapshot: Snapshot) -> Figure:
     """Cosines between centred class means; of a simplex all are ``-1 / (K - 1)``."""
     number = len(snapshot.classes)
@@ -151,6 +154,7 @@ def draw_gram(snapshot: Snapshot) -> Figure:
     return figure
 
 
+@or_placeholder
 def draw_means(snapshot: Snapshot) -> Figure:
     """Class means in a plane."""
     figure = new_figure(6, 6)

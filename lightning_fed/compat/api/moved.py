@@ -21,6 +21,7 @@ MOVED = {
     "callbacks.sample_grid": "callbacks.generators.sample_grid",
     "callbacks.sharpness_aware": "callbacks.gradients.sharpness_aware",
     "callbacks.sharpness_monitor": "callbacks.geometry.sharpness_monitor callbacks.geometry.loss_monitor",
+    "comparison.comparison": "cli.compare",
     "dense_gradients": "federation.steps.dense_gradients",
     "example_configs": "cli.configs",
     "federated_cli": "configuration.federated_cli",

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.data.client_loaders import ClientLoaders
+from lightning_fed.data.federated_dataset import FederatedDataset
 from lightning_fed.federation.plan.sources.loaders import members_of
 
 
@@ -23,6 +25,15 @@ def apply_numbering(loader: Any, by_size: bool) -> None:
                     "This run began with an earlier release, so its natural clients stay numbered by size and not by "
                     "id. Pass order='size' to the partitioner to get the same numbers in other programs."
                 )
+
+
+def client_ids_of(loader: Any) -> list[str] | None:
+    """The ids of a training loader's natural clients as text; None if they have none, or those are their numbers."""
+    for holder in (getattr(member, "dataset", member) for member in members_of(loader)):
+        if isinstance(holder, (ClientLoaders, FederatedDataset)) and holder.client_ids is not None:
+            ids = [*map(str, holder.client_ids)]
+            return None if ids == [*map(str, range(len(ids)))] else ids
+    return None
 
 
 def require_unplanned(dataset: Any) -> None:

@@ -66,7 +66,9 @@ def unwrap(data: Any, num_clients: int, joins: bool = True) -> Any:
         return data
     joined: ConcatDataset[Any] = ConcatDataset(data.clients)
     shards = np.split(np.arange(len(joined)), joined.cumulative_sizes[:-1])
-    return DataLoader(FederatedDataset(joined, shards), **data.loader_options)
+    dataset = FederatedDataset(joined, shards)
+    dataset.client_ids = data.client_ids
+    return DataLoader(dataset, **data.loader_options)
 
 
 def uses_indices(loader: Any, resumed: FederationCheckpoint | None) -> bool:

@@ -36,6 +36,8 @@ def client_table(fit: Fit, trainer: Trainer) -> tuple[list[str], list[list[Any]]
     federation = fit.federation
     layout, clients = federation.layout, range(federation.num_clients)
     columns: dict[str, dict[int, Any]] = defaultdict(dict, client=dict(zip(clients, clients)))
+    if federation.client_ids is not None:
+        columns["id"] = dict(enumerate(federation.client_ids))
     if federation.ranks.are_sites:
         columns["site"] = {client: site for site in range(layout.num_hosts) for client in layout.clients_of(site)}
     columns["samples"] = dict(enumerate(samples_of_clients(federation)))

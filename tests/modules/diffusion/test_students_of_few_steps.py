@@ -29,14 +29,15 @@ class Last(FDistill):
         return 2
 
 
-def test_only_the_last_step_has_a_gradient() -> None:
-    module, start = student(Last), 20 * torch.randn(4, 1, 8, 8)
+@pytest.mark.parametrize("match", ["any", "final"])
+def test_the_gradient_passes_the_last_step_or_all_steps(match) -> None:
+    module, start = student(Last, match=match), 20 * torch.randn(4, 1, 8, 8)
     torch.manual_seed(3)
     x = module.generate(start, None)
     slopes = torch.autograd.grad(x.square().sum(), [*module.denoiser.parameters()], allow_unused=True)
 
     torch.manual_seed(3)
-    with torch.no_grad():
+    with torch.set_grad_enabled(match == "final"):
         first = module.denoiser(start, 20.0)
         assert module.sampling_sigmas == pytest.approx(SIGMAS, rel=0.01)
         five, less = module.sampling_sigmas
@@ -57,8 +58,28 @@ def test_each_step_is_trained_as_often() -> None:
     assert all(150 < count[steps] < 250 for count in counts for steps in range(3))
 
 
-def test_half_precision_leaves_the_last_step_its_gradient() -> None:
-    module = student(Last)
+def test_a_resumed_student_matches_what_it_began_with(tmp_path: Path) -> None:
+    module = student(match="any")
+    fit(module).save_checkpoint(path := tmp_path / "student.ckpt")
+    checkpoint = torch.load(path)
+    assert checkpoint["hyper_parameters"].pop("match") == "any"
+    torch.save(checkpoint, path)  # as earlier releases wrote it
+    assert FDistill.load_from_checkpoint(path).match == "any"
+    for given, expected in ((None, "any"), ("final", "final")):
+        again = student(match=given)
+        assert again.match == "final"
+        again.on_load_checkpoint(checkpoint)
+        assert again.match == again.hparams["match"] == expected
+
+
+def test_intermediate_samples_of_final_matching_warn() -> None:
+    with pytest.warns(UserWarning, match="steps=2 gives intermediate samples .* trained for 3 steps"):
+        student().sample(2, steps=2)
+
+
+@pytest.mark.parametrize("match", ["any", "final"])
+def test_half_precision_leaves_the_last_step_its_gradient(match) -> None:
+    module = student(Last, match=match)
     before = [parameter.detach().clone() for parameter in module.denoiser.parameters()]
     fit(module, images(8), precision="bf16-mixed")
     assert all(not torch.equal(old, new) for old, new in zip(before, module.denoiser.parameters()))
@@ -66,7 +87,7 @@ def test_half_precision_leaves_the_last_step_its_gradient() -> None:
 
 @pytest.mark.integration
 def test_a_folder_draws_the_same_images_in_each_number_of_steps(tmp_path: Path) -> None:
-    module = student()
+    module = student(match="any")
     fit(module).save_checkpoint(tmp_path / "student.ckpt")
     module.save_pretrained(tmp_path / "folder")
     pipeline: Any = diffusers.DiffusionPipeline.from_pretrained(str(tmp_path / "folder"))

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
 from torch.optim import AdamW
+from torch.utils.checkpoint import checkpoint
 
-from lightning_fed._lightning import OptimizerLRScheduler
+from lightning_fed._lightning import OptimizerLRScheduler, rank_zero_warn
 from lightning_fed.checks import check_choice
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition, joined
@@ -122,6 +123,10 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
             The nearest levels of the exported pipeline are taken.
         ema_decay: decay of the moving average of the weights; see :class:`DiffusionModule`; updated once per student
             step. 0.9999 on every batch in the papers.
+        match: which samples of a multi-step student are matched to the data. ``"final"``: those of its last step, with
+            the gradient through all steps. ``"any"``: those of a random step, with the gradient of that step alone, as
+            in DMD2; this is cheaper, but matches only the mixture of all steps. None is ``"final"``, or what a resumed
+            run began with.
 
     Attributes:
         teacher: the frozen teacher, not a submodule.
@@ -167,11 +172,15 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         sampling_steps: int | None = None,
         sampling_sigmas: Sequence[float] = (),
         ema_decay: float | None = 0.999,
+        *,
+        match: Literal["final", "any"] | None = None,
     ) -> None:
         # Before any network is loaded.
         rates, density = OptimizerSettings.of(optimizers, "optimizers"), RatioSettings.of(ratio, "ratio")
         if parametrisation is not None:
             check_choice("parametrisation", parametrisation, *NAMES)
+        if match is not None:
+            check_choice("match", match, "final", "any")
         levels = {
             "sigma_data": sigma_data,
             "sigma_min": sigma_min,
@@ -186,6 +195,7 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         self.fake_score = fake
         self.sampling_sigmas = levels_of_student(generator, sampling_steps, sampling_sigmas)
         self.default_steps = 1 + len(self.sampling_sigmas)
+        self.match, self._is_match_auto = match or "final", match is None
         self.guidance = None if guidance is None else Guidance.of(guidance, "guidance")
         self.hold_frozen("teacher", guided_teacher(loaded, self.guidance))
         self.sigma_min, self.sigma_max = loaded.sigma_min, loaded.sigma_max
@@ -201,7 +211,7 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         self.save_hyperparameters("student_every", "student_sigma", "ema_decay")
         for name in ("divergence", "objective", "noise", "fake_noise", "fake_weighting", "gan", "guidance"):
             self.remember(**{name: getattr(self, name)})
-        self.remember(optimizers=rates, ratio=density, sampling_sigmas=list(self.sampling_sigmas))
+        self.remember(optimizers=rates, ratio=density, sampling_sigmas=list(self.sampling_sigmas), match=self.match)
         self.remember(**{name: described[name] for name in DEFAULTS})
         self.remember(
             teacher=remembered_teacher(loaded, teacher),
@@ -243,16 +253,20 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         return losses.mean()
 
     def generate(self, start: Tensor, condition: Condition | None) -> Tensor:
-        """The student's images after any of its steps, as sampling would make them; with gradient in the last step.
+        """The student's images as sampling would make them, after the step that ``match`` selects.
 
-        This is the backward simulation of DMD2 (arXiv 2405.14867). All ranks take as many steps.
+        ``"any"`` is the backward simulation of DMD2 (arXiv 2405.14867). All ranks take as many steps.
         """
         x, (sigma, _) = start, generator_start(self.denoiser)
-        for following in self.sampling_sigmas[: self._steps_before()]:
-            with torch.no_grad():
-                images = self.denoiser(x, sigma, condition)
-            # It would keep the weights that it has cast without gradients.
-            torch.clear_autocast_cache()
+        is_final = self.match == "final"
+        for following in self.sampling_sigmas[: None if is_final else self._steps_before()]:
+            if is_final and torch.is_grad_enabled():  # recomputed, so that memory holds one step's activations
+                images = checkpoint(self.denoiser, x, sigma, condition, use_reentrant=False)
+            else:
+                with torch.no_grad():
+                    images = self.denoiser(x, sigma, condition)
+                # It would keep the weights that it has cast without gradients.
+                torch.clear_autocast_cache()
             x, sigma = renoised(self.denoiser, images, following, torch.randn_like(images)), following
         return self.denoiser(x, sigma, condition)
 
@@ -324,6 +338,12 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         if stage == "fit" and isinstance(self.teacher, GuidedDenoiser):
             self.teacher.no_text()  # is refused now, not at the first step
 
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        super().on_load_checkpoint(checkpoint)
+        if self._is_match_auto and self.sampling_sigmas:
+            self.match = checkpoint.get("hyper_parameters", {}).get("match", "any")  # earlier releases had no other
+            self.remember(match=self.match)
+
     def _modes(self, student: bool) -> None:
         """Whoever is not trained now is in evaluation mode; the fake score is until its own pass begins."""
         self.denoiser.train(student)
@@ -340,6 +360,21 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         return [AdamW(self.denoiser.parameters(), **settings), AdamW(others, **settings)]  # type: ignore[arg-type]
 
     # ------------------------------------------------------------------------------------------- sampling and logging
+
+    def draw(
+        self,
+        denoiser: EDMDenoiser,
+        noise: Tensor,
+        condition: Condition | None,
+        steps: int | None,
+        source: torch.Generator,
+    ) -> Tensor:
+        if self.match == "final" and steps is not None and 0 < steps < self.default_steps:
+            rank_zero_warn(
+                f"steps={steps} gives intermediate samples of a student that is trained for {self.default_steps} "
+                "steps. Take all of them, or train with match='any'."
+            )
+        return super().draw(denoiser, noise, condition, steps, source)
 
     @torch.no_grad()
     def _log_student(self, batch: StudentBatch, losses: Tensor, logits: Tensor) -> None:
