@@ -16,15 +16,26 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, cast, get_args
+from typing import TYPE_CHECKING, Any, Literal, cast, get_args
 
 import networkx as nx
 import numpy as np
+from scipy.sparse import csr_array
+from scipy.sparse.csgraph import connected_components
 
 from lightning_fed.checks import check_choice, check_counts, check_numbers, check_paths, content_of, given
 from lightning_fed.topology.graph_files import read_graph
 from lightning_fed.topology.graph_lists import ListFormat
-from lightning_fed.topology.mixing_matrix import checked_doubly_stochastic, frozen, metropolis_weights, uniform_weights
+from lightning_fed.topology.mixing_matrix import (
+    Matrix,
+    checked_doubly_stochastic,
+    edges_of,
+    frozen,
+    metropolis_weights,
+    uniform_weights,
+    with_remainder,
+)
+from lightning_fed.topology.spectrum import distance_from_averaging
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -32,8 +43,8 @@ if TYPE_CHECKING:
 Mixing = Literal["metropolis", "uniform"]
 TopologyName = Literal["ring", "torus", "exponential", "one-peer-exponential", "star", "complete"]
 
-EXACT_CONSENSUS = 1e-12
 CONNECTED_DRAWS = 100
+PAIRWISE_CLIENTS = 30_000  # up to this size, an Erdos-Renyi graph draws a number for every pair
 
 
 class Topology(ABC):
@@ -54,8 +65,8 @@ class Topology(ABC):
     def __init__(self, mixing: Mixing = "metropolis") -> None:
         check_choice("mixing", mixing, *self.mixings)
         self.mixing: str = mixing
-        self._matrices: dict[tuple[int, int], np.ndarray] = {}
-        self._connected: set[int] = set()
+        self._matrices: dict[tuple[int, int], csr_array] = {}
+        self._dense: dict[tuple[int, int], np.ndarray] = {}
 
     @abstractmethod
     def graph(self, num_clients: int, round: int = 0) -> nx.Graph:
@@ -75,7 +86,7 @@ class Topology(ABC):
         return 1
 
     def weights(self, num_clients: int, round: int = 0) -> np.ndarray:
-        """The mixing matrix of one round.
+        """The mixing matrix of one round, as a dense array; see :meth:`sparse_weights` for large graphs.
 
         Args:
             num_clients: N.
@@ -89,15 +100,35 @@ class Topology(ABC):
             ValueError: if the graph does not suit this number of clients, if the union of the graphs of a period is not
                 connected (not checked if there is no period), or if the weights are not doubly stochastic.
         """
+        key = self._key(num_clients, round, self._dense)
+        if key not in self._dense:
+            self._dense[key] = frozen(self._of_graph(num_clients, round).toarray())
+        return self._dense[key]
+
+    def sparse_weights(self, num_clients: int, round: int = 0) -> Matrix:
+        """The same as a SciPy CSR array, which gossip uses; ``weights`` itself if a subclass overrides that."""
+        if getattr(self.weights, "__func__", None) is not Topology.weights:
+            return self.weights(num_clients, round)
+        return self._of_graph(num_clients, round)
+
+    def _key(self, num_clients: int, round: int, cache: dict[tuple[int, int], Any]) -> tuple[int, int]:
+        """Where a cache has the matrix of a round. Without a period it keeps only the latest one."""
         if num_clients < 1:
             raise ValueError(f"num_clients={num_clients} must be at least 1.")
         period = self.period(num_clients)
-        key = num_clients, round if period is None else round % period
+        if period is None and (num_clients, round) not in cache:
+            cache.clear()
+        return num_clients, round if period is None else round % period
+
+    def _of_graph(self, num_clients: int, round: int) -> csr_array:
+        key = self._key(num_clients, round, self._matrices)
         if key not in self._matrices:
-            self._check_connected(num_clients)
-            if period is None:
-                self._matrices.clear()  # an endless run must not keep an endless list of matrices
-            self._matrices[key] = self._matrix(*key)
+            period = self.period(num_clients)
+            rounds = [round] if period is None else range(period)
+            matrices = {(num_clients, number): self._matrix(num_clients, number) for number in rounds}
+            if period is not None:
+                self._check_connected(sum(matrices.values()))
+            self._matrices |= matrices
         return self._matrices[key]
 
     def spectral_gap(self, num_clients: int, round: int | None = None) -> float:
@@ -118,11 +149,8 @@ class Topology(ABC):
             rounds = list(range(period))
         else:
             raise ValueError(f"{type(self).__name__} never repeats and has no gap per period: name a round.")
-        product = np.eye(num_clients)
-        for number in rounds:
-            product = self.weights(num_clients, number) @ product
-        distance = float(np.linalg.norm(product - 1 / num_clients, 2))
-        return 1 - distance ** (1 / len(rounds)) if distance > EXACT_CONSENSUS else 1.0
+        distance = distance_from_averaging([csr_array(self.sparse_weights(num_clients, number)) for number in rounds])
+        return float(1 - distance ** (1 / len(rounds)))
 
     def plot(self, num_clients: int, axes: Axes | None = None) -> Axes:
         """Draw the graph (of a time-varying topology: all edges of a period), titled with its spectral gap.
@@ -149,20 +177,16 @@ class Topology(ABC):
         """All edges of a period; those of round 0 if there is no period."""
         return nx.compose_all([self.graph(num_clients, round) for round in range(self.period(num_clients) or 1)])
 
-    def _check_connected(self, num_clients: int) -> None:
-        if num_clients in self._connected:
-            return
-        if self.period(num_clients) is not None:
-            # Under doubly stochastic weights a weakly connected graph is strongly connected: one test serves both.
-            parts = nx.number_connected_components(self.union(num_clients).to_undirected())
-            if parts > 1:
-                raise ValueError(
-                    f"{type(self).__name__} with num_clients={num_clients} is not connected: it falls into {parts} "
-                    "parts that would never agree. Add edges between them, or use another topology."
-                )
-        self._connected.add(num_clients)
+    def _check_connected(self, union: csr_array) -> None:
+        # Under doubly stochastic weights a weakly connected graph is strongly connected: one test serves both.
+        parts = connected_components(union, directed=False, return_labels=False)
+        if parts > 1:
+            raise ValueError(
+                f"{type(self).__name__} with num_clients={union.shape[0]} is not connected: it falls into {parts} "
+                "parts that would never agree. Add edges between them, or use another topology."
+            )
 
-    def _matrix(self, num_clients: int, round: int) -> np.ndarray:
+    def _matrix(self, num_clients: int, round: int) -> csr_array:
         graph = self.graph(num_clients, round)
         name = type(self).__name__
         if set(graph) != set(range(num_clients)):
@@ -175,7 +199,7 @@ class Topology(ABC):
             raise ValueError(f"{name} has a self loop at node {loop}: remove it, a client keeps the remaining weight.")
         return frozen(checked_doubly_stochastic(self._weigh(graph), name))
 
-    def _weigh(self, graph: nx.Graph) -> np.ndarray:
+    def _weigh(self, graph: nx.Graph) -> Matrix:
         """The mixing matrix ``[N, N]`` of one graph."""
         if self.mixing == "uniform":
             return uniform_weights(graph, type(self).__name__)
@@ -312,7 +336,8 @@ class ErdosRenyi(Topology):
         self.seed = seed
 
     def graph(self, num_clients: int, round: int = 0) -> nx.Graph:
-        graph = nx.gnp_random_graph(num_clients, self.probability, seed=self.seed)
+        draw = nx.gnp_random_graph if num_clients <= PAIRWISE_CLIENTS else nx.fast_gnp_random_graph
+        graph = draw(num_clients, self.probability, seed=self.seed)
         if not nx.is_connected(graph):
             raise ValueError(
                 f"the Erdos-Renyi graph of num_clients={num_clients}, probability={self.probability}, seed={self.seed} "
@@ -376,7 +401,7 @@ class GraphFile(Topology):
     def graph(self, num_clients: int, round: int = 0) -> nx.Graph:
         return read_graph(self.path, num_clients, self.format, uses_weights=self.mixing == "file")
 
-    def _weigh(self, graph: nx.Graph) -> np.ndarray:
+    def _weigh(self, graph: nx.Graph) -> Matrix:
         if self.mixing != "file":
             return super()._weigh(graph)
         for source, target, weight in graph.edges(data="weight"):
@@ -385,9 +410,7 @@ class GraphFile(Topology):
                     f"edge {source}-{target} of {self.path} has weight={weight!r}, but mixing='file' needs a number "
                     "above 0 on every edge: correct it, or use mixing='metropolis'."
                 )
-        weights: np.ndarray = nx.to_numpy_array(graph, nodelist=range(len(graph)), weight="weight").T.copy()
-        np.fill_diagonal(weights, 1 - weights.sum(axis=1))
-        return weights
+        return with_remainder(edges_of(graph, "weight"), len(graph))
 
 
 def circulant(num_clients: int, hops: Iterable[int], directed: bool = False) -> nx.Graph:

@@ -9,6 +9,7 @@ import hashlib
 from dataclasses import asdict
 from typing import Any
 
+import numpy as np
 import torch
 
 from lightning_fed.compat.storage.migration import StoredFederation
@@ -79,7 +80,8 @@ def _gossip(stored: StoredFederation, state: dict[str, Any], settings: dict[str,
         del settings["algorithm"]  # the method and the compressor determine the class
         current = next((method for name, method in GOSSIP_METHODS.items() if _is_a(strategy, name)), "average")
         weights = strategy.topology.weights(strategy.num_clients, 0)
-        digest = hashlib.blake2b(weights.tobytes(), digest_size=4).hexdigest()
+        digests = [hashlib.blake2b(each.tobytes(), digest_size=4).hexdigest() for each in (weights, resummed(weights))]
+        digest = digests[digests[1] in topology]
         stored.must_match.update(
             num_clients=(settings["num_clients"], strategy.num_clients),
             method=(method, current),
@@ -96,3 +98,11 @@ def _modest(stored: StoredFederation, state: dict[str, Any]) -> None:
         availability = {"availability": type(strategy.availability).__name__, **vars(strategy.availability)}
         current = asdict(strategy.rules) | {name: str(value) for name, value in availability.items()}
         stored.must_match.update({name: (protocol[name], current[name]) for name in protocol if name in current})
+
+
+def resummed(weights: np.ndarray) -> np.ndarray:
+    """A mixing matrix with the rounding of format 1, which computed the diagonal from sums over dense rows."""
+    weights = np.array(weights, dtype=np.float64)
+    np.fill_diagonal(weights, 0)
+    np.fill_diagonal(weights, np.maximum(1 - weights.sum(axis=1), 0))
+    return weights

@@ -28,6 +28,7 @@ from lightning_fed.federation.exchange.exchange import CACHED_MATRICES, Exchange
 from lightning_fed.federation.exchange.mixing import MixingPlan, columns_per_block
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
+from lightning_fed.topology.mixing_matrix import Entries, Matrix, entries_of, with_diagonal
 
 
 class ElasticExchange(Exchange):
@@ -59,7 +60,7 @@ class ElasticExchange(Exchange):
         self.has_missed_rounds = False
         self._site_sums: dict[int, Received] = {}  # the newest of each site
         self._num_sums = 0
-        self._realised: OrderedDict[tuple[Any, ...], tuple[np.ndarray, np.ndarray]] = OrderedDict()
+        self._realised: OrderedDict[tuple[Any, ...], tuple[Matrix, Matrix]] = OrderedDict()
         for kind, handler in (
             ("rows", self.mail.keep),
             ("sum", self.mail.keep),
@@ -104,7 +105,7 @@ class ElasticExchange(Exchange):
         values_N[self.clients.start : self.clients.stop] = values_C
         return values_N
 
-    def share(self, messages_CB: Tensor, support_NN: np.ndarray) -> SharedMessages:
+    def share(self, messages_CB: Tensor, support_NN: Matrix) -> SharedMessages:
         """Refused: who misses one packed message can never again follow the sender's state.
 
         Raises:
@@ -127,7 +128,7 @@ class ElasticExchange(Exchange):
     # ------------------------------------------------------------------------------------------------------- gossip
 
     @torch.no_grad()
-    def mix_(self, rows_CP: Tensor, weights_NN: np.ndarray) -> None:
+    def mix_(self, rows_CP: Tensor, weights_NN: Matrix) -> None:
         """One gossip step with the neighbours that live; the weight of the others goes to the client itself."""
         plan = self._plan(weights_NN, rows_CP)
         arrived = self._swap(rows_CP, plan)
@@ -138,8 +139,8 @@ class ElasticExchange(Exchange):
             if message.tensors:
                 remote.update(zip(message.header["clients"], message.tensors[0]))
         realised = self._realise(weights_NN, lost, excluded)
-        needed = np.flatnonzero((realised[self.clients.start : self.clients.stop] != 0).any(axis=0))
-        self._remote = [remote[client] for client in needed.tolist() if client not in self.clients]
+        needed = self._plan(realised, rows_CP).columns
+        self._remote = [remote[client] for client in needed if client not in self.clients]
         super().mix_(rows_CP, realised)
         self._remote = []
 
@@ -209,24 +210,29 @@ class ElasticExchange(Exchange):
         header = {"kind": "rows", "step": step, "clients": clients, "excluded": sorted(self._excluded)}
         self._send(peer, header, tensors)
 
-    def _realise(self, weights_NN: np.ndarray, lost: frozenset[int], excluded: frozenset[int]) -> np.ndarray:
+    def _realise(self, weights_NN: Matrix, lost: frozenset[int], excluded: frozenset[int]) -> Matrix:
         """The mixing matrix without the edges to lost ranks and excluded clients; right in this rank's rows only."""
         if not lost and not excluded:
             return weights_NN
         key = (id(weights_NN), lost, excluded)
         if key not in self._realised:
-            mine, gone = list(self.clients), [client for peer in lost for client in self.layout.clients_of(peer)]
-            realised = weights_NN.copy()
-            realised[np.ix_(mine, gone)] = realised[np.ix_(gone, mine)] = 0
-            realised[:, sorted(excluded)] = 0
-            for client in sorted(excluded.intersection(mine)):
-                if not realised[client].any():
-                    raise RuntimeError(
-                        f"The model of client {client} is not finite, and it has no neighbor to restart from. Lower "
-                        "the learning rate or clip gradients."
-                    )
-                realised[client] /= realised[client].sum()
-            realised[np.diag_indices_from(realised)] += weights_NN.sum(axis=1) - realised.sum(axis=1)
+            num_clients, entries = self.layout.num_clients, entries_of(weights_NN)
+            gone = [client for peer in lost for client in self.layout.clients_of(peer)]
+            is_mine, is_gone, is_excluded = (
+                np.isin(np.arange(num_clients), [*clients]) for clients in (self.clients, gone, excluded)
+            )
+            is_cut = is_mine[entries.rows] & is_gone[entries.columns] | is_gone[entries.rows] & is_mine[entries.columns]
+            rows, columns, values = entries.where(~is_cut & ~is_excluded[entries.columns])
+            sums, restarts = np.bincount(rows, values, num_clients), is_mine & is_excluded
+            if len(alone := np.flatnonzero(restarts & (sums == 0))):
+                raise RuntimeError(
+                    f"The model of client {alone[0]} is not finite, and it has no neighbor to restart from. Lower the "
+                    "learning rate or clip gradients."
+                )
+            values = values / np.where(restarts, sums, 1)[rows]
+            missing = np.bincount(entries.rows, entries.values, num_clients) - np.bincount(rows, values, num_clients)
+            # A client that restarts must not keep a rounding error's share of its own model.
+            realised = with_diagonal(Entries(rows, columns, values), np.where(restarts, 0, missing))
             self._realised[key] = weights_NN, realised
             if len(self._realised) > CACHED_MATRICES:
                 self._realised.popitem(last=False)

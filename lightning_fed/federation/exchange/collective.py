@@ -15,6 +15,7 @@ from lightning_fed.federation.exchange.mixing import MixingPlan, columns_per_blo
 from lightning_fed.federation.exchange.process_groups import background_group, communication_device
 from lightning_fed.federation.exchange.ranks import all_gather_single
 from lightning_fed.federation.plan.layout import Layout
+from lightning_fed.topology.mixing_matrix import Matrix
 
 REMOTE_BLOCK_BYTES = 64 * 2**20
 
@@ -141,7 +142,7 @@ class CollectiveExchange(Exchange):
     def _trade(self, rows_CP: Tensor, plan: MixingPlan) -> Tensor:
         return self._swap(rows_CP, plan, rows_CP.dtype)()
 
-    def share(self, messages_CB: Tensor, support_NN: np.ndarray) -> SharedMessages:
+    def share(self, messages_CB: Tensor, support_NN: Matrix) -> SharedMessages:
         plan = self._plan(support_NN, messages_CB)
         if plan.reaches_everyone:
             return SharedMessages(range(self.layout.num_clients), self._gather(messages_CB))

@@ -11,11 +11,13 @@ from itertools import accumulate
 
 import numpy as np
 import torch
+from scipy.sparse import csc_array
 from torch import Tensor
 
 from lightning_fed.compression import Compressor, DenseVector, Layer, SparseVector
 from lightning_fed.federation.exchange.exchange import Exchange, SharedMessages
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
+from lightning_fed.topology.mixing_matrix import Matrix
 
 # Layers are packed and sent in groups of about so many numbers: enough to fill a link, few enough to overlap.
 NUMBERS_PER_PART = 2**20
@@ -87,7 +89,7 @@ class CompressedChannel:
         return all(part.compressor.delta_is_typical for part in self.parts)
 
     def send(
-        self, vectors: Vectors, support_NN: np.ndarray, exchange: Exchange, step: int, own: Sequence[Weighted] = ()
+        self, vectors: Vectors, support_NN: Matrix, exchange: Exchange, step: int, own: Sequence[Weighted] = ()
     ) -> SentMessages:
         """Begin to send every client's compressed vector; a collective call.
 
@@ -189,7 +191,7 @@ class SentMessages:
         self._step = step
         self._parts = parts
 
-    def add_received_(self, rows_CP: Tensor, weights_CN: np.ndarray, own: Sequence[Weighted] = ()) -> None:
+    def add_received_(self, rows_CP: Tensor, weights_CN: Matrix, own: Sequence[Weighted] = ()) -> None:
         """``row_i += sum_j w_ij C(v_j)``, in the order of j on every rank; waits for the messages.
 
         Args:
@@ -197,13 +199,15 @@ class SentMessages:
             weights_CN: a row for each of them.
             own: what each client of this rank adds of its own message to its own row.
         """
+        by_sender = csc_array(weights_CN)
         for index, (part, shared) in enumerate(zip(self._channel.parts, self._parts)):
             for client, message in zip(shared.senders, shared.receive()):
                 vector = self._kept.pop((index, client), None) or self._channel.unpack(
                     index, message, client, self._step
                 )
-                for slot in np.flatnonzero(weights_CN[:, client]).tolist():
-                    vector.add_to_(rows_CP[slot, part.columns], float(weights_CN[slot, client]))
+                column = slice(*by_sender.indptr[client : client + 2])
+                for slot, weight in zip(by_sender.indices[column].tolist(), by_sender.data[column].tolist()):
+                    vector.add_to_(rows_CP[slot, part.columns], weight)
                 if client in self._clients:
                     for matrix, weight in own:
                         vector.add_to_(matrix[client - self._clients.start, part.columns], weight)

@@ -35,18 +35,21 @@ from typing import Any
 
 import numpy as np
 import torch
+from scipy.sparse import issparse
 from torch import Tensor
 
 from lightning_fed.federation.clients.rows import Rows
 from lightning_fed.federation.exchange.mixing import (
     MixingPlan,
     full_precision_matmul,
+    messages_sent,
     plan_mixing,
     plan_pairs,
     travelling_columns,
 )
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
+from lightning_fed.topology.mixing_matrix import Matrix
 
 CACHED_MATRICES = 32
 
@@ -97,7 +100,7 @@ class Exchange(ABC):
         self.clock: VirtualClock | None = None
         self.riders: Rows | None = None
         self.has_lost_cohort = False
-        self._plans: OrderedDict[tuple[Any, ...], tuple[np.ndarray, MixingPlan]] = OrderedDict()
+        self._plans: OrderedDict[tuple[Any, ...], tuple[Matrix, MixingPlan]] = OrderedDict()
 
     def hold(self, holders: np.ndarray) -> None:
         """From now on rows are those of these clients (sorted), here and on all other ranks."""
@@ -155,24 +158,24 @@ class Exchange(ABC):
         return int(self.sent_bytes.sum()) + self.server_bytes
 
     @torch.no_grad()
-    def mix_(self, rows_CP: Tensor, weights_NN: np.ndarray) -> None:
+    def mix_(self, rows_CP: Tensor, weights_NN: Matrix) -> None:
         """One gossip step in place: ``X <- W X``.
 
         Client *j* sends its row to every other *i* with ``weights[i, j] != 0``.
 
         Args:
             rows_CP: the rows of this rank's clients.
-            weights_NN: the mixing matrix, the same on every rank. Pass the *same array object* for equal matrices:
-                the plan for it is cached.
+            weights_NN: the mixing matrix, a NumPy or SciPy sparse array, the same on every rank. Pass the *same array
+                object* for equal matrices: the plan for it is cached.
         """
         plan = self._plan(weights_NN, rows_CP)
         with full_precision_matmul(rows_CP.device):
             self._mix(rows_CP, plan)
         self.sent_bytes += plan.sent_rows * rows_CP.shape[1] * self._sent_as(rows_CP).itemsize
         if self.clock is not None and (message_bytes := self.message_bytes(rows_CP)):
-            self.clock.mixed(weights_NN != 0, message_bytes)
+            self.clock.mixed(weights_NN, message_bytes)
 
-    def rows_of(self, rows_CP: Tensor, support_NN: np.ndarray) -> Iterator[tuple[slice, np.ndarray, Tensor]]:
+    def rows_of(self, rows_CP: Tensor, support_NN: Matrix) -> Iterator[tuple[slice, np.ndarray, Tensor]]:
         """The rows of each client's neighbours, some columns at a time; every row is sent once to each of them.
 
         Args:
@@ -186,9 +189,9 @@ class Exchange(ABC):
         self.count_messages(support_NN, rows_CP.shape[1] * rows_CP.element_size())
         yield from self.blocks_of(rows_CP, support_NN)
 
-    def blocks_of(self, rows_CP: Tensor, support_NN: np.ndarray) -> Iterator[tuple[slice, np.ndarray, Tensor]]:
+    def blocks_of(self, rows_CP: Tensor, support_NN: Matrix) -> Iterator[tuple[slice, np.ndarray, Tensor]]:
         """The same, for the caller to count."""
-        for columns in travelling_columns(rows_CP, len(support_NN)):
+        for columns in travelling_columns(rows_CP, support_NN.shape[0]):
             shared = self.share(rows_CP[:, columns].contiguous().view(torch.uint8), support_NN)
             yield columns, np.asarray(shared.senders), shared.receive().view(rows_CP.dtype)
 
@@ -342,7 +345,7 @@ class Exchange(ABC):
             rows_CP[slot] = vector_P
 
     @abstractmethod
-    def share(self, messages_CB: Tensor, support_NN: np.ndarray) -> SharedMessages:
+    def share(self, messages_CB: Tensor, support_NN: Matrix) -> SharedMessages:
         """Begin to send every client's packed message to those that need it; returns at once.
 
         The caller counts what it costs, once for all parts of a message: :meth:`count_messages`.
@@ -354,13 +357,12 @@ class Exchange(ABC):
                 the *same array object* for equal matrices.
         """
 
-    def count_messages(self, support_NN: np.ndarray, message_bytes: int) -> None:
+    def count_messages(self, support_NN: Matrix, message_bytes: int) -> None:
         """Count a message of so many bytes from j to every other i with ``support[i, j] != 0``, and its time."""
-        support = support_NN != 0
-        self.sent_bytes += (support.sum(axis=0) - np.diag(support)) * message_bytes
+        self.sent_bytes += messages_sent(support_NN) * message_bytes
         if self.clock is not None:
             riders = self.riders.row_bytes if self.riders is not None else 0
-            self.clock.mixed(support, message_bytes + riders)
+            self.clock.mixed(support_NN, message_bytes + riders)
 
     def gather_rows(self, values_C: np.ndarray) -> np.ndarray:
         """All clients' numbers ``[N]`` from each rank's own ``[C]``; float64, for decisions and logs.
@@ -390,13 +392,13 @@ class Exchange(ABC):
         mixed = plan.weights @ torch.cat([remote[: plan.before], sent, remote[plan.before :]])
         return mixed if sent is block else mixed.addcmul_(plan.own, block - sent)  # the own row has not travelled
 
-    def _plan(self, weights_NN: np.ndarray, rows_CP: Tensor) -> MixingPlan:
+    def _plan(self, weights_NN: Matrix, rows_CP: Tensor) -> MixingPlan:
         key = (id(weights_NN), rows_CP.dtype, rows_CP.device)
         if key not in self._plans:
-            if not isinstance(weights_NN, np.ndarray):
+            if not (isinstance(weights_NN, np.ndarray) or issparse(weights_NN)):
                 raise TypeError(
-                    f"The mixing matrix is a {type(weights_NN).__name__}, but it must be a NumPy array. Convert it "
-                    "once with np.asarray(W), and pass the same array in each round."
+                    f"The mixing matrix is a {type(weights_NN).__name__}, but it must be a NumPy array or a SciPy "
+                    "sparse array. Convert it once with np.asarray(W), and pass the same array in each round."
                 )
             if weights_NN.shape != (self.layout.num_clients,) * 2:
                 raise ValueError(

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import numpy as np
 from torch import Tensor
 
 from lightning_fed.federation.exchange.exchange import Exchange, SharedMessages
 from lightning_fed.federation.exchange.mixing import MixingPlan, columns_per_block
+from lightning_fed.topology.mixing_matrix import Matrix
 
 
 class LoopbackExchange(Exchange):
@@ -19,5 +19,5 @@ class LoopbackExchange(Exchange):
         for block in rows_CP.split(columns_per_block(rows_CP), dim=1):
             block.copy_(self._mixed(block, block[:0], plan))
 
-    def share(self, messages_CB: Tensor, support_NN: np.ndarray) -> SharedMessages:
+    def share(self, messages_CB: Tensor, support_NN: Matrix) -> SharedMessages:
         return SharedMessages(self.clients, lambda: messages_CB)

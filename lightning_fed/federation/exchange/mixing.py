@@ -13,8 +13,10 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 from torch import Tensor
+from torch.nn.functional import embedding_bag
 
 from lightning_fed.federation.plan.layout import Layout
+from lightning_fed.topology.mixing_matrix import Entries, Matrix, entries_of
 
 # What is mixed at a time, a block of columns of all rows: little beside the rows, and in a CPU cache.
 BLOCK_BYTES = 2**20
@@ -27,6 +29,20 @@ TRAVEL_BYTES = 16 * 2**20
 # clients that is worth its price at any density.
 SPARSE_DENSITY = 0.3
 SPARSE_CLIENTS = 32
+# Where that kernel is missing, a sparse graph of more clients is mixed by gathering rows.
+DENSE_CLIENTS = 2048
+
+
+@dataclass
+class GatheredProduct:
+    """A CSR matrix whose product with a dense one works on any device and in any float dtype."""
+
+    starts: Tensor
+    columns: Tensor
+    values: Tensor
+
+    def __matmul__(self, rows: Tensor) -> Tensor:
+        return embedding_bag(self.columns, rows, self.starts[:-1], mode="sum", per_sample_weights=self.values)
 
 
 @dataclass
@@ -48,7 +64,7 @@ class MixingPlan:
         most_remote: the largest number of rows that any host receives; the same on every rank.
     """
 
-    weights: Tensor
+    weights: Tensor | GatheredProduct
     own: Tensor
     send: dict[int, Tensor]
     receive: dict[int, int]
@@ -63,45 +79,71 @@ class MixingPlan:
         return sum(self.receive.values())
 
 
-def plan_mixing(weights_NN: np.ndarray, layout: Layout, host: int, matrix: Tensor) -> MixingPlan:
-    """Work out one rank's part of a mixing matrix; see :class:`MixingPlan`."""
-    support = weights_NN != 0
-    mine = layout.clients_of(host)
-    needed = support[mine.start : mine.stop].any(axis=0)
-    columns: list[int] = []
+def plan_mixing(weights_NN: Matrix, layout: Layout, host: int, matrix: Tensor) -> MixingPlan:
+    """Work out one rank's part of a dense or sparse mixing matrix; see :class:`MixingPlan`."""
+    entries, num_clients = entries_of(weights_NN), layout.num_clients
+    hosts = [layout.clients_of(peer) for peer in range(layout.num_hosts)]
+    rows_of_host = [slice(*np.searchsorted(entries.rows, (clients.start, clients.stop))) for clients in hosts]
+    needed = [np.unique(entries.columns[rows]) for rows in rows_of_host]
+    mine = hosts[host]
     send, receive = {}, {}
-    for peer in range(layout.num_hosts):
-        theirs = layout.clients_of(peer)
-        if peer == host:
-            columns += mine
-            continue
-        wanted = [client for client in theirs if needed[client]]
-        given = [client - mine.start for client in mine if support[theirs.start : theirs.stop, client].any()]
-        if wanted:
-            columns += wanted
+    for peer, theirs in enumerate(hosts):
+        if peer != host and len(wanted := among(needed[host], theirs)):
             receive[peer] = len(wanted)
-        if given:
-            send[peer] = torch.tensor(given).to(matrix.device, non_blocking=True)
-    before = sum(count for peer, count in receive.items() if peer < host)
-    local = torch.from_numpy(weights_NN[mine.start : mine.stop][:, columns]).to(matrix, non_blocking=True)
+        if peer != host and len(given := among(needed[peer], mine)):
+            send[peer] = torch.from_numpy(given - mine.start).to(matrix.device, non_blocking=True)
+    columns = np.union1d(needed[host], np.arange(mine.start, mine.stop))
+    rows, senders, values = (each[rows_of_host[host]] for each in entries)
+    local = Entries(rows - mine.start, np.searchsorted(columns, senders), values)
     # Decided by all of W, not by this rank's part of it: one kernel on every layout.
-    sparse = len(support) <= SPARSE_CLIENTS or support.mean() <= SPARSE_DENSITY
-    if sparse and matrix.device.type == "cpu" and matrix.dtype in (torch.float32, torch.float64):  # no other kernels
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "Sparse CSR tensor support is in beta")
-            local = local.to_sparse_csr()
-    own = (
-        torch.from_numpy(np.diag(weights_NN)[mine.start : mine.stop].copy()).to(matrix, non_blocking=True).unsqueeze(1)
+    density = len(entries.values) / num_clients**2
+    own = torch.from_numpy(np.ravel(weights_NN.diagonal())[mine.start : mine.stop].copy())
+    return MixingPlan(
+        weights=local_weights(local, (len(mine), len(columns)), num_clients, density, matrix),
+        own=own.to(matrix, non_blocking=True).unsqueeze(1),
+        send=send,
+        receive=receive,
+        before=sum(count for peer, count in receive.items() if peer < host),
+        columns=columns.tolist(),
+        sent_rows=messages_sent(weights_NN),
+        reaches_everyone=density == 1,
+        most_remote=max(len(clients) - len(among(clients, own)) for clients, own in zip(needed, hosts)),
     )
-    sent_rows = (support.sum(axis=0) - np.diag(support)).astype(np.int64)
-    most_remote = max(count_remote(support, layout.clients_of(peer)) for peer in range(layout.num_hosts))
-    return MixingPlan(local, own, send, receive, before, columns, sent_rows, bool(support.all()), most_remote)
 
 
-def count_remote(support_NN: np.ndarray, clients: range) -> int:
-    """Number of rows that the host of ``clients`` receives from other hosts."""
-    needed = np.asarray(support_NN[clients.start : clients.stop].any(axis=0))
-    return int(needed.sum() - needed[clients.start : clients.stop].sum())
+def among(clients: np.ndarray, some: range) -> np.ndarray:
+    """Those of the sorted clients that lie in a range."""
+    return clients[slice(*np.searchsorted(clients, (some.start, some.stop)))]
+
+
+def local_weights(
+    entries: Entries, shape: tuple[int, int], num_clients: int, density: float, like: Tensor
+) -> Tensor | GatheredProduct:
+    """A rank's part of W, in the form that multiplies best with rows like these."""
+    if not like.is_floating_point():  # packed messages are only sent
+        return like.new_empty(0)
+    has_kernel = like.is_cpu and like.dtype in (torch.float32, torch.float64)
+    is_sparse = num_clients <= SPARSE_CLIENTS or density <= SPARSE_DENSITY
+    if not (is_sparse and (has_kernel or num_clients > DENSE_CLIENTS)):
+        dense = np.zeros(shape)
+        dense[entries.rows, entries.columns] = entries.values
+        return torch.from_numpy(dense).to(like, non_blocking=True)
+    indices = np.searchsorted(entries.rows, np.arange(shape[0] + 1)), entries.columns
+    starts, columns = (torch.from_numpy(each).to(like.device, non_blocking=True) for each in indices)
+    values = torch.tensor(entries.values).to(like, non_blocking=True)
+    if not has_kernel:
+        return GatheredProduct(starts, columns, values)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Sparse CSR tensor support is in beta")
+        return torch.sparse_csr_tensor(starts, columns, values, shape, check_invariants=False)
+
+
+def messages_sent(support_NN: Matrix) -> np.ndarray:
+    """How many other clients each client sends to, int64 ``[N]``."""
+    if isinstance(support_NN, np.ndarray):
+        return np.ravel(np.count_nonzero(support_NN, axis=0)) - (np.diag(support_NN) != 0)
+    receivers, senders, _ = entries_of(support_NN)
+    return np.bincount(senders[receivers != senders], minlength=support_NN.shape[0])
 
 
 @contextmanager

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
 import torch
+from scipy.sparse import csc_array
 from torch import Tensor
 
 from lightning_fed.federation.exchange.compressed_channel import CompressedChannel, blocks
 from lightning_fed.federation.exchange.exchange import Exchange
+from lightning_fed.topology.mixing_matrix import Matrix
 
 
 class PublicCopies:
@@ -32,10 +33,11 @@ class PublicCopies:
         pull: ``sum_j w_ij x_hat_j - x_hat_i`` ``[C, P]``.
     """
 
-    def __init__(self, channel: CompressedChannel, weights_NN: np.ndarray, start_CP: Tensor, name: str = "x") -> None:
+    def __init__(self, channel: CompressedChannel, weights_NN: Matrix, start_CP: Tensor, name: str = "x") -> None:
         self.channel = channel
         self.name = name
         self.weights = weights_NN
+        self._own_weights: csc_array | None = None
         self.copies = start_CP
         # In float64: what rounding adds to its mean over clients would stay, and move the mean row in every later step.
         self.pull = torch.zeros_like(start_CP, dtype=torch.float64)
@@ -49,8 +51,9 @@ class PublicCopies:
         # x_hat_i <- x_hat_i + q_i;  pull_i <- pull_i - q_i + sum_j w_ij q_j
         own = (self.copies, 1.0), (self.pull, -1.0)
         sent = self.channel.send(differences, self.weights, exchange, step, own)  # q_i = C(x_i - x_hat_i)
-        mine = slice(exchange.clients.start, exchange.clients.stop)
-        sent.add_received_(self.pull, self.weights[mine])
+        if self._own_weights is None:
+            self._own_weights = csc_array(self.weights)[exchange.clients.start : exchange.clients.stop]
+        sent.add_received_(self.pull, self._own_weights)
 
     def mix_(self, rows: Tensor, gamma: float) -> None:
         """``x_i <- x_i + gamma (sum_j w_ij x_hat_j - x_hat_i)``, in place."""

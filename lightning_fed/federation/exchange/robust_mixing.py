@@ -17,12 +17,14 @@ from itertools import repeat
 
 import numpy as np
 import torch
+from scipy.sparse import csr_array
 from torch import Tensor
 
 from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.federation.exchange.mixing import travelling_columns
+from lightning_fed.federation.exchange.mixing import messages_sent, travelling_columns
 from lightning_fed.federation.plan.randomness import Stream, permutation
 from lightning_fed.robust import NO_DISTANCES, Known, RobustMix, squared_distances
+from lightning_fed.topology.mixing_matrix import Matrix, entries_of, with_diagonal
 
 # What is computed at a time, which stays in a CPU's cache.
 COLUMNS = 4096
@@ -110,7 +112,7 @@ def ordered_mean(rows_CP: Tensor, members: np.ndarray, exchange: Exchange) -> Te
 
 
 @torch.no_grad()
-def robust_mix_(rule: RobustMix, rows_CP: Tensor, weights_NN: np.ndarray, exchange: Exchange, key: Key) -> None:
+def robust_mix_(rule: RobustMix, rows_CP: Tensor, weights_NN: Matrix, exchange: Exchange, key: Key) -> None:
     """One gossip step in place: each client combines its own row and its neighbours'; a collective call.
 
     It counts as :meth:`Exchange.mix_` does. Of the weights only matters which of them are 0. A client that hears of
@@ -120,36 +122,36 @@ def robust_mix_(rule: RobustMix, rows_CP: Tensor, weights_NN: np.ndarray, exchan
         ValueError: if a client hears of others, but of too few.
     """
     support = support_of(weights_NN)
-    if (heard := support.sum(axis=1)).max() > 1:
+    if (heard := np.diff(support.indptr)).max() > 1:
         rule.check(
             int(heard[heard > 1].min()),
             "use a topology of larger degree, or lower the assumed number of Byzantine neighbors",
         )
-    exchange.sent_bytes += (support.sum(axis=0) - 1) * rows_CP.shape[1] * rows_CP.element_size()
+    exchange.sent_bytes += messages_sent(weights_NN) * rows_CP.shape[1] * rows_CP.element_size()
     if exchange.clock is not None and (message_bytes := exchange.message_bytes(rows_CP)):
-        exchange.clock.mixed(weights_NN != 0, message_bytes)
+        exchange.clock.mixed(weights_NN, message_bytes)
     gatherings = neighbourhoods(support, exchange.clients)
     for columns, vectors in combined(rule, gatherings, key, partial(heard_of, rows_CP, weights_NN, exchange)):
         for client, vector in vectors.items():
             rows_CP[client - exchange.clients.start, columns] = vector
 
 
-def support_of(weights_NN: np.ndarray) -> np.ndarray:
-    """Whose rows each client combines, bool ``[N, N]``: those of its neighbours, and its own."""
-    support: np.ndarray = (weights_NN != 0) | np.eye(len(weights_NN), dtype=bool)
-    return support
+def support_of(weights_NN: Matrix) -> csr_array:
+    """Whose rows each client combines, as the entries of ``[N, N]``: those of its neighbours, and its own."""
+    entries = entries_of(weights_NN)
+    return with_diagonal(entries.where(entries.rows != entries.columns), np.ones(weights_NN.shape[0]))
 
 
-def fewest_combined(weights_NN: np.ndarray) -> int:
+def fewest_combined(weights_NN: Matrix) -> int:
     """Rows that the client with the fewest combines."""
-    return int(support_of(weights_NN).sum(axis=1).min())
+    return int(np.diff(support_of(weights_NN).indptr).min())
 
 
-def neighbourhoods(support_NN: np.ndarray, clients: range) -> list[Gathering]:
+def neighbourhoods(support_NN: csr_array, clients: range) -> list[Gathering]:
     """What some clients combine, once for all that combine the same rows; without those that hear of nobody."""
     found: dict[bytes, Gathering] = {}
     for client in clients:
-        members = np.flatnonzero(support_NN[client])
+        members = support_NN.indices[support_NN.indptr[client] : support_NN.indptr[client + 1]].astype(np.int64)
         equal = np.full(len(members), 1 / len(members))
         if len(members) > 1:
             found.setdefault(members.tobytes(), Gathering(members, equal, [])).receivers.append(client)
@@ -245,7 +247,7 @@ def uploaded(rows_CP: Tensor, members: np.ndarray, exchange: Exchange) -> Iterat
         yield Block(columns, members, exchange.sum(message).view(rows_CP.dtype))
 
 
-def heard_of(rows_CP: Tensor, weights_NN: np.ndarray, exchange: Exchange) -> Iterator[Block]:
+def heard_of(rows_CP: Tensor, weights_NN: Matrix, exchange: Exchange) -> Iterator[Block]:
     """The rows of those whom this rank's clients hear, and their own."""
     for columns, senders, rows in exchange.blocks_of(rows_CP, weights_NN):
         yield Block(columns, senders, rows)

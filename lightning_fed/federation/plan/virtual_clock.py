@@ -15,6 +15,7 @@ import numpy as np
 from lightning_fed.checks import check_numbers, check_paths, content_of, given
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.federation.plan.tables import read_table
+from lightning_fed.topology.mixing_matrix import Matrix, entries_of
 
 # Of no paper: round numbers for a computer at home that trains a small model.
 SECONDS_PER_STEP = 0.1
@@ -240,14 +241,14 @@ class VirtualClock:
         self.now[clients] += seconds
         self.training_seconds += float(seconds.sum())
 
-    def mixed(self, support_NN: np.ndarray, row_bytes: int) -> None:
+    def mixed(self, support_NN: Matrix, row_bytes: int) -> None:
         """Advance each client's time until the messages of all its in-neighbors have arrived (synchronous gossip).
 
         Args:
-            support_NN: bool; client i waits for each j with ``support[i, j]``.
+            support_NN: client i waits for each j with ``support[i, j] != 0``.
             row_bytes: size of one message in bytes.
         """
-        receivers, senders = np.nonzero(support_NN)
+        receivers, senders, _ = entries_of(support_NN)
         travels = receivers != senders
         self.arrived(receivers[travels], senders[travels], row_bytes)
 

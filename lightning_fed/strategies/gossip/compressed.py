@@ -97,7 +97,7 @@ class CompressedGossipStrategy(GossipStrategy):
         start = start.to(state_dtype(start), copy=True)
         number = ("x", "y").index(name)
         channel = CompressedChannel(self.compressor, self.federation.layers, start, self.seed, number)
-        return PublicCopies(channel, self.weights(0), start, name)
+        return PublicCopies(channel, self.sparse_weights(0), start, name)
 
     def measure(self, exchange: Exchange) -> dict[str, float]:
         return self.x_hat.measure(exchange)

@@ -14,4 +14,4 @@ class DProxSGTStrategy(TrackingStrategy):
 
     def track(self, gradients: Tensor, exchange: Exchange, step: int) -> None:
         self.trackers.follow(gradients)
-        exchange.mix_(self.trackers.y, self.weights(step))
+        exchange.mix_(self.trackers.y, self.sparse_weights(step))

@@ -14,5 +14,5 @@ class DSGTStrategy(TrackingStrategy):
 
     def track(self, gradients: Tensor, exchange: Exchange, step: int) -> None:
         if step > 0:  # before, all trackers are 0
-            exchange.mix_(self.trackers.y, self.weights(step))
+            exchange.mix_(self.trackers.y, self.sparse_weights(step))
         self.trackers.follow(gradients)

@@ -23,7 +23,7 @@ from lightning_fed.federation.plan.participation import FullParticipation
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.robust import RobustMix
 from lightning_fed.topology import Topology, TopologyName, by_name
-from lightning_fed.topology.mixing_matrix import SUM_TOLERANCE, restrict
+from lightning_fed.topology.mixing_matrix import Matrix, is_symmetric, restrict
 
 ONE_STEP = {"one_step": "set local_steps=1 (and rounds_per_epoch='pass')"}
 SETTINGS = (
@@ -115,13 +115,21 @@ class GossipStrategy(FederatedStrategy):
     def average(self, rows: Tensor, exchange: Exchange, step: int) -> None:
         """``X <- W X``, or ``x_i <- robust({x_j : w_ij != 0 or j = i})``; of rows, or of float buffers."""
         if self.robust is None:
-            exchange.mix_(rows, self.weights(step))
+            exchange.mix_(rows, self.sparse_weights(step))
         else:
-            robust_mix_(self.robust, rows, self.weights(step), exchange, (self.seed, step))
+            robust_mix_(self.robust, rows, self.sparse_weights(step), exchange, (self.seed, step))
 
     def weights(self, gossip_step: int) -> np.ndarray:
         """W ``[N, N]`` of one gossip step: the topology's, restricted to the cohort."""
-        weights = self.topology.weights(self.num_clients, gossip_step)
+        return self._of_cohort(self.topology.weights(self.num_clients, gossip_step))
+
+    def sparse_weights(self, gossip_step: int) -> Matrix:
+        """The same as a sparse array, which scales to many clients; ``weights`` itself if that is overridden."""
+        if getattr(self.weights, "__func__", None) is not GossipStrategy.weights:
+            return self.weights(gossip_step)
+        return self._of_cohort(self.topology.sparse_weights(self.num_clients, gossip_step))
+
+    def _of_cohort(self, weights: Matrix) -> Matrix:
         if len(self.cohort) == self.num_clients:
             return weights
         present = np.zeros(self.num_clients, dtype=bool)
@@ -171,8 +179,8 @@ class GossipStrategy(FederatedStrategy):
     def setup_distributed(self) -> None:
         super().setup_distributed()
         self.exchange.message_dtype = torch.bfloat16 if self.message_dtype == "bf16" else None
-        weights = self.topology.weights(self.num_clients)  # refuses a bad graph before anything is loaded
-        if self.is_elastic and not np.allclose(weights, weights.T, rtol=0, atol=SUM_TOLERANCE):
+        weights = self.topology.sparse_weights(self.num_clients)  # refuses a bad graph before anything is loaded
+        if self.is_elastic and not is_symmetric(weights):
             raise ValueError(
                 "The weights of a directed topology are not doubly stochastic after a rank fails. With "
                 "on_peer_loss='drop' use an undirected topology (ring, torus, star, complete, ...)."
@@ -187,7 +195,7 @@ class GossipStrategy(FederatedStrategy):
     def _check_neighbours(self, rule: RobustMix) -> None:
         """Refuse a topology in which a client has too few neighbours for the rule."""
         for step in range(self.topology.period(self.num_clients) or 1):
-            fewest = fewest_combined(self.topology.weights(self.num_clients, step))
+            fewest = fewest_combined(self.topology.sparse_weights(self.num_clients, step))
             name = type(self.topology).__name__
             rule.check(
                 fewest, f"with topology={name} a client has {fewest - 1} neighbours, so use a topology of larger degree"
