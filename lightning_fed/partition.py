@@ -31,6 +31,7 @@ from lightning_fed.files.values import as_array, one_per_sample
 from lightning_fed.natural_clients import ClientOrder, NaturalShards, deal_groups
 
 DRAWS = 1000
+CAPPED_DRAWS = 20_000  # its published settings, such as 100 clients at alpha 0.05, succeed rarely
 # What a client may still want of a class that its own draw left out, once the classes it prefers are used up.
 FALLBACK_PREFERENCE = 1e-12
 
@@ -129,7 +130,8 @@ class Dirichlet(Partitioner):
     def _per_class(self, class_sizes: np.ndarray, num_clients: int, draw: np.random.Generator) -> np.ndarray:
         """Samples of each class for each client ``[K, N]``: each class is cut in its own proportions."""
         check_enough_samples(int(class_sizes.sum()), num_clients, self.alpha, self.min_samples)
-        for _ in range(DRAWS):
+        draws = CAPPED_DRAWS if self.capped and num_clients * len(class_sizes) <= 10_000 else DRAWS
+        for _ in range(draws):
             counts_KN = np.zeros((len(class_sizes), num_clients), dtype=np.int64)
             is_open_N, sizes_N = np.ones(num_clients, dtype=bool), np.zeros(num_clients, dtype=np.int64)
             for counts_N, size in zip(counts_KN, class_sizes):
@@ -141,7 +143,7 @@ class Dirichlet(Partitioner):
             if counts_KN.sum(axis=0).min() >= self.min_samples:
                 return counts_KN
         raise ValueError(
-            f"in {DRAWS} Dirichlet draws with alpha={self.alpha} over num_clients={num_clients} some client always had "
+            f"in {draws} Dirichlet draws with alpha={self.alpha} over num_clients={num_clients} some client always had "
             f"fewer than min_samples={self.min_samples} of the {class_sizes.sum()} samples: raise alpha, lower "
             "num_clients or min_samples, or use balanced=True for clients of equal size."
         )

@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch
 import yaml
 from documentation import ROOT
 
@@ -137,21 +136,6 @@ def test_what_diverges_in_the_tuning_is_not_chosen(tmp_path: Path) -> None:
         comparison.best_of(runs[:2], "acc", "max")
     with pytest.raises(ValueError, match=r"'loss' was not measured\. There are epoch, acc"):
         comparison.best_of(runs, "loss", "max")
-
-
-@pytest.mark.parametrize(("jobs", "devices", "threads"), [(2, "auto", "8"), (2, 4, "2"), (32, 1, "1")])
-def test_runs_share_the_cores(
-    jobs: int, devices: Any, threads: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    program = tmp_path / "program"
-    program.write_text("#!/bin/sh\necho $OMP_NUM_THREADS\n")
-    program.chmod(0o700)
-    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setattr(sys, "executable", str(program))
-    monkeypatch.setattr(torch, "get_num_threads", lambda: 16)
-    run = Run("any", 0, tmp_path / "run", {"trainer": {"devices": devices}})
-    run.begin("group", jobs).wait()
-    assert run.folder.joinpath("log.txt").read_text().strip() == threads
 
 
 def test_a_failed_run_tells_its_traceback(tmp_path: Path) -> None:

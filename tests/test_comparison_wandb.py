@@ -14,6 +14,7 @@ from wandb_files import offline_runs, quiet_environment
 from lightning_fed.comparison import comparison
 from lightning_fed.comparison.configs import config_of_run, read_config
 from lightning_fed.comparison.runs import Run
+from lightning_fed.comparison.workers import Workers
 
 BASE = str(ROOT / "configs" / "comparison" / "base.yaml")
 LOGGER = {"class_path": "WandbLogger", "init_args": {"name": "base", "id": "base", "project": "p", "offline": True}}
@@ -31,7 +32,7 @@ def test_an_agent_trains_a_named_run_that_compare_reuses(tmp_path: Path, monkeyp
     config = read_config([BASE], {"trainer.logger": LOGGER, "test_after_fit": False}, "FedAvg")
     run = Run("FedAvg", 3, folder, config_of_run(config, folder, 3, {"rounds": 1}))
     monkeypatch.setattr(comparison, "run_all", lambda *_: [])
-    comparison.finish([run], out, 1, "runs", overwrite=False)
+    comparison.finish([run], out, Workers(1), "runs", overwrite=False)
 
     sweep = yaml.safe_load((out / "sweep.yaml").read_text())
     [planned] = sweep["parameters"]["config"]["values"]

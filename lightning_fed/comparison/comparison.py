@@ -23,6 +23,7 @@ from lightning_fed.comparison.results import SETTINGS, History, Results, as_mark
 from lightning_fed.comparison.runs import Run, run_all
 from lightning_fed.comparison.variants import Variant, read_variant
 from lightning_fed.comparison.wandb_runs import wandb_loggers
+from lightning_fed.comparison.workers import Workers
 from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
 
 TUNING_SEED = 1000
@@ -64,7 +65,7 @@ def compare(
         out: folder of the results: ``table.md``, ``table.tex``, ``curves.png``, ``results.csv``, a folder a run, and
             ``sweep.yaml``, with which agents of Weights & Biases share the runs.
         overwrite: repeat runs whose results in ``out`` have other settings or input files, instead of raising an error.
-        jobs: number of parallel runs.
+        jobs: number of parallel runs. They share the cores, and take different GPUs if ``trainer.devices`` is a number.
 
     Raises:
         ValueError: before anything runs, if a setting is wrong, a variant cannot spend the budget, or ``out`` has
@@ -115,16 +116,22 @@ def compare(
         for name, of_variant in candidates.items()
         if len(of_variant) > 1
     }
-    if tuning:
-        finish([*itertools.chain(*tuning.values())], folder, jobs, "tuning", overwrite, budget=budget, check=check)
-    best = {name: variant for name, (variant, *_) in candidates.items()}
-    for name, runs in tuning.items():
-        number = best_of(runs, metric, mode)
-        best[name] = candidates[name][number]
-        print(f"{name}: {points[name][number]}")
-    final = {name: runs_of(name, variant, folders[name], range(seeds)) for name, variant in best.items()}
-    runs = [*itertools.chain(*final.values())]
-    if failed := finish(runs, folder, jobs, "runs", overwrite, budget=budget, check=check):
+    with Workers(jobs) as workers:
+
+        def run_missing(runs: Sequence[Run], what: str) -> list[Run]:
+            return finish(runs, folder, workers, what, overwrite, budget=budget, check=check)
+
+        if tuning:
+            run_missing([*itertools.chain(*tuning.values())], "tuning")
+        best = {name: variant for name, (variant, *_) in candidates.items()}
+        for name, runs in tuning.items():
+            number = best_of(runs, metric, mode)
+            best[name] = candidates[name][number]
+            print(f"{name}: {points[name][number]}")
+        final = {name: runs_of(name, variant, folders[name], range(seeds)) for name, variant in best.items()}
+        runs = [*itertools.chain(*final.values())]
+        failed = run_missing(runs, "runs")
+    if failed:
         raise RuntimeError(
             f"{failed[0].failure()}\n\n{len(failed)} of {len(runs)} runs have failed; the first, {failed[0].name}, as "
             f"above. More is in {failed[0].folder / 'log.txt'}. The same command runs them again, and nothing else."
@@ -168,7 +175,7 @@ def warn_of_unspent_budget(runs: Sequence[Run], budget: Mapping[str, float]) -> 
 def finish(
     runs: Sequence[Run],
     folder: Path,
-    jobs: int,
+    workers: Workers,
     what: str,
     overwrite: bool,
     *,
@@ -197,7 +204,7 @@ def finish(
             record_inputs(run.folder)
     mark_folder(folder)
     folder.joinpath("sweep.yaml").write_text(yaml.safe_dump(sweep(runs, folder.name), sort_keys=False))
-    return run_all(runs, folder.name, jobs, what, check)
+    return run_all(runs, folder.name, workers, what, check)
 
 
 def why_outdated(run: Run, budget: Mapping[str, float]) -> str | None:

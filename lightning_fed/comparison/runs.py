@@ -3,10 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
-import subprocess
-import sys
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass, field
@@ -14,15 +10,14 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 
-import torch
 import yaml
 from tqdm import tqdm
 
-from lightning_fed._lightning import PACKAGE, rank_zero_warn
-from lightning_fed._lightning_choice import VARIABLE
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.comparison.configs import Config, listed, read_config, redirect_outputs
 from lightning_fed.comparison.record import DIVERGED
 from lightning_fed.comparison.wandb_runs import with_labels, without_labels
+from lightning_fed.comparison.workers import Workers
 from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
 from lightning_fed.federation.strategy import FederatedStrategy
 
@@ -106,26 +101,6 @@ class Run:
         self.folder.joinpath(file_name).write_text(yaml.safe_dump(labelled, sort_keys=False))
         return self.folder / file_name
 
-    def begin(self, group: str, jobs: int) -> subprocess.Popen[bytes]:
-        """Start the process, in a process group of its own; Weights & Biases shows it beside its siblings.
-
-        It computes with its share of the cores: more threads than cores wait for each other most of the time.
-        """
-        config = self.write_config("config.yaml", group)
-        devices = self.config["trainer"].get("devices")
-        ranks = max(1, devices) if isinstance(devices, int) else 1
-        threads = max(1, torch.get_num_threads() // (jobs * ranks))
-        shown = {"WANDB_RUN_GROUP": group, "WANDB_JOB_TYPE": self.variant, "WANDB_NAME": self.name}
-        with open(self.folder / "log.txt", "wb") as log:
-            return subprocess.Popen(
-                [sys.executable, "-m", "lightning_fed", "fit", "--config", str(config)],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                env={"OMP_NUM_THREADS": str(threads), **os.environ, **shown, VARIABLE: PACKAGE},
-                start_new_session=True,
-            )
-
     def failure(self) -> str:
         """What its log ends with: a traceback, or else a line."""
         log = self.folder.joinpath("log.txt").read_text(errors="replace").strip() or "the log is empty"
@@ -152,15 +127,16 @@ def what_is_set(config: Any) -> Any:
     return [*map(what_is_set, config)] if isinstance(config, list) else config
 
 
-def run_all(runs: Sequence[Run], group: str, jobs: int, what: str, check: Callable[[Run], object]) -> list[Run]:
+def run_all(runs: Sequence[Run], group: str, workers: Workers, what: str, check: Callable[[Run], object]) -> list[Run]:
     """Run those that are not done, so many at a time; returns those that have failed.
 
     An interrupt, or an error of ``check`` for a finished run, ends all of them, and the next call begins them anew.
     """
     waiting = [run for run in runs if not run.has_result]
     stop, failed = Event(), []
-    with ThreadPoolExecutor(jobs) as pool, tqdm(total=len(runs), initial=len(runs) - len(waiting), desc=what) as bar:
-        futures = {pool.submit(run_one, run, group, jobs, stop): run for run in waiting}
+    bar = tqdm(total=len(runs), initial=len(runs) - len(waiting), desc=what)
+    with ThreadPoolExecutor(workers.jobs) as pool, bar:
+        futures = {pool.submit(run_one, run, group, workers, stop): run for run in waiting}
         try:
             for future in as_completed(futures):
                 run = futures[future]
@@ -177,13 +153,11 @@ def run_all(runs: Sequence[Run], group: str, jobs: int, what: str, check: Callab
     return failed
 
 
-def run_one(run: Run, group: str, jobs: int, stop: Event) -> bool:
-    """Whether it has ended well."""
-    process = run.begin(group, jobs)
-    while process.poll() is None:
-        if stop.wait(0.1):
-            os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-    if process.returncode == 0:
-        run.folder.joinpath(DONE).touch()
-    return process.returncode == 0
+def run_one(run: Run, group: str, workers: Workers, stop: Event) -> bool:
+    """Whether it has ended well. Weights & Biases shows it beside its siblings."""
+    arguments = ["fit", "--config", str(run.write_config("config.yaml", group))]
+    shown = {"WANDB_RUN_GROUP": group, "WANDB_JOB_TYPE": run.variant, "WANDB_NAME": run.name}
+    with workers.take() as worker:
+        if worker.run(arguments, worker.resources(run.config["trainer"]) | shown, run.folder / "log.txt", stop):
+            run.folder.joinpath(DONE).touch()
+    return run.is_done

@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, Subset
 
 from lightning_fed._lightning import LightningDataModule, rank_zero_info
 from lightning_fed.checks import (
@@ -63,7 +63,7 @@ class ClientDataModule(LightningDataModule):
         eval_batch_size: samples in a minibatch of validation, test and prediction.
         num_workers: worker processes of each loader.
         client_eval_split: fraction of each client's samples, in [0, 1), held out to evaluate its own model on; at least
-            one sample stays for training.
+            one sample stays for training. Without a validation set, these samples together serve as one.
         drop_last: drop each client's last minibatch if it is incomplete.
         seed: random seed for the partition and of the held-out samples.
         collate_fn: makes a minibatch of a list of samples, in all loaders; None is torch's ``default_collate``.
@@ -186,8 +186,11 @@ class ClientDataModule(LightningDataModule):
         )
 
     def val_dataloader(self) -> DataLoader[Any] | list[DataLoader[Any]]:
-        """Over the validation set; no loader if there is none, and then Lightning does not validate."""
-        return [] if self.datasets.val is None else self._evaluation_loader(self.datasets.val)
+        """Over the validation set, or else all that clients hold out; without either, Lightning does not validate."""
+        val = self.datasets.val
+        if val is None and self.client_eval_split and (held_out := self.train_dataset.client_eval_indices):
+            val = Subset(self.train_dataset, samples) if (samples := np.concatenate(held_out).tolist()) else None
+        return [] if val is None else self._evaluation_loader(val)
 
     def test_dataloader(self) -> DataLoader[Any]:
         """Over the test set."""

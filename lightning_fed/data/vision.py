@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import Dataset, TensorDataset
+from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from lightning_fed.checks import check_choice, check_flags, check_names, check_numbers, check_paths
 from lightning_fed.data.client_data_module import ClientDataModule, Splits, client_options
@@ -49,7 +49,7 @@ class VisionDataModule(ClientDataModule):
         validate_on: ``"test"`` trains on the whole training set and validates on the test set, as most papers do, so
             ``val/acc`` is the test accuracy per round. Choosing a round or settings by it overestimates the accuracy.
         pool_test: add the test images to the training set before anything is held out or partitioned, as PFLlib does.
-            There is then no common test set: evaluate with ``client_eval_split``.
+            There is then no common test set: set ``client_eval_split`` and ``val_fraction=0`` to evaluate.
 
     Raises:
         ValueError: as :class:`ClientDataModule`; if ``name`` or ``pixels`` is unknown; when the data are first used, if
@@ -95,7 +95,7 @@ class VisionDataModule(ClientDataModule):
             raise ValueError(f'validate_on="test" holds nothing out, but val_fraction={val_fraction}. Remove one.')
         self.name: str = name
         self.source = SOURCES[name]
-        self.root = Path(root)
+        self.root = Path(root).expanduser()
         self.download = download
         self.augment = augment
         self.val_fraction = 0.0 if validate_on == "test" else val_fraction
@@ -109,6 +109,11 @@ class VisionDataModule(ClientDataModule):
 
     def prepare_data(self) -> None:
         prepare(self.name, self.root, self.download)
+
+    def test_dataloader(self) -> DataLoader[Any]:
+        if self.pool_test:
+            raise ValueError("pool_test=True leaves no test set. Set client_eval_split and call validate instead.")
+        return super().test_dataloader()
 
     def splits(self) -> Splits:
         images, labels = read_published(self.name, self.root, train=True)

@@ -13,9 +13,12 @@ GZIP, UNSIGNED_BYTES = b"\x1f\x8b", b"\x00\x00\x08"
 
 
 def find_idx(name: str, folder: Path) -> Path | None:
-    """The file of a published name, such as ``train-labels-idx1-ubyte``; some archivers write ``.idx1``."""
+    """The file of a published name, such as ``train-labels-idx1-ubyte``; also in a folder of that name.
+
+    Some archivers write ``.idx1``.
+    """
     names = [stem + suffix for suffix in ("", ".gz") for stem in (name, name.replace("-idx", ".idx"))]
-    files = {file.name.lower(): file for file in folder.glob("*") if file.is_file()}
+    files = {file.name.lower(): file for place in (folder / name, folder) for file in place.glob("*") if file.is_file()}
     return next((files[each] for each in names if each in files), None)
 
 

@@ -57,6 +57,8 @@ class ImageClassifier(LightningModule):
         ValueError: if no network has that name, a setting does not apply to the network, or is out of range.
     """
 
+    _side: int | None = None  # of the only images that the network takes
+
     def __init__(
         self,
         model: str | nn.Module = "small_convnet",
@@ -98,6 +100,8 @@ class ImageClassifier(LightningModule):
         self.lr_decay_per_epoch = lr_decay_per_epoch
         self.loss = nn.CrossEntropyLoss(label_smoothing=label_smoothing) if loss is None else loss
         self.in_channels = in_channels if isinstance(model, str) else None
+        if model in ("lenet", "fedavg_cnn"):
+            self._side = image_size or 28
         if isinstance(model, str):
             model = create_network(model, num_classes, in_channels, image_size, pretrained)
         self.model = model
@@ -110,6 +114,11 @@ class ImageClassifier(LightningModule):
         if self.in_channels not in (None, channels):
             raise ValueError(
                 f"in_channels={self.in_channels}, but the images have {channels} channels: set in_channels={channels}."
+            )
+        if self._side is not None and images.shape[2:] != (self._side, self._side):
+            raise ValueError(
+                f"image_size={self._side}, but the images are {images.shape[-2]}x{images.shape[-1]}: set "
+                "image_size to their side, which must be at least 16, or use model='small_convnet'."
             )
         return self.model(images)
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast, get_args
 
@@ -400,6 +400,10 @@ class GraphFile(Topology):
 
     def graph(self, num_clients: int, round: int = 0) -> nx.Graph:
         return read_graph(self.path, num_clients, self.format, uses_weights=self.mixing == "file")
+
+    def check_ids(self, ids: Sequence[str]) -> None:
+        """Raise a ValueError if the nodes use these ids of the data's clients for other clients."""
+        read_graph(self.path, len(ids), self.format, self.mixing == "file", ids)
 
     def _weigh(self, graph: nx.Graph) -> Matrix:
         if self.mixing != "file":

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 import networkx as nx
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import first_line
-from lightning_fed.files.client_ids import as_id, client_numbers
+from lightning_fed.files.client_ids import as_id, client_numbers, compare_ids
 from lightning_fed.files.encodings import check_file_size, read_lines
 from lightning_fed.topology.graph_lists import ListFormat, parse_lists
 from lightning_fed.topology.mixing_matrix import SUM_TOLERANCE
@@ -18,11 +19,13 @@ from lightning_fed.topology.mixing_matrix import SUM_TOLERANCE
 PARSERS = {".graphml": "GraphML", ".gexf": "GEXF", ".gml": "GML"}
 
 
-def read_graph(path: Path, num_clients: int, format: ListFormat, uses_weights: bool) -> nx.Graph:
+def read_graph(
+    path: Path, num_clients: int, format: ListFormat, uses_weights: bool, data_ids: Sequence[str] = ()
+) -> nx.Graph:
     """The graph of a file on the nodes ``0 .. N-1``, without parallel edges and self loops.
 
     Raises:
-        ValueError: naming the file, if it is invalid, ambiguous, or has another number of nodes.
+        ValueError: naming the file, if it is invalid, ambiguous, or has other nodes than the data have clients.
     """
     where = f"the graph file {path}"
     if not path.is_file():
@@ -43,7 +46,9 @@ def read_graph(path: Path, num_clients: int, format: ListFormat, uses_weights: b
             raise ValueError(f"{where} has parallel edges, but mixing='file' needs one weight for each pair: keep one.")
         graph = simple
     _remove_self_loops(graph, uses_weights, where)
-    return nx.relabel_nodes(graph, client_numbers(graph))
+    clients = client_numbers(graph)
+    compare_ids(where, clients, data_ids)
+    return nx.relabel_nodes(graph, clients)
 
 
 def _read_with_networkx(path: Path, kind: str, where: str) -> nx.Graph:

@@ -423,6 +423,14 @@ def test_a_wrong_published_file_is_named(tmp_path, content, message):
     assert file.name in str(error.value)
 
 
+def test_files_in_folders_of_their_names_below_the_home_folder(tmp_path, monkeypatch):
+    for file in [*published_files(tmp_path, gzipped=False, dot=True).iterdir()]:
+        file.with_name(file.name.replace(".", "-")).mkdir()
+        file.rename(file.with_name(file.name.replace(".", "-")) / file.name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert len(VisionDataModule("mnist", "~/published").datasets.test) == 20
+
+
 def test_a_cifar_archive_is_unpacked_without_a_download(vision_root, monkeypatch):
     dataset, root = importlib.import_module("torchvision.datasets").CIFAR10, vision_root / "archive"
     root.mkdir()
@@ -440,7 +448,10 @@ def test_pooled_test_images_are_partitioned_too(tmp_path):
     data = VisionDataModule("mnist", tmp_path, 2, pool_test=True, val_fraction=0, client_eval_split=0.25)
     train = data.train_dataset
     assert [*map(len, train.client_indices), *map(len, train.client_eval_indices)] == [30, 30, 10, 10]
-    assert data.datasets.test is None
+    held_out = np.concatenate(train.client_eval_indices)
+    assert torch.equal(next(iter(data.val_dataloader()))[0], train.dataset.tensors[0][held_out])
+    with pytest.raises(ValueError, match="pool_test=True leaves no test set"):
+        data.test_dataloader()
     for contradiction in ({"pool_test": True}, {"val_fraction": 0.2}):
         with pytest.raises(ValueError, match="Remove one"):
             VisionDataModule("mnist", tmp_path, validate_on="test", **contradiction)

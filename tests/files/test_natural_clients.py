@@ -13,7 +13,7 @@ from federations import Classifier, samples, silent_trainer
 from lightning.pytorch import seed_everything
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_fed import GossipStrategy
+from lightning_fed import AvailabilityTrace, GossipStrategy, MoDeSTStrategy, VirtualClock
 from lightning_fed.callbacks import FederationMonitor
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
 from lightning_fed.data import ClientDataModule, ClientLoaders, FederatedDataset, LabelFlip, labels_of
@@ -22,6 +22,7 @@ from lightning_fed.federation.checkpoints import saving
 from lightning_fed.federation.trainer.wandb_clients import client_table
 from lightning_fed.partition import ByAttribute
 from lightning_fed.report.run_page import federation_sections
+from lightning_fed.topology import GraphFile
 
 SITES = ["Zürich", "Genève", "Zürich", "Zürich", "Genève"]
 EXPECTED = [[1, 4], [0, 2, 3]]
@@ -193,3 +194,41 @@ def test_plots_reports_and_tables_show_ids(tmp_path, monkeypatch, source):
     assert sections["Client ids"].table[3] == ["Zug", "client_2"]
     columns, rows = client_table(trainer.strategy.fit, trainer)
     assert columns[:3] == ["client", "id", "samples"] and rows[1][:3] == [1, "Bern", 6]
+
+
+def fit_with_file(tmp_path, kind, text, ids, **partition):
+    (path := tmp_path / "file.csv").write_text(text)
+    strategy = {
+        "graph": lambda: GossipStrategy(GraphFile(path), num_clients=3),
+        "devices": lambda: GossipStrategy(num_clients=3, clock=VirtualClock(devices_csv=str(path))),
+        "trace": lambda: MoDeSTStrategy(sample_size=2, num_clients=3, availability=AvailabilityTrace(str(path))),
+    }[kind]()
+    data = ClientDataModule(samples(12), num_clients=3, partitioner=ByAttribute(np.repeat(ids, [2, 4, 6]), **partition))
+    silent_trainer(strategy, max_epochs=1).fit(Classifier(), data)
+    return strategy
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "order", "message"),
+    [
+        ("graph", "a b\nb z", "id", "'z' stands for client 2, whose id in the data is 'c'. Correct the id"),
+        ("graph", "a b\nb c", "size", "'a' stands for client 0, whose id in the data is 'c'. Remove order='size'"),
+        ("devices", "client,seconds_per_step,upload,download\na,1,1,1\nB,1,1,1\nc,1,1,1", "id", "'B' stands for"),
+    ],
+)
+def test_a_file_must_mean_the_same_clients_by_their_ids(tmp_path, kind, text, order, message):
+    with pytest.raises(ValueError, match=message):
+        fit_with_file(tmp_path, kind, text, ["a", "b", "c"], order=order)
+
+
+@pytest.mark.filterwarnings("error:.*stands for client")
+@pytest.mark.parametrize(
+    ("text", "ids"), [("a b\nb c", ["a", "b", "c"]), ("0 1\n1 2", [1, 2, 3]), ("x y\ny z", ["a", "b", "c"])]
+)
+def test_a_graph_has_the_ids_or_numbers_or_names_of_its_own(tmp_path, text, ids):
+    assert fit_with_file(tmp_path, "graph", text, ids).topology.graph(3).degree[1] == 2
+
+
+def test_a_partial_trace_whose_numbers_look_like_ids_warns(tmp_path):
+    with pytest.warns(UserWarning, match="1 stands for client 1, whose id in the data is '2'. A file that omits"):
+        fit_with_file(tmp_path, "trace", "client,from,to\n1,0,inf\n2,0,inf", [1, 2, 3])

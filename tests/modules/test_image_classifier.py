@@ -222,3 +222,5 @@ def test_networks_of_papers_have_their_published_sizes(name, channels, size, par
     module = ImageClassifier(name, in_channels=channels, image_size=size)
     assert sum(parameter.numel() for parameter in module.parameters()) == parameters
     assert module(torch.zeros(2, channels, size or 28, size or 28)).shape == (2, 10)
+    with pytest.raises(ValueError, match="but the images are 40x40: set image_size"):
+        module(torch.zeros(2, channels, 40, 40))

@@ -157,7 +157,7 @@ def draw_participation(rounds: list[int], seen: np.ndarray, per_column: int) -> 
         for number, (_, colour, label) in enumerate(COLOURS, start=1)
         if (seen == number).any()
     ]
-    figure.legend(handles=shown, loc="outside upper center", ncols=len(shown), frameon=False)
+    figure.legend(handles=shown, loc="outside lower center", ncols=min(len(shown), 3), frameon=False)
     return figure
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -13,12 +13,13 @@ import numpy as np
 
 from lightning_fed.checks import check_arrays, check_choice, check_kinds, check_numbers, check_paths, content_of, given
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
-from lightning_fed.federation.plan.tables import read_table
+from lightning_fed.federation.plan.tables import check_table_ids, read_table
 
 Kind = Literal["join", "leave", "crash"]
 Unit = Literal["rounds", "seconds"]
 # Where a protocol begins: its first round, or the virtual clock's zero.
 START = {"rounds": 1.0, "seconds": 0.0}
+TRACE_COLUMNS = "client", "from", "to"
 
 
 @dataclass(frozen=True, order=True)
@@ -171,11 +172,14 @@ class AvailabilityTrace(Availability):
     def validate(self, num_clients: int) -> None:
         self._intervals(num_clients)
 
+    def check_ids(self, ids: Sequence[str]) -> None:
+        """Check that the file does not use these ids of the data's clients for other clients."""
+        check_table_ids("path", self.path, TRACE_COLUMNS, 1, ids)
+
     def _intervals(self, num_clients: int) -> dict[int, list[tuple[float, float]]]:
         """The online times of each client that has some, sorted and apart."""
         intervals: dict[int, list[tuple[float, float]]] = {}
-        columns = "client", "from", "to"
-        for line in read_table("path", self.path, columns, id_columns=["client"], num_clients=num_clients):
+        for line in read_table("path", self.path, TRACE_COLUMNS, id_columns=["client"], num_clients=num_clients):
             begin, end = line.values["from"], line.values["to"]
             if begin >= end:
                 raise line.error(f"from={begin:g} is not before to={end:g}: an interval ends after it begins.")

@@ -36,6 +36,14 @@ def client_ids_of(loader: Any) -> list[str] | None:
     return None
 
 
+def check_files(strategy: Any, ids: list[str] | None) -> None:
+    """Compare the ids in a strategy's graph file, trace and clock tables with those of the data's clients."""
+    if ids is not None and len(ids) == strategy.num_clients:  # another count has its own error
+        for part in (getattr(strategy, name, None) for name in ("topology", "availability", "clock")):
+            if part is not None and hasattr(part, "check_ids"):
+                part.check_ids(ids)
+
+
 def require_unplanned(dataset: Any) -> None:
     """Raise a ValueError if rounds were planned for clients in id order before such a run's checkpoint was read."""
     if can_renumber(dataset):

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-from lightning_fed.files.client_ids import as_id, client_numbers
+from lightning_fed.files.client_ids import as_id, client_numbers, compare_ids
 from lightning_fed.files.encodings import read_lines
 from lightning_fed.files.numbers import NumberFormat, is_number
 from lightning_fed.files.rows import (
@@ -31,10 +31,12 @@ class TableLine:
     Attributes:
         where: setting, file and line, for errors.
         values: the number in each column.
+        texts: the field of each column.
     """
 
     where: str
     values: dict[str, float]
+    texts: dict[str, str | None]
 
     def error(self, problem: str) -> ValueError:
         """An error about this line; ``problem`` says what is wrong and how to fix it."""
@@ -89,7 +91,7 @@ def read_table(
     numbers = NumberFormat((text or "" for record in records.values() for text in record.values()), separator)
     clients = _clients_by_id({record[name] or "" for record in records.values() for name in id_columns}, num_clients)
     for number, record in records.items():
-        line = TableLine(f"{where}, line {number}", {})
+        line = TableLine(f"{where}, line {number}", {}, record)
         for column, text in record.items():
             if column in id_columns and text in clients:
                 line.values[column] = clients[text]
@@ -101,6 +103,14 @@ def read_table(
             else:
                 line.values[column] = numbers.read(text, f"{line.where}: {column}")
         yield line
+
+
+def check_table_ids(setting: str, path: str, columns: Sequence[str], num_id_columns: int, ids: Sequence[str]) -> None:
+    """Compare the ids in a table's first ``columns`` with those of the data's clients; see ``compare_ids``."""
+    named = columns[:num_id_columns]
+    lines = read_table(setting, path, columns, id_columns=named, num_clients=len(ids))
+    clients = {as_id(line.texts[name] or ""): line.client(name, len(ids)) for line in lines for name in named}
+    compare_ids(f"{setting}={str(path)!r}", clients, ids)
 
 
 def _find_header(lines: Sequence[str], columns: Sequence[str], where: str) -> tuple[str, Row]:

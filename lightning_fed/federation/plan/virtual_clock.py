@@ -14,13 +14,15 @@ import numpy as np
 
 from lightning_fed.checks import check_numbers, check_paths, content_of, given
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
-from lightning_fed.federation.plan.tables import read_table
+from lightning_fed.federation.plan.tables import check_table_ids, read_table
 from lightning_fed.topology.mixing_matrix import Matrix, entries_of
 
 # Of no paper: round numbers for a computer at home that trains a small model.
 SECONDS_PER_STEP = 0.1
 LATENCY = 0.05
 BANDWIDTH = 12.5e6  # 100 Mbit/s
+DEVICE_COLUMNS = "client", "seconds_per_step", "upload", "download"
+LATENCY_COLUMNS = "from", "to", "seconds"
 
 
 class Distribution(ABC):
@@ -177,6 +179,13 @@ class VirtualClock:
         self._latency = self._latencies(num_clients, seed)
         self._bound = num_clients, seed
         self.reset()
+
+    def check_ids(self, ids: Sequence[str]) -> None:
+        """Raise a ValueError if a file uses these ids of the data's clients for other clients."""
+        if self.devices_csv is not None:
+            check_table_ids("devices_csv", self.devices_csv, DEVICE_COLUMNS, 1, ids)
+        if self.latency_csv is not None:
+            check_table_ids("latency_csv", self.latency_csv, LATENCY_COLUMNS, 2, ids)
 
     def reset(self) -> None:
         """Set all times to 0."""
@@ -342,9 +351,9 @@ def read_devices(path: str, num_clients: int) -> tuple[np.ndarray, np.ndarray, n
     Raises:
         ValueError: for a client that is unknown, named twice or missing, and for numbers out of range.
     """
-    columns = "seconds_per_step", "upload", "download"
+    columns = DEVICE_COLUMNS[1:]
     devices = np.full((num_clients, len(columns)), np.nan)
-    for line in read_table("devices_csv", path, ("client", *columns), id_columns=["client"], num_clients=num_clients):
+    for line in read_table("devices_csv", path, DEVICE_COLUMNS, id_columns=["client"], num_clients=num_clients):
         client = line.client("client", num_clients)
         if not np.isnan(devices[client, 0]):
             raise line.error(f"client {client} has a line already: keep one of them.")
@@ -370,8 +379,7 @@ def read_latencies(path: str, num_clients: int) -> np.ndarray:
         ValueError: for a client that is unknown, a pair that is named twice or missing, and a time out of range.
     """
     latency = np.full((num_clients, num_clients), np.nan, dtype=np.float64)
-    ends = "from", "to"
-    for line in read_table("latency_csv", path, (*ends, "seconds"), id_columns=ends, num_clients=num_clients):
+    for line in read_table("latency_csv", path, LATENCY_COLUMNS, id_columns=["from", "to"], num_clients=num_clients):
         pair, seconds = (line.client("from", num_clients), line.client("to", num_clients)), line.values["seconds"]
         if not np.isnan(latency[pair]):
             raise line.error(f"the pair from={pair[0]}, to={pair[1]} has a line already: keep one of them.")

@@ -28,7 +28,7 @@ from lightning_fed.federation.plan.loader import (
     order_of,
 )
 from lightning_fed.federation.plan.local_work import LocalWork
-from lightning_fed.federation.plan.numbering import apply_numbering, client_ids_of
+from lightning_fed.federation.plan.numbering import apply_numbering, check_files, client_ids_of
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 from lightning_fed.federation.plan.sources.loaders import nominal_size
@@ -78,6 +78,7 @@ class FederationHooks(CheckpointHooks):
         """Plan the rounds for the user's data, and return the loader of joint steps."""
         apply_numbering(dataloader, self.federation.numbers_by_size)
         self.federation.client_ids = None if self.federation.ranks.are_sites else client_ids_of(dataloader)
+        check_files(self, self.federation.client_ids)
         indexed = uses_indices(dataloader, self._resumed)
         batch_size, shuffle, drop_last = (
             batching_of(dataloader) if indexed else (nominal_size(dataloader), False, False)
