@@ -215,7 +215,7 @@ class ClassesPerClient(Partitioner):
             classes = [listed_classes(client, labels) for client, labels in enumerate(classes)]
             if not classes:
                 raise ValueError("classes=[] lists no client. Give one list of labels per client, or a number.")
-        self.classes = classes
+        self.classes: Any = classes
 
     def split(self, labels: np.ndarray, num_clients: int, draw: np.random.Generator) -> list[np.ndarray]:
         values_K, sizes_K = np.unique(labels, return_counts=True)

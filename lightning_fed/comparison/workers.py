@@ -35,8 +35,8 @@ class Worker:
 
     def resources(self, trainer: Config) -> dict[str, str]:
         """Environment variables that give a run its threads and, if it asks for a number of GPUs, the next ones."""
-        devices = trainer.get("devices")
-        count = int(devices) if str(devices).isdecimal() else 0
+        devices = str(trainer.get("devices"))
+        count = int(devices) if devices.isdecimal() else 0
         threads = max(1, torch.get_num_threads() // (self.jobs * max(count, 1)))
         resources = {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(threads))}
         if count and self.jobs > 1 and trainer.get("accelerator", "auto") in ("auto", "gpu", "cuda"):

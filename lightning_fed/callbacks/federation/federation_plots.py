@@ -192,7 +192,7 @@ def draw_timeline(arrivals: Sequence[Arrival]) -> Figure:
 
 def label_clients(figure: Figure, ids: Sequence[str]) -> None:
     """Show ids in place of the clients' numbers, on every axis named ``client`` and on the nodes of a graph."""
-    names = {number: name.replace("$", r"\$") for number, name in enumerate(ids)}
+    names: dict[float, str] = {number: name.replace("$", r"\$") for number, name in enumerate(ids)}
     for axes in figure.axes:
         for axis in (axes.xaxis, axes.yaxis):
             if axis.get_label_text() == "client":

@@ -34,7 +34,7 @@ class GossipMethod:
             self._strategy.gossip(self, rows, exchange, step)
 
     def average(self, rows: Tensor, exchange: Exchange, step: int) -> None:
-        exchange.mix_(rows, self.sparse_weights(step))
+        exchange.mix_(rows, self.weights(step))
 
     def directions(self, gradients: Tensor, exchange: Exchange, round: int) -> Tensor:
         return gradients
