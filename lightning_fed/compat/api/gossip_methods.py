@@ -25,7 +25,7 @@ class GossipMethod:
     replaced_by = "lightning_fed.GossipStrategy"
 
     def __init__(self, weights: Weights, gossip_steps: int) -> None:
-        self.weights, self.gossip_steps = weights, gossip_steps
+        self.weights, self.sparse_weights, self.gossip_steps = weights, weights, gossip_steps
         self._strategy: Any = getattr(strategies, self.replaced_by.rpartition(".")[2])
         self._copies: dict[str, PublicCopies] = {}
 
