@@ -117,9 +117,38 @@ def test_without_a_budget_the_last_epoch_is_validated_and_has_its_own_metrics(tm
     assert (columns["steps"].tolist(), columns["logged/steps"].tolist()) == ([12, 18], [-1, -1])
 
 
+class Scheduled(Regression):
+    def configure_optimizers(self) -> Any:
+        optimizer, trainer = torch.optim.SGD(self.parameters(), self.lr), self.trainer
+        self.lengths = trainer.max_epochs, trainer.estimated_stepping_batches
+        self.schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, self.lengths[1])
+        return [optimizer], [{"scheduler": self.schedule, "interval": "step"}]
+
+    def on_train_end(self) -> None:
+        self.taken = self.trainer.current_epoch, self.trainer.global_step
+
+
+@pytest.mark.parametrize(
+    ("strategy", "limits"),
+    [
+        (lambda: FedAvgStrategy(num_clients=2), {"max_local_steps": 15}),
+        (lambda: FedAvgStrategy(num_clients=2, cohort_size=1), {"max_local_steps": 61}),
+        (lambda: FedAvgStrategy(num_clients=2), {"max_local_steps": 99, "max_rounds": 3}),
+        (lambda: GossipStrategy(num_clients=2, local_steps=1, rounds_per_epoch="pass"), {"max_rounds": 25}),
+        (lambda: FedBuffStrategy(num_clients=2, buffer_size=1, clock=VirtualClock()), {"max_local_steps": 15}),
+        (lambda: "auto", {"max_local_steps": 30}),
+    ],
+    ids=["unequal clients", "sampled", "rounds first", "rounds per epoch", "asynchronous", "centralized"],
+)
+def test_a_schedule_ends_with_the_budget(tmp_path: Path, strategy: Any, limits: dict[str, float]) -> None:
+    fit(tmp_path, strategy(), limits, module := Scheduled())
+    assert module.lengths == module.taken
+    assert module.schedule.get_last_lr() == pytest.approx([0], abs=1e-12)
+
+
 def test_a_run_that_cannot_spend_its_budget_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="CosineAnnealingLR ends after 2 epochs, before budget"):
-        fit(tmp_path, FedAvgStrategy(num_clients=2), {"max_local_steps": 18}, Regression(cosine=True), max_epochs=2)
+        fit(tmp_path, FedAvgStrategy(num_clients=2), {"max_bytes": 144}, Regression(cosine=True), max_epochs=2)
     monkeypatch.setattr(budgets, "MAX_IDLE_ROUNDS", 2)
     with pytest.raises(ValueError, match="the run would never end"):
         fit(tmp_path, FedAvgStrategy(num_clients=2, own_parameters="linear.*"), {"max_bytes": 1})

@@ -144,7 +144,7 @@ def config_of_run(config: Config, folder: Path, seed: int, budget: Mapping[str, 
     redirect_outputs(config, folder)
     if trainer["limit_val_batches"] == 0:
         trainer["limit_val_batches"] = None
-    # Learning-rate schedules take their length from these two; `Record` decides when the run ends.
+    # A first estimate for learning-rate schedules; `Record` corrects it, and decides when the run ends.
     trainer["max_epochs"] = int(budget.get("rounds", trainer["max_epochs"] or -1))
     trainer["max_steps"] = int(budget.get("local_steps", trainer["max_steps"]))
     return config

@@ -5,6 +5,8 @@ from __future__ import annotations
 import csv
 import json
 import time
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +14,9 @@ from lightning_fed._lightning import Callback, LightningModule, Trainer, Trainer
 from lightning_fed.checks import check_numbers, check_paths, given
 from lightning_fed.comparison.budget import BUDGETS, Budget, Meter
 from lightning_fed.comparison.inputs import record_inputs
+from lightning_fed.comparison.schedules import with_schedules_for
 from lightning_fed.compat.storage.records import check_folder, mark_folder
+from lightning_fed.federation.trainer.patching import patched
 
 # The name of a column, and of an empty file, of a run that was stopped because its weights were not finite.
 DIVERGED = "diverged"
@@ -59,6 +63,15 @@ class Record(Callback):
         self._begin = 0.0
         self._budget: Budget | None = None
         self._is_row_current = False  # no step was taken since the last row
+        self._patches = ExitStack()
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        if stage == TrainerFn.FITTING:
+            sized = partial(with_schedules_for, self.limits, trainer.strategy.setup_optimizers)
+            self._patches.enter_context(patched(trainer.strategy, "setup_optimizers", sized))
+
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._patches.close()
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         check_folder(self.folder)
@@ -104,6 +117,7 @@ class Record(Callback):
             self.folder.joinpath("test.json").write_text(json.dumps(metrics, indent=2) + "\n")
 
     def _close(self) -> None:
+        self._patches.close()
         if self._budget is not None:
             self._budget.meter.close()
         self._budget = None

@@ -61,21 +61,29 @@ def update_per_client(
 
 def count_steps(federation: Federation, epochs: int) -> int:
     """The Trainer's optimizer steps in a fit; an upper bound if cohorts cannot be known in advance."""
-    sampler, algorithm, rule = federation.sampler, federation.algorithm, federation.participation
+    sampler, rule = federation.sampler, federation.participation
     rounds = epochs * sampler.rounds_per_epoch
-    forecast = rule.forecast(rounds, federation.num_clients, federation.seed)
+    forecast = forecast_steps(federation, rounds)
     if forecast is None:
         rank_zero_warn(
             f"trainer.estimated_stepping_batches is an upper bound, because the cohorts of {type(rule).__name__} "
             "are not known in advance. Set local_steps to give all rounds the same length."
         )
         return rounds * sampler.work.optimizer_steps_per_round(max(sampler.sizes))
-    total = 0
-    for round, of_client in enumerate(forecast):
+    return sum(int(steps.max(axis=1).sum()) for steps in forecast)
+
+
+def forecast_steps(federation: Federation, rounds: int) -> Iterator[np.ndarray] | None:
+    """Each client's optimizer steps ``[phases, N]`` in each of the first rounds; None if the cohorts are unknown."""
+    algorithm = federation.algorithm
+
+    def steps_in(round: int, of_client: dict[int, int]) -> np.ndarray:
         cohort = np.array(sorted(of_client), dtype=np.int64)
         turns = np.zeros((len(algorithm.phases), federation.num_clients), dtype=np.int64)
         for row, phase in zip(turns, algorithm.phases):
             for client in algorithm.cohort_of_phase(phase, cohort, round):
                 row[client] = of_client.get(client, 1)
-        total += int(steps_per_phase(sampler, turns).max(axis=1).sum())
-    return total
+        return steps_per_phase(federation.sampler, turns)
+
+    forecast = federation.participation.forecast(rounds, federation.num_clients, federation.seed)
+    return None if forecast is None else map(steps_in, range(rounds), forecast)
