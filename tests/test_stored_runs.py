@@ -251,7 +251,7 @@ def test_a_comparison_is_not_repeated_after_arguments_were_added(version, enter)
     del config["trainer"]["strategy"]["init_args"]["mu"], config["model"]["init_args"]["momentum"]
     path.write_text(yaml.safe_dump(config))
     assert write_report("out").exists()
-    with patch("lightning_fed.comparison.runs.Run.begin", side_effect=AssertionError("ran again")):
+    with patch("lightning_fed.comparison.workers.Worker.run", side_effect=AssertionError("ran again")):
         compare(overwrite=True)
     assert Path("out/table.md").read_text() == table
     with pytest.raises(ValueError, match="other settings"):

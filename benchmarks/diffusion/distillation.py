@@ -145,7 +145,8 @@ def digits(seed: int, options: argparse.Namespace) -> dict[str, Tensor]:
     Returns:
         the samples, by the names of rows.
     """
-    real, labels = training_images(seed)
+    teacher_seed = seed if options.teacher_seed is None else options.teacher_seed
+    real, labels = training_images(teacher_seed)
     told = options.part == "conditional"
     data = TensorDataset(real, labels) if told else TensorDataset(real)
     plain: dict[str, Any] = {**NETWORK, "block_out_channels": options.channels}
@@ -182,10 +183,11 @@ def digits(seed: int, options: argparse.Namespace) -> dict[str, Tensor]:
 
     @cache
     def teacher(parametrisation: Any) -> DiffusionTraining:
+        seed_everything(teacher_seed, verbose=False)
         module = DiffusionTraining(
             network, sigma_data=0.75, parametrisation=parametrisation, **dropped, **guided, **usual
         )
-        seconds = fit_once(module, data, options.teachers / f"{options.part}-{parametrisation}-{seed}.pt")
+        seconds = fit_once(module, data, options.teachers / f"{options.part}-{parametrisation}-{teacher_seed}.pt")
         steps = ([18] if told else [18, 5, 1]) if "teacher" in options.models else []
         rows(f"teacher ({parametrisation})", module, seconds, *steps)
         return module
@@ -307,6 +309,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=["digits", "conditional", "coverage"])
     parser.add_argument("--seeds", type=int, nargs="+", default=[0], help="of weights, noise and training images")
+    parser.add_argument("--teacher-seed", type=int, help="of the teacher and the training images of all seeds")
     parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
     parser.add_argument("--divergences", nargs="*", choices=DIVERGENCES, default=list(DIVERGENCES))
     parser.add_argument("--steps", type=int, nargs="+", default=[1], help="of students of f-distill")
