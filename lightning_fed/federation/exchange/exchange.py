@@ -41,6 +41,7 @@ from torch import Tensor
 from lightning_fed.federation.clients.rows import Rows
 from lightning_fed.federation.exchange.mixing import (
     MixingPlan,
+    among,
     full_precision_matmul,
     messages_sent,
     plan_mixing,
@@ -111,9 +112,7 @@ class Exchange(ABC):
         host = self.host if host is None else host
         if self.deals_evenly:
             return np.array_split(clients, self.layout.num_hosts)[host]
-        at_home = self.layout.clients_of(host)
-        first, stop = np.searchsorted(clients, (at_home.start, at_home.stop))
-        return clients[first:stop]
+        return among(clients, self.layout.clients_of(host))
 
     @cached_property
     def everyone(self) -> np.ndarray:
