@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -32,7 +32,7 @@ from lightning_fed.testing.comparison import (
     largest,
 )
 from lightning_fed.testing.problem import SIZES, Problem
-from lightning_fed.testing.ranks import on_ranks
+from lightning_fed.testing.ranks import forked_ranks, on_ranks
 from lightning_fed.testing.surroundings import leaving_no_trace
 from lightning_fed.testing.training import Run, bounds_of_statistics, train
 
@@ -101,8 +101,8 @@ def check_algorithm(
         )
     __tracebackhide__ = True  # pytest then shows the caller's line
     report = Report()
-    with leaving_no_trace() as directory:
-        check = Check(make_strategy, equations, bytes_per_round, leave_out, tolerance, directory)
+    with leaving_no_trace() as directory, ExitStack() as processes:
+        check = Check(make_strategy, equations, bytes_per_round, leave_out, tolerance, directory, processes)
         for name, mode in MODES.items():
             if name in leave_out:
                 continue
@@ -145,6 +145,7 @@ class Check:
         leave_out: Collection[str],
         tolerance: float,
         directory: Path,
+        processes: ExitStack,
     ) -> None:
         self.make_strategy = make_strategy
         self.equations = equations
@@ -152,6 +153,7 @@ class Check:
         self.leave_out = leave_out
         self.tolerance = tolerance
         self.directory = directory
+        self.processes = processes
         self._last_made: FederatedStrategy | None = None
         self._names: list[str] = []  # of what the equations return, if that is a mapping
 
@@ -224,9 +226,10 @@ class Check:
         """That of the clients' SGD: only named equations are told about it."""
         return MOMENTUM if norm and self._names and not getattr(self.make(), "needs_plain_steps", False) else 0.0
 
-    def fit(self, layer_rates: tuple[float, float], norm: bool, settings: dict[str, Any], **run: Any) -> Run:
+    def fit(
+        self, layer_rates: tuple[float, float], norm: bool, momentum: float, settings: dict[str, Any], **run: Any
+    ) -> Run:
         """Train a new strategy in this process."""
-        momentum = self.momentum(norm)
         strategy = self.make(**settings, **({"optimizer_state": "keep"} if momentum else {}))
         return train(strategy, layer_rates, norm, momentum=momentum, **run)
 
@@ -250,7 +253,7 @@ class Check:
         """On one rank, with settings of the strategy; see :func:`~lightning_fed.testing.training.train`."""
 
         def alone() -> Run:
-            return self.fit(layer_rates, norm, settings, save_to=save_to, resume=resume)
+            return self.fit(layer_rates, norm, self.momentum(norm), settings, save_to=save_to, resume=resume)
 
         with blaming_the_strategy():
             if not torch.accelerator.is_available():
@@ -258,10 +261,19 @@ class Check:
             # If this process never differentiates, torch can do so in forks of it: see ranks.py.
             return Run.from_plain(on_ranks(1, lambda: alone().to_plain())[0])
 
+    @cached_property
+    def fit_on_two_ranks(self) -> Callable[[bool, float], list[Any]]:
+        """Trains on two ranks, which start at the first use and end with the check."""
+
+        def fit(norm: bool, momentum: float) -> dict[str, Any]:
+            return self.fit(RATES, norm, momentum, {}, ranks=2).to_plain()
+
+        return self.processes.enter_context(forked_ranks(2, fit))
+
     def train_on_two_ranks(self, norm: bool = False) -> Run:
         """What both ranks have seen, together."""
         with blaming_the_strategy():
-            both = on_ranks(2, lambda: self.fit(RATES, norm, {}, ranks=2).to_plain())
+            both = self.fit_on_two_ranks(norm, self.momentum(norm))
         first, second = map(Run.from_plain, both)
         for round, seen in first.rounds.items():
             seen.rows |= second.rounds[round].rows  # each rank shows those of its own clients

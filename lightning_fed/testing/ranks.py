@@ -1,4 +1,4 @@
-"""A function on several real ranks, which end with the call.
+"""A function on several real ranks.
 
 Ranks are forks of this process: so they can call a lambda or a closure, and start at once. What makes a fork of a
 process with threads dangerous are locks and thread pools that it inherits without their threads. Here a rank computes
@@ -15,8 +15,10 @@ import socket
 import threading
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection, wait
+from queue import SimpleQueue
 from typing import Any
 
 import torch
@@ -33,15 +35,25 @@ class RankFailed(RuntimeError):
 
 
 def on_ranks(number: int, function: Callable[[], Any], seconds: float = SECONDS) -> list[Any]:
-    """Call a function on several ranks of gloo; returns its results in the order of ranks.
+    """Call a function once on new ranks; see :func:`forked_ranks`."""
+    with forked_ranks(number, function, seconds) as call:
+        return call()
+
+
+@contextmanager
+def forked_ranks(
+    number: int, function: Callable[..., Any], seconds: float = SECONDS
+) -> Iterator[Callable[..., list[Any]]]:
+    """Start gloo ranks that call a function on request. A fork costs more than a small fit, so they can be reused.
 
     Args:
         number: of ranks.
-        function: returns what JSON can hold, so nothing is unpickled.
-        seconds: after which ranks that are not done count as hanging.
+        function: takes and returns what JSON can hold, so nothing is unpickled.
+        seconds: after which ranks that have not finished a call count as hanging.
 
-    Raises:
-        RankFailed: with the traceback of the first rank that failed.
+    Yields:
+        A function that passes its arguments to all ranks and returns their results in rank order. It raises
+        :class:`RankFailed` with the traceback of the first rank that failed.
     """
     if torch.distributed.is_initialized():
         raise RuntimeError(
@@ -51,6 +63,13 @@ def on_ranks(number: int, function: Callable[[], Any], seconds: float = SECONDS)
     fork, port = multiprocessing.get_context("fork"), free_port()
     pipes: list[Connection] = []
     ranks: list[Any] = []
+
+    def call(*arguments: Any) -> list[Any]:
+        for pipe in pipes:
+            with suppress(ConnectionError):  # collect names a rank that has died
+                pipe.send_bytes(json.dumps(arguments).encode())
+        return collect(pipes, seconds)
+
     try:
         for rank in range(number):
             ours, theirs = fork.Pipe()
@@ -60,7 +79,7 @@ def on_ranks(number: int, function: Callable[[], Any], seconds: float = SECONDS)
             process.start()
             ranks.append(process)
             theirs.close()
-        return collect(pipes, seconds)
+        yield call
     finally:
         for process in ranks:
             process.kill()
@@ -99,7 +118,7 @@ def receive(pipe: Connection, rank: int) -> Any:
     """What one rank sends."""
     try:
         message = json.loads(pipe.recv_bytes())
-    except EOFError:
+    except (EOFError, ConnectionError):
         raise RankFailed(f"rank {rank} exited without reporting an error.") from None
     if CANNOT_DIFFERENTIATE in message.get("error", ""):
         raise RankFailed(
@@ -111,26 +130,28 @@ def receive(pipe: Connection, rank: int) -> Any:
     return message["result"]
 
 
-def be_rank(function: Callable[[], Any], place: dict[str, Any], parent: Connection, pipes: list[Connection]) -> None:
-    """The life of a rank. It ends with the parent's call: as long as a rank lives, its peers see no failure."""
+def be_rank(function: Callable[..., Any], place: dict[str, Any], parent: Connection, pipes: list[Connection]) -> None:
+    """Answer the parent's calls until it ends this process: as long as a rank lives, its peers see no failure."""
+    gc.freeze()  # a collection would copy every page inherited from the parent
     for pipe in pipes:
         pipe.close()  # the parent's ends, or nobody would notice that it has died
-    guard = threading.Thread(target=end_with, args=(parent,), daemon=True)
-    guard.start()
+    calls: SimpleQueue[list[Any]] = SimpleQueue()
+    threading.Thread(target=listen, args=(parent, calls), daemon=True).start()
     torch.set_num_threads(1)
     os.environ.update({name: str(value) for name, value in place.items()}, NODE_RANK="0")
     os.environ.pop(PARENT_VARIABLE, None)  # this place is not that of a script which has started ranks itself
-    try:
-        message = {"result": function()}
-    except BaseException:
-        message = {"error": traceback.format_exc()}
-    parent.send_bytes(json.dumps(message).encode())
-    guard.join()
+    while True:
+        try:
+            message = {"result": function(*calls.get())}
+        except BaseException:
+            message = {"error": traceback.format_exc()}
+        parent.send_bytes(json.dumps(message).encode())
 
 
-def end_with(parent: Connection) -> None:
-    """Leave no rank behind if the parent dies: then its end of the pipe is closed."""
+def listen(parent: Connection, calls: SimpleQueue[list[Any]]) -> None:
+    """Queue the parent's calls. If the parent dies, its end of the pipe closes and this rank exits, even in a call."""
     try:
-        parent.recv_bytes()
+        while True:
+            calls.put(json.loads(parent.recv_bytes()))
     finally:
         os._exit(1)

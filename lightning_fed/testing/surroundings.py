@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import random
+import sys
 import tempfile
 import warnings
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ import numpy as np
 import torch
 
 from lightning_fed._lightning import FABRIC_PACKAGE, PACKAGE
+from lightning_fed.patching import patched
 
 
 @contextmanager
@@ -28,7 +30,12 @@ def leaving_no_trace() -> Iterator[Path]:
     states = random.getstate(), np.random.get_state(), torch.get_rng_state()
     loggers = [logging.getLogger(name) for name in (PACKAGE, FABRIC_PACKAGE)]
     levels = [logger.level for logger in loggers]
-    with tempfile.TemporaryDirectory(prefix="check_algorithm-") as directory, warnings.catch_warnings():
+    with (
+        tempfile.TemporaryDirectory(prefix="check_algorithm-") as directory,
+        warnings.catch_warnings(),
+        # Each Trainer would scan all installed packages for callbacks to add, a quarter of the time of a fit.
+        patched(sys.modules[f"{FABRIC_PACKAGE}.utilities.registry"], "entry_points", lambda **_: ()),
+    ):
         warnings.filterwarnings(
             "ignore", module=r"(lightning|torch)\."
         )  # workers, deprecations; not what this package says

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_fed._lightning import Callback, LightningEnvironment, LightningModule, Trainer
+from lightning_fed._lightning import Callback, DoublePrecision, LightningEnvironment, LightningModule, Trainer
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.plan.phases import MAIN
 from lightning_fed.federation.strategy import FederatedStrategy
@@ -201,6 +201,13 @@ class Record(Callback):
             trainer.save_checkpoint(self.run.checkpoints[place], weights_only=False)
 
 
+class Float64(DoublePrecision):
+    """``precision="64-true"`` for data that is float64 already: converting it takes a tenth of a fit."""
+
+    def convert_input(self, data: Any) -> Any:
+        return data
+
+
 def train(
     strategy: FederatedStrategy,
     layer_rates: tuple[float, float],
@@ -232,8 +239,7 @@ def train(
         strategy=strategy,
         accelerator="cpu",
         devices=ranks,
-        plugins=[LightningEnvironment()],  # whatever cluster this process may be on
-        precision="64-true",
+        plugins=[LightningEnvironment(), Float64()],  # whatever cluster this process may be on
         max_epochs=ROUNDS,
         callbacks=[record],
         logger=False,
