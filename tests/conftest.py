@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import multiprocessing
 import os
 import random
+import runpy
 import signal
 import sys
 from collections.abc import Iterator
@@ -16,6 +18,7 @@ import numpy as np
 import pytest
 import torch
 from hypothesis import given, settings
+from ranks import end_idle_ranks
 
 # Before any library reads them, and for the processes that tests start.
 os.environ["WANDB_MODE"] = "offline"
@@ -24,6 +27,7 @@ STARTUP = str(Path(__file__).parent / "startup")
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), STARTUP]))
 ENVIRONMENT = dict(os.environ)
 torch.set_num_threads(1)
+runpy.run_path(f"{STARTUP}/sitecustomize.py")  # this interpreter may have started without it
 
 # A shell's background jobs ignore Ctrl-C, and so would the programs that tests start and interrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -72,7 +76,13 @@ def pytest_collection_finish() -> None:
             "sklearn.datasets",
         ]
     )
-    # A garbage collection that scans all imported libraries takes longer than a typical test.
+    # A pytest-xdist worker runs from this file name, for which inspect.stack() would search all modules at each call.
+    inspect.modulesbyfile["<string>"] = "__main__"
+    freeze_live_objects()
+
+
+def freeze_live_objects() -> None:
+    """A garbage collection that scans all imported libraries takes longer than a typical test."""
     gc.collect()
     gc.freeze()
 
@@ -80,7 +90,10 @@ def pytest_collection_finish() -> None:
 def seed_generators() -> None:
     random.seed(0)
     np.random.seed(0)
-    torch.manual_seed(0)
+    # torch.manual_seed formats a stack trace for each kind of device that is not in use, which takes milliseconds.
+    torch.default_generator.manual_seed(0)
+    if torch.cuda.is_available():
+        torch.cuda.manual_seed_all(0)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -103,8 +116,15 @@ def leave_the_process_as_it_was() -> Iterator[None]:
     # As it was before all tests: fixtures of a module come before this one, and may have left PL_GLOBAL_SEED.
     for name in os.environ.keys() - ENVIRONMENT.keys() - {"PYTEST_CURRENT_TEST"}:
         del os.environ[name]
-    os.environ.update(ENVIRONMENT)
+    os.environ.update(ENVIRONMENT.items() - os.environ.items())
     torch.set_default_dtype(dtype)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def clean_up_after_each_file() -> Iterator[None]:
+    yield
+    end_idle_ranks()
+    freeze_live_objects()
 
 
 @pytest.fixture

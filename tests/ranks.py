@@ -6,24 +6,38 @@ import atexit
 import gc
 import multiprocessing
 import os
+import pickle
+import random
+import resource
+import signal
 import socket
+import sys
+import threading
 import traceback
+import warnings
 from collections.abc import Callable
+from contextlib import suppress
 from multiprocessing.connection import Connection, wait
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
 context = multiprocessing.get_context("forkserver")  # see conftest.py for the modules that it preloads
 TESTS = Path(__file__).parent
 SEARCH_PATH = os.pathsep.join([str(TESTS.parent), str(TESTS / "startup")])  # PYTHONPATH of a new interpreter
 
+Rank = tuple[BaseProcess, Connection]
+_idle: dict[int, list[Rank]] = {}  # by world size; conftest.py ends them after each test file
+
 
 def run_ranks(world_size: int, function: Callable[..., Any], *args: Any, timeout: float = 120.0) -> list[Any]:
     """Call ``function(*args)`` on ``world_size`` gloo ranks; returns its results in rank order.
 
-    The function must be importable by name. Its result is pickled.
+    The function must be importable by name. Its result is pickled. A new process costs more than a small fit, so the
+    next call in the same test file reuses the ranks with a new process group, unless this one failed or changed them.
 
     Raises:
         AssertionError: with the traceback of the first rank that failed, or if a rank did not end in time.
@@ -31,20 +45,51 @@ def run_ranks(world_size: int, function: Callable[..., Any], *args: Any, timeout
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    pipes, processes = [], []
-    for rank in range(world_size):
-        receiver, sender = context.Pipe(duplex=False)
-        process = context.Process(target=_run_rank, args=(sender, rank, world_size, port, function, args))
-        process.start()
-        sender.close()
-        pipes.append(receiver)
-        processes.append(process)
+    ranks = _take_idle(world_size) or [_start(rank, world_size) for rank in range(world_size)]
     try:
-        return _collect(pipes, timeout)
-    finally:
-        for process in processes:
-            process.kill()
-            process.join()
+        for _, pipe in ranks:
+            pipe.send((port, os.getcwd(), pickle.dumps((function, args))))
+        results = _collect([pipe for _, pipe in ranks], timeout)
+    except BaseException:
+        _end(ranks)
+        raise
+    if world_size > 1:
+        _idle[world_size] = ranks
+    else:  # a single rank is how a test asks for a process that it may change for good
+        _end(ranks)
+    return results
+
+
+@atexit.register
+def end_idle_ranks() -> None:
+    while _idle:
+        _end(_idle.popitem()[1])
+
+
+def _start(rank: int, world_size: int) -> Rank:
+    ours, theirs = context.Pipe()
+    process = context.Process(target=_serve, args=(theirs, rank, world_size))
+    process.start()
+    theirs.close()
+    return process, ours
+
+
+def _take_idle(world_size: int) -> list[Rank]:
+    """The ranks of the previous call, if all of them report that they are as new."""
+    ranks = _idle.pop(world_size, [])
+    with suppress(EOFError, ConnectionError):
+        if all(pipe.poll(5) and pipe.recv() for _, pipe in ranks):
+            return ranks
+    _end(ranks)
+    return []
+
+
+def _end(ranks: list[Rank]) -> None:
+    for process, _ in ranks:
+        process.kill()
+    for process, pipe in ranks:
+        process.join()
+        pipe.close()
 
 
 def _collect(pipes: list[Connection], timeout: float) -> list[Any]:
@@ -55,8 +100,8 @@ def _collect(pipes: list[Connection], timeout: float) -> list[Any]:
         for pipe in ready:
             rank = pipes.index(pipe)  # type: ignore[arg-type]
             try:
-                succeeded, results[rank] = pipe.recv()  # type: ignore[union-attr]
-            except EOFError:
+                succeeded, results[rank] = pickle.loads(pipe.recv_bytes())  # type: ignore[union-attr]
+            except (EOFError, ConnectionError):
                 raise AssertionError(f"rank {rank} died without a result") from None
             assert succeeded, f"rank {rank} failed:\n{results[rank]}"
     return [results[rank] for rank in range(len(pipes))]
@@ -70,13 +115,10 @@ def leave_fork_server() -> None:
     torch.set_num_threads(1)
 
 
-def _run_rank(
-    sender: Connection, rank: int, world_size: int, port: int, function: Callable[..., Any], args: tuple[Any, ...]
-) -> None:
+def _serve(parent: Connection, rank: int, world_size: int) -> None:
     leave_fork_server()
     os.environ.update(
         MASTER_ADDR="127.0.0.1",
-        MASTER_PORT=str(port),
         RANK=str(rank),
         LOCAL_RANK=str(rank),
         GROUP_RANK="0",
@@ -86,9 +128,38 @@ def _run_rank(
         OMP_NUM_THREADS="1",
         WANDB_MODE="offline",
     )
-    try:
-        sender.send((True, function(*args)))
-    except BaseException:
-        sender.send((False, traceback.format_exc()))
-    if torch.distributed.is_initialized():
-        torch.distributed.destroy_process_group()
+    environment, generators = dict(os.environ), (np.random.get_state(), torch.get_rng_state())
+    is_as_new = _watch_process()
+    while True:
+        port, folder, call = parent.recv()
+        os.chdir(folder)
+        os.environ.clear()
+        os.environ.update(environment, MASTER_PORT=str(port))
+        random.seed()
+        np.random.set_state(generators[0])
+        torch.set_rng_state(generators[1])
+        try:
+            with warnings.catch_warnings():
+                function, args = pickle.loads(call)
+                parent.send_bytes(pickle.dumps((True, function(*args))))
+        except BaseException:
+            parent.send_bytes(pickle.dumps((False, traceback.format_exc())))
+        if torch.distributed.is_initialized():
+            torch.distributed.destroy_process_group()
+        gc.collect()  # closes the call's store and files
+        parent.send(is_as_new())
+
+
+def _watch_process() -> Callable[[], bool]:
+    """Returns a test of whether this process is unchanged: no patched function or constant, thread or other setting."""
+
+    def settings() -> tuple[Any, ...]:
+        handlers = [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)]
+        limit = resource.getrlimit(resource.RLIMIT_FSIZE)
+        return handlers, limit, threading.active_count(), torch.get_default_dtype(), torch.is_grad_enabled()
+
+    watched = ("torch", "torch.cuda", "torch.distributed")
+    modules = [module for name, module in sys.modules.items() if name in watched or name.startswith("lightning_fed")]
+    values = [(vars(module), name, value) for module in modules for name, value in vars(module).items()]
+    before = settings()
+    return lambda: settings() == before and all(names.get(name) is value for names, name, value in values)

@@ -1,15 +1,11 @@
 """The pytest plugin of ``make test-gpu``: emulate CUDA if there is no GPU, and report a skipped GPU test as failed."""
 
-from functools import cache
-
 import pytest
 import torch
 from gpu.emulation import device
-from lightning.fabric.utilities import registry
 
 
 def pytest_configure():
-    registry.entry_points = cache(registry.entry_points)  # each Trainer scans all packages, a fifth of a tiny fit
     if not torch.cuda.is_available():
         device.install()
 
