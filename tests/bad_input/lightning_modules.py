@@ -116,6 +116,10 @@ GUIDANCE: dict[str, Any] = {
     "no_class": optional(COUNT_FROM_ZERO),
     "no_text": optional(PATH),
 }
+# Each bad value builds this network anew.
+ONE_BLOCK = unet_config(
+    block_out_channels=[8], down_block_types=["DownBlock2D"], up_block_types=["UpBlock2D"], add_attention=False
+)
 TEACHER = teacher()
 
 
@@ -270,7 +274,7 @@ CATALOGUE: Catalogue = {
             "augmented_dimensions": optional(COUNT),
             "guidance": GROUP,
         },
-        valid=lambda: {"network": unet_config()},
+        valid=lambda: {"network": ONE_BLOCK},
     ),
     ConsistencyTraining: Case(
         {
@@ -287,7 +291,7 @@ CATALOGUE: Catalogue = {
             "sampling_sigmas": SIGMAS,
             "guidance": GROUP,
         },
-        valid=lambda: {"network": unet_config()},
+        valid=lambda: {"network": ONE_BLOCK},
     ),
     ContinuousConsistencyTraining: Case(
         {
@@ -304,7 +308,7 @@ CATALOGUE: Catalogue = {
             "sampling_sigmas": SIGMAS,
             "guidance": GROUP,
         },
-        valid=lambda: {"network": unet_config()},
+        valid=lambda: {"network": ONE_BLOCK},
     ),
     GuidanceDistillation: Case(
         {
@@ -319,7 +323,7 @@ CATALOGUE: Catalogue = {
             "ema_decay": EMA,
         },
         valid=lambda: {
-            "teacher": DiffusionTraining(unet_config(num_class_embeds=4), label_dropout=0.1),
+            "teacher": DiffusionTraining({**ONE_BLOCK, "num_class_embeds": 4}, label_dropout=0.1),
             "guidance": {"name": "cfg", "scale": 2.0},
         },
     ),
@@ -341,7 +345,7 @@ CATALOGUE: Catalogue = {
             "betas": BETAS,
             "ema_decay": EMA,
         },
-        valid=lambda: {"network": unet_config()},
+        valid=lambda: {"network": ONE_BLOCK},
     ),
     FDistill: Case(
         {

@@ -10,7 +10,7 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, all_rows, clients, loaders, silent_trainer
+from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
 from grokfast_problem import Looks, Net, fit, net, weights
 
 from lightning_fed import EControlStrategy, FedAvgStrategy, GossipStrategy
@@ -87,7 +87,7 @@ def test_another_filter_or_window_begins_anew() -> None:
 def federated(strategy: Any, *callbacks: pl.Callback, **settings: Any) -> np.ndarray:
     pl.seed_everything(5, verbose=False)
     trainer = silent_trainer(strategy, callbacks=list(callbacks), **settings)
-    trainer.fit(Classifier(norm=False, dropout=0.0), *loaders(clients(3)))
+    trainer.fit(FastClassifier(norm=False, dropout=0.0), *loaders(clients(3)))
     return all_rows(strategy)
 
 
@@ -118,7 +118,7 @@ def test_a_resumed_federation_goes_on_to_the_bit(filter: Any, tmp_path: Path) ->
         strategy = GossipStrategy(num_clients=3, optimizer_state="keep")
         callback = Grokfast(filter, window=5, warmup=0)
         trainer = silent_trainer(strategy, callbacks=[callback], max_epochs=max_epochs)
-        trainer.fit(Classifier(momentum=0.9), *loaders(clients(3)), **resume)
+        trainer.fit(FastClassifier(momentum=0.9), *loaders(clients(3)), **resume)
         return trainer, all_rows(strategy)
 
     trainer, early = run(2)

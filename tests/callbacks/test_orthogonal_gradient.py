@@ -8,7 +8,7 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from federations import CLASSES, FEATURES, Classifier, clients, loaders, samples, silent_trainer
+from federations import CLASSES, FEATURES, FastClassifier, clients, loaders, samples, silent_trainer
 from lightning.pytorch.plugins.precision import MixedPrecision
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
@@ -140,5 +140,5 @@ def test_a_federations_clients_are_projected_one_by_one() -> None:
             cosines.setdefault(strategy.bank.bound, []).append(float((w * g).sum().abs() / (w.norm() * g.norm())))
 
     trainer = silent_trainer(strategy, callbacks=[OrthogonalGradient(), Check()], max_epochs=1)
-    trainer.fit(Classifier(), *loaders(clients(4)))
+    trainer.fit(FastClassifier(), *loaders(clients(4)))
     assert sorted(cosines) == [0, 1, 2, 3] and max(map(max, cosines.values())) < 1e-5

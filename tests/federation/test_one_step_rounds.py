@@ -2,12 +2,12 @@
 
 import pytest
 import torch
-from federations import Classifier, clients, loaders, silent_trainer
+from federations import FastClassifier, clients, loaders, silent_trainer
 
 import lightning_fed as fed
 
 
-class WithAdam(Classifier):
+class WithAdam(FastClassifier):
     def configure_optimizers(self):
         return torch.optim.Adam(self.parameters(), 0.01)
 

@@ -6,7 +6,7 @@ import networkx as nx
 import numpy as np
 import pytest
 import torch
-from federations import Classifier, clients, loaders, silent_trainer
+from federations import FastClassifier, clients, loaders, silent_trainer
 from scipy.sparse import coo_array
 
 from lightning_fed import GossipStrategy, VirtualClock
@@ -102,5 +102,5 @@ class DenseStrategy(GossipStrategy):
 @pytest.mark.parametrize("kind, topology", [(GossipStrategy, DenseTopology()), (DenseStrategy, "ring")])
 def test_overridden_dense_weights_are_used(kind, topology):
     strategy = kind(topology, num_clients=4)
-    silent_trainer(strategy, max_epochs=1).fit(Classifier(), *loaders(clients(4)))
+    silent_trainer(strategy, max_epochs=1).fit(FastClassifier(), *loaders(clients(4)))
     assert strategy.consensus_distance() < 1e-6
