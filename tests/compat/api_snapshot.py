@@ -20,6 +20,7 @@ import lightning_fed
 SNAPSHOTS = Path(__file__).with_name("public_api")
 ROOT = Path(lightning_fed.__file__).parents[1]
 REQUIRED = "required"
+NOT_PUBLIC = ("upgrading.md", "architecture.md")  # pages that name deprecated and internal classes
 
 
 def is_ours(value):
@@ -87,7 +88,7 @@ def breaks(old, new):
 
 def public_paths():
     """Exported and documented names, their documented members, and the strategies' short names."""
-    pages = [page for page in ROOT.glob("docs/**/*.md") if page.name != "upgrading.md"]
+    pages = [page for page in ROOT.glob("docs/**/*.md") if page.name not in NOT_PUBLIC]
     text = "\n".join(file.read_text() for file in [ROOT / "README.md", *pages, *ROOT.glob("configs/**/*.yaml")])
     code = " ".join(re.findall(r"```.*?```|`[^`]+`|class_path: \S+", text, re.DOTALL))
     words = set(re.findall(r"\w+", code))
