@@ -1,23 +1,27 @@
-"""Small runs that each storage format has saved, and the script that records them in ``tests/stored/``.
+"""Small runs that each storage format and release has saved, and the script that records them in ``tests/stored/``.
 
-To record a format, run this file with the release that writes it::
+To record a format, or a release in ``ARCHIVED``, run this file with the release that writes it::
 
     git archive RELEASE lightning_fed | tar -x -C TREE
-    PYTHONPATH=TREE python tests/stored_runs.py FORMAT [NAME ...]
+    PYTHONPATH=TREE python tests/stored_runs.py FORMAT_OR_RELEASE [NAME ...]
 
-Format 1 is commit 9fc7b35, format 2 is commit 4a2a8ab. Each run stores one checkpoint from the middle of training and
-the outcome of the uninterrupted run. With names, only these runs are recorded and the rest of the archive is kept.
+Format 1 is commit 9fc7b35, format 2 is commit 4a2a8ab, and format 3 was recorded before its release, 71a68c7. Each run
+stores one checkpoint from the middle of training and the outcome of the uninterrupted run. With names, only these runs
+are recorded and the rest of the archive is kept.
 """
 
+import multiprocessing
 import os
 import shutil
 import sys
 import tarfile
 import tempfile
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -27,12 +31,13 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import TorchCheckpointIO
 from ranks import run_ranks
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 
 import lightning_fed as fed
 from lightning_fed import callbacks, modules
 from lightning_fed.compression import LowRank, TopK
 from lightning_fed.data import FederatedDataset
+from lightning_fed.topology import ErdosRenyi
 
 ARCHIVES = Path(__file__).resolve().with_name("stored")
 CHECKPOINT = "checkpoints/last.ckpt"
@@ -73,6 +78,28 @@ class PlainSGDModel(Model):
         return torch.optim.SGD(self.parameters(), lr=0.05)
 
 
+class ScheduledModel(Model):
+    def configure_optimizers(self):
+        optimizer = super().configure_optimizers()
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.95)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+class StatefulModel(Model):
+    """Steps change a number, a tensor and a frozen teacher, of which each client has its own."""
+
+    def __init__(self):
+        super().__init__()
+        self.steps, self.center, self.teacher = 0, torch.zeros(3), nn.Linear(3, 2).requires_grad_(False)
+
+    def training_step(self, batch, batch_idx):
+        self.steps += 1
+        self.center = self.center.lerp(batch[0].mean(0), 1 / self.steps)
+        self.teacher.weight.lerp_(self.last.weight.detach(), 0.2)
+        pull = (self.last.weight - self.teacher.weight).square().sum()
+        return super().training_step((batch[0] - self.center, batch[1]), batch_idx) + pull
+
+
 class WrappingIO(TorchCheckpointIO):
     """Writes files that only it can read."""
 
@@ -106,13 +133,33 @@ def unpartitioned():
     return DataLoader(TensorDataset(x, (x.sum(1) > 0).long()), batch_size=6, shuffle=True)
 
 
+def loader_of(client):
+    """Clients with two, three, two and five minibatches."""
+    shard = np.split(np.arange(72), [12, 30, 42])[client]
+    return DataLoader(Subset(unpartitioned().dataset, shard.tolist()), batch_size=6, shuffle=True)
+
+
+def client_loaders():
+    return fed.data.ClientLoaders([loader_of(client) for client in range(4)])
+
+
+class Stream(IterableDataset):
+    """Has neither a length nor a state, so resuming replays it."""
+
+    def __iter__(self):
+        return zip(*unpartitioned().dataset.tensors)
+
+
 def images():
     return DataLoader(TensorDataset(torch.arange(128.0).sin().view(8, 1, 4, 4)), batch_size=4)
 
 
 @dataclass
 class Run:
-    """Four epochs, saved after ``step`` or, if that is None, after the third epoch."""
+    """Four epochs, saved after ``step`` or, if that is None, after the third epoch.
+
+    ``sites`` are the ranks of each site; ``data`` then takes the site's number.
+    """
 
     strategy: Callable | None = None
     step: int | None = 7
@@ -120,6 +167,9 @@ class Run:
     data: Callable = points
     trainer: Callable = dict
     ranks: int = 1
+    sites: tuple[int, ...] = ()
+    clients: int = 4
+    context: Callable = nullcontext
 
 
 def gossip(name, method, **settings):
@@ -128,6 +178,35 @@ def gossip(name, method, **settings):
     if IS_FORMAT_1:
         return partial(fed.GossipStrategy, method=method, **settings)
     return partial(getattr(fed, name), **settings)
+
+
+def later(name, **settings):
+    """A strategy that is looked up when it is used, because earlier releases lack it."""
+    return lambda **changes: getattr(fed, name)(**settings | changes)
+
+
+def dp_sgd(**settings):
+    privacy = fed.SampleLevelPrivacy(clip=1.0, noise_multiplier=1.5, delta=1e-2, secret_seed=1)
+    return fed.FedAvgStrategy(cohort_size=3, sample_privacy=privacy, **settings)
+
+
+def adaptive_clipping(**settings):
+    options = {"sampling": "poisson", "adaptive_clipping": fed.AdaptiveClipping()}
+    privacy = fed.UserLevelPrivacy(clip=0.3, noise_multiplier=0.5, delta=1e-2, secret_seed=1, **options)
+    return fed.FedAvgStrategy(cohort_size=3, weighting="uniform", privacy=privacy, **settings)
+
+
+def centered_clipping(**settings):
+    return fed.FedAvgStrategy(weighting="uniform", robust=fed.CenteredClipping(), **settings)
+
+
+def random_graph(seed, **settings):
+    return KEEPING(**{"topology": ErdosRenyi(0.6, seed)} | settings)
+
+
+def four_clients_are_many():
+    """Lowers the size above which 71a68c7 draws another random graph than earlier releases, from 30,000 clients."""
+    return patch.object(sys.modules[ErdosRenyi.__module__], "PAIRWISE_CLIENTS", 3, create=True)
 
 
 def modest(**settings):
@@ -194,9 +273,43 @@ RUNS = {
     "choco_two_ranks": Run(gossip("ChocoStrategy", "choco", compressor=TopK(0.4)), data=SHUFFLED, ranks=2),
     "fedavg_two_ranks": Run(partial(fed.FedAvgStrategy, cohort_size=3), module=partial(Model, False), ranks=2),
 }
+OF_ALL_FORMATS = [*RUNS]
+
+SHARDED = {"ranks_per_client": 2, "shard_client": True, "optimizer_state": "keep"}
+PERSONAL = {"own_parameters": "last.*", "float_buffers": "local", "optimizer_state": "keep"}
+RUNS |= {
+    "scaffold": Run(later("ScaffoldStrategy", cohort_size=3), module=PlainSGDModel, data=SHUFFLED),
+    "personal": Run(partial(fed.FedAvgStrategy, cohort_size=3, **PERSONAL)),
+    "ditto": Run(later("DittoStrategy", optimizer_state="keep"), step=16),
+    "ifca": Run(later("IFCAStrategy", num_clusters=2)),
+    "fedbuff": Run(later("FedBuffStrategy", buffer_size=2, clock=fed.VirtualClock(fed.LogNormal(0.1, 0.7)))),
+    "module_state": Run(partial(fed.FedAvgStrategy, cohort_size=3), module=StatefulModel),
+    "client_loaders": Run(fed.FedAvgStrategy, step=12, data=client_loaders),
+    "stream": Run(partial(fed.FedAvgStrategy, local_steps=3), data=lambda: DataLoader(Stream(), 6)),
+    "schedule": Run(later("ScaffoldStrategy"), step=12, module=ScheduledModel, data=client_loaders),
+    "client_schedule": Run(partial(KEEPING, schedule_by="client_steps"), 12, ScheduledModel, client_loaders),
+    "dp_sgd": Run(dp_sgd, module=partial(Model, False)),
+    "adaptive_clipping": Run(adaptive_clipping, module=partial(Model, False)),
+    "centered_clipping": Run(centered_clipping),
+    "random_graph": Run(partial(random_graph, 1), context=four_clients_are_many),
+    "sharded_fedavg": Run(
+        partial(fed.FedAvgStrategy, server_optimizer=SERVER, **SHARDED), 5, partial(AdamModel, False), ranks=2
+    ),
+    "sharded_gossip": Run(partial(fed.GossipStrategy, **SHARDED), 5, partial(Model, False, True), ranks=2),
+    "sites": Run(partial(fed.FedAvgStrategy, **PERSONAL), data=loader_of, sites=(1, 1)),
+    "sites_of_two_ranks": Run(KEEPING, data=loader_of, sites=(2, 1)),
+    "fault_tolerant_sites": Run(
+        partial(fed.FedAvgStrategy, on_peer_loss="drop", ping_timeout=30.0, **PERSONAL),
+        step=None,
+        data=loader_of,
+        sites=(1, 1),
+    ),
+}
+# The runs in each release's archive.
+ARCHIVED = {"71a68c7": [*RUNS]}
 
 
-def fit(name, folder, ckpt_path=None, ranks=1, step=None, **changes):
+def fit(name, folder, ckpt_path=None, ranks=1, step=None, site=None, **changes):
     """Train in ``folder``, which becomes the working directory; returns the outcome and the number of batches."""
     os.chdir(folder)
     seed_everything(5, verbose=False)
@@ -207,15 +320,43 @@ def fit(name, folder, ckpt_path=None, ranks=1, step=None, **changes):
     saving.dirpath = "checkpoints"  # the constructor would store an absolute path in the checkpoint
     settings["callbacks"] = [*settings.get("callbacks", []), batches, saving]
     settings |= {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
-    strategy = run.strategy(num_clients=4, **changes) if run.strategy else "auto"
+    clients = {"num_clients": run.clients} if site is None else {"data": "own"}
+    strategy = run.strategy(**clients, **changes) if run.strategy else "auto"
     trainer = Trainer(strategy=strategy, accelerator="cpu", devices=ranks, max_epochs=4, **settings)
-    trainer.fit(module, run.data(), ckpt_path=ckpt_path)
+    with run.context():
+        trainer.fit(module, run.data() if site is None else run.data(site), ckpt_path=ckpt_path)
     outcome = {key: value.tolist() for key, value in module.state_dict().items()}
     if run.strategy:
         outcome |= {"round": strategy.round, "bytes": int(strategy.exchange.total_bytes)}
         outcome["seconds"] = float(strategy.clock.elapsed) if strategy.clock else 0.0
-        outcome["epsilon"] = float(strategy.epsilon()) if name == "privacy" else 0.0
+        outcome["epsilon"] = float(strategy.epsilon()) if getattr(strategy, "privacy", None) else 0.0
+        if getattr(strategy, "sample_privacy", None):
+            outcome["client epsilons"] = strategy.client_epsilons().tolist()
     return outcome, batches.seen
+
+
+def fit_site(site, name, ckpt_path):
+    return fit(name, ".", ckpt_path, site=site)
+
+
+def fit_sites(name, folder, ckpt_path=None):
+    """As ``fit``, with each site in a folder of its own; the outcome has the entries of all ranks."""
+    from site_runs import run_sites  # earlier releases have no sites
+
+    outcomes, batches = zip(*run_sites(RUNS[name].sites, folder, fit_site, name, ckpt_path))
+    return {f"{rank}/{key}": value for rank, each in enumerate(outcomes) for key, value in each.items()}, batches[0]
+
+
+def stored_clients(folder):
+    """The client models of every checkpoint in a run's folder, by the checkpoint's path."""
+    paths = sorted(folder.rglob("*.ckpt"))
+    return {
+        path.relative_to(folder).as_posix(): {
+            client: {name: value.clone() for name, value in model.items()}
+            for client, model in fed.client_models(path).items()
+        }
+        for path in paths
+    }
 
 
 def compare(**settings):
@@ -233,8 +374,12 @@ def compare(**settings):
     return compare("base.yaml", **{"variants": {"FedAvg": {}}, "seeds": 1, "out": "out", **settings})
 
 
+def archive_of(version):
+    return ARCHIVES / (f"{version}.tar.xz" if version in ARCHIVED else f"format_{version}.tar.xz")
+
+
 def unpack(version, folder):
-    with tarfile.open(ARCHIVES / f"format_{version}.tar.xz") as archive:
+    with tarfile.open(archive_of(version)) as archive:
         archive.extractall(folder, filter="data")
 
 
@@ -244,12 +389,21 @@ def record(name, folder):
     os.chdir(folder)
     if name == "comparison":
         compare()
-        for path in [*folder.rglob("log.txt"), *folder.rglob("*.png")]:
-            path.unlink()
-        return
+    else:
+        record_fit(name, folder)
+    for path in [*folder.rglob("log.txt"), *folder.rglob("*.png")]:
+        path.unlink()
+
+
+def record_fit(name, folder):
     run = RUNS[name]
-    result = run_ranks(2, fit, name, folder, None, 2, timeout=600)[0] if run.ranks == 2 else fit(name, folder)
+    if run.sites:
+        result = fit_sites(name, folder)
+    else:
+        result = run_ranks(2, fit, name, folder, None, 2, timeout=600)[0] if run.ranks == 2 else fit(name, folder)
     expected = dict(zip(("outcome", "batches"), result))
+    if name not in OF_ALL_FORMATS:
+        expected["clients"] = stored_clients(folder)
     if run.data is images:
         expected["samples"] = type(run.module()).load_from_checkpoint(CHECKPOINT).sample(2, seed=1)
     torch.save(expected, "expected.pt")
@@ -260,13 +414,14 @@ def anonymous(member):
 
 
 def main(version, *names):
-    print(f"recording format {version} with {fed.__file__}")
+    print(f"recording {version} with {fed.__file__}")
+    multiprocessing.set_forkserver_preload(["lightning_fed"])
     with tempfile.TemporaryDirectory() as root:
-        if names:
+        if names and archive_of(version).exists():
             unpack(version, root)
-        for name in names or [*RUNS, *([] if IS_FORMAT_1 else ["comparison"])]:
+        for name in names or [*ARCHIVED.get(version, OF_ALL_FORMATS), *([] if IS_FORMAT_1 else ["comparison"])]:
             record(name, Path(root, name))
-        with tarfile.open(ARCHIVES / f"format_{version}.tar.xz", "w:xz") as archive:
+        with tarfile.open(archive_of(version), "w:xz") as archive:
             archive.add(root, ".", filter=anonymous)
 
 

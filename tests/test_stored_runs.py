@@ -1,4 +1,4 @@
-"""What each format has stored opens and resumes; unreadable and newer files are reported and kept."""
+"""What each format and release has stored opens and resumes; unreadable and newer files are reported and kept."""
 
 import json
 import shutil
@@ -9,7 +9,18 @@ import pytest
 import torch
 import yaml
 from ranks import run_ranks
-from stored_runs import CHECKPOINT, RUNS, Model, compare, fit, unpack
+from stored_runs import (
+    ARCHIVED,
+    CHECKPOINT,
+    OF_ALL_FORMATS,
+    RUNS,
+    Model,
+    compare,
+    fit,
+    fit_sites,
+    stored_clients,
+    unpack,
+)
 
 from lightning_fed import GossipStrategy, UserLevelPrivacy, client_models, newest_complete_checkpoint
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
@@ -25,12 +36,17 @@ from lightning_fed.modules.diffusion import load_denoiser
 from lightning_fed.report import write_report
 
 FORMATS = range(1, FORMAT + 1)
+OF_RELEASES = [(release, name) for release, names in ARCHIVED.items() for name in names]
+SHARDED = [(release, name) for release, name in OF_RELEASES if name.startswith("sharded")]
+SITES = [(release, name) for release, name in OF_RELEASES if RUNS[name].sites]
+ON_ONE_RANK = [(version, name) for version in FORMATS for name in OF_ALL_FORMATS]
+ON_ONE_RANK += [run for run in OF_RELEASES if run not in SHARDED + SITES]
 NEWER = f"has format {FORMAT + 1}, which is newer"
 
 
 @pytest.fixture
 def enter(tmp_path, monkeypatch):
-    """Unpacks a format, and makes the folder of one of its runs the working directory."""
+    """Unpacks an archive, and makes the folder of one of its runs the working directory."""
 
     def enter(version, name):
         unpack(version, tmp_path / str(version))
@@ -53,8 +69,7 @@ def contents(folder):
     return {path.relative_to(folder): path.read_bytes() for path in files}
 
 
-@pytest.mark.parametrize("name", RUNS)
-@pytest.mark.parametrize("version", FORMATS)
+@pytest.mark.parametrize(("version", "name"), ON_ONE_RANK)
 def test_resumes_to_the_uninterrupted_result(version, name, enter):
     folder = enter(version, name)
     if RUNS[name].strategy and name != "plugin":
@@ -71,10 +86,24 @@ def resume_all(folders):
 @pytest.mark.integration
 def test_resumes_on_two_ranks(enter, monkeypatch):
     names = ("choco_two_ranks", "fedavg_two_ranks", "modest")
-    folders = [enter(version, name) for version in FORMATS for name in names]
+    runs = [run for run in ON_ONE_RANK if run[1] in names] + SHARDED
+    folders = [enter(*run) for run in runs]
     for folder, result in zip(folders, run_ranks(2, resume_all, folders)[0], strict=True):
         monkeypatch.chdir(folder)
         assert_resumed(*result)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("release", "name"), SITES)
+def test_sites_resume_from_their_own_folders(release, name, enter):
+    assert_resumed(*fit_sites(name, enter(release, name), CHECKPOINT))
+
+
+@pytest.mark.parametrize(("release", "name"), [run for run in OF_RELEASES if run[1] not in OF_ALL_FORMATS])
+def test_client_models_are_those_that_the_release_read(release, name, enter):
+    found = stored_clients(enter(release, name))
+    assert sum(map(len, found.values())) >= 2
+    torch.testing.assert_close(found, torch.load("expected.pt")["clients"], rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(("name", "step"), [("modest", 10), ("plugin", 10), ("unpartitioned", 26)])
@@ -124,7 +153,7 @@ def test_checkpoints_of_several_formats_are_ordered_by_progress(enter):
     assert newest_complete_checkpoint(later.parent) == later
 
 
-@pytest.mark.parametrize("version", FORMATS)
+@pytest.mark.parametrize("version", [*FORMATS, "71a68c7"])
 def test_generators_sample_as_they_did(version, enter):
     for name, kind in (("diffusion", DiffusionTraining), ("distillation", FDistill)):
         enter(version, name)
@@ -243,7 +272,7 @@ def test_a_new_argument_with_a_default_keeps_checkpoints_valid():
             require_equal(saved, {"rules": plain(rules)}, "last.ckpt")
 
 
-@pytest.mark.parametrize("version", FORMATS[1:])
+@pytest.mark.parametrize("version", [*FORMATS[1:], "71a68c7"])
 @pytest.mark.filterwarnings("ignore:The stored runs of")
 def test_a_comparison_is_not_repeated_after_arguments_were_added(version, enter):
     (path,) = enter(version, "comparison").rglob("config.yaml")
