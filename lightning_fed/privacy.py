@@ -16,7 +16,7 @@ from typing import Literal
 import numpy as np
 from torch import nn
 
-from lightning_fed._lightning import LRSchedulerConfig, rank_zero_info
+from lightning_fed._lightning import LRSchedulerConfig, rank_zero_info, rank_zero_warn
 from lightning_fed.adaptive_clipping import AdaptiveClipping as AdaptiveClipping
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_numbers, given
 from lightning_fed.company import Member
@@ -232,22 +232,31 @@ def check_buffers(floats: int, integers: int, float_buffers: str, on_nonfinite: 
         )
 
 
-def check_schedulers(configs: Sequence[LRSchedulerConfig], *, has_fixed_steps: bool = True) -> None:
-    """Reject learning rates that follow what is logged, or the size of the largest client.
+def check_schedulers(
+    configs: Sequence[LRSchedulerConfig], *, has_fixed_steps: bool = True, counts_clients: bool = False
+) -> None:
+    """Reject learning rates that follow what is logged, and warn if one client can change those of the others.
+
+    Args:
+        configs: the module's schedulers.
+        has_fixed_steps: whether no client's size can change the length of another client's rounds.
+        counts_clients: whether a per-step schedule advances by the secret size of a Poisson cohort.
 
     Raises:
         ValueError: naming the scheduler.
     """
-    if not has_fixed_steps and any(config.interval == "step" for config in configs):
-        raise ValueError(
-            "With a per-step scheduler, the size of one client would change the learning rates of the others, which "
-            "the privacy guarantee does not cover. Set local_steps, or use interval='epoch'."
-        )
     watching = [config for config in configs if config.reduce_on_plateau]
     if watching:
         raise ValueError(
             f"the scheduler {type(watching[0].scheduler).__name__} watches {watching[0].monitor!r}, and logged "
             "metrics are not private: with privacy use a scheduler that depends on the epoch alone."
+        )
+    if (counts_clients or not has_fixed_steps) and any(config.interval == "step" for config in configs):
+        cause = "presence" if counts_clients else "number of minibatches"
+        fix = "local_steps and schedule_by='trainer_steps'" if counts_clients else "local_steps"
+        rank_zero_warn(
+            f"The reported epsilon does not hold: with a per-step scheduler, one client's {cause} can change the "
+            f"learning rates of the others, which the noise does not hide. Set {fix}, or use interval='epoch'."
         )
 
 

@@ -240,3 +240,39 @@ def test_diff2_sends_nothing_of_the_data_after_a_step_of_length_zero():
     first, trainer.fit_loop.max_epochs = strategy.v.clone(), 2
     trainer.fit(module, *loaders(clients(2)))
     assert strategy.round == 2 and strategy.aggregation.clip == 0 and torch.equal(strategy.v, first)
+
+
+class Scheduled(Classifier):
+    def __init__(self, interval):
+        super().__init__(norm=False)
+        self.interval = interval
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), lr=0.1)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+        return [optimizer], [{"scheduler": scheduler, "interval": self.interval}]
+
+
+POISSON = {"local_steps": 2, "sampling": "poisson", "cohort_size": 3}
+
+
+@pytest.mark.parametrize(
+    ("interval", "options", "advances", "cause"),
+    [
+        ("step", {"num_clients": 1}, 6, None),
+        ("step", {}, 8, "number of minibatches"),
+        ("epoch", {}, 2, None),
+        ("step", {"local_steps": 2}, 4, None),
+        ("step", {"local_steps": 2, "schedule_by": "client_steps", "cohort_size": 2}, 8, None),
+        ("step", POISSON, 4, None),
+        ("step", POISSON | {"schedule_by": "client_steps"}, 12, "presence"),
+    ],
+)
+def test_schedulers_run_and_warn_if_a_client_changes_the_rates_of_others(interval, options, advances, cause, recwarn):
+    options = {"num_clients": 3, **options}
+    privacy = private(sampling=options.pop("sampling", "fixed"))
+    trainer = silent_trainer(FedAvgStrategy(weighting="uniform", privacy=privacy, **options), max_epochs=2)
+    trainer.fit(Scheduled(interval), loaders(clients(options["num_clients"]))[0])  # 3, 3 and 4 minibatches
+    assert trainer.optimizers[0].param_groups[0]["lr"] == pytest.approx(0.1 * 0.9**advances)
+    found = [str(warning.message) for warning in recwarn if "epsilon does not hold" in str(warning.message)]
+    assert [f"one client's {cause}" in text for text in found] == ([True] if cause else [])

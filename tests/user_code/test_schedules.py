@@ -198,7 +198,7 @@ def test_short_last_minibatches_do_not_overrun_one_cycle():
     assert trainer.optimizers[0].param_groups[0]["lr"] == pytest.approx(0.1 / 25 / 1e4)
 
 
-def test_privacy_needs_rounds_of_a_fixed_length():
+def test_privacy_warns_without_rounds_of_a_fixed_length():
     privacy = fed.UserLevelPrivacy(1.0, noise_multiplier=1.0, delta=1e-5)
-    with pytest.raises(ValueError, match="Set local_steps"):
+    with pytest.warns(UserWarning, match="epsilon does not hold.*Set local_steps"):
         fit(fed.FedAvgStrategy(num_clients=3, weighting="uniform", privacy=privacy))

@@ -425,7 +425,11 @@ class ServerStrategy(FederatedStrategy):
             buffers = self.bank.buffers.width, self.bank.counters.width
             check_frozen(self.bank.named_parameters())
             check_buffers(*buffers, self.float_buffers, self.on_nonfinite)
-            check_schedulers(self.lr_scheduler_configs, has_fixed_steps=self.local_steps is not None)
+            check_schedulers(
+                self.lr_scheduler_configs,
+                has_fixed_steps=self.local_steps is not None or self.num_clients == 1,
+                counts_clients=self.federation.policy.schedule_by == "client_steps" and self.participation.may_be_empty,
+            )
             rounds = (trainer.max_epochs or 0) * int(self.rounds_per_epoch)  # -1: nobody knows
             announce(self.privacy, rounds, self.cohort_size, self.num_clients)
 
