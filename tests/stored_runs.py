@@ -139,6 +139,11 @@ def loader_of(client):
     return DataLoader(Subset(unpartitioned().dataset, shard.tolist()), batch_size=6, shuffle=True)
 
 
+def two_unequal_clients():
+    dataset = FederatedDataset(unpartitioned().dataset, np.split(np.arange(30), [12]))
+    return DataLoader(dataset, batch_size=6)
+
+
 def client_loaders():
     return fed.data.ClientLoaders([loader_of(client) for client in range(4)])
 
@@ -305,8 +310,22 @@ RUNS |= {
         sites=(1, 1),
     ),
 }
-# The runs in each release's archive.
-ARCHIVED = {"71a68c7": [*RUNS]}
+ARCHIVED = {"71a68c7": [*RUNS]}  # the runs in each release's archive
+
+# What 4a2a8ab could resume and 71a68c7 could not.
+RESTORED = {
+    "private_schedule": Run(
+        partial(fed.FedAvgStrategy, weighting="uniform", privacy=PRIVACY),
+        module=partial(ScheduledModel, False),
+        data=two_unequal_clients,
+        ranks=2,
+        clients=2,
+    ),
+    # From this seed, 71a68c7 draws a disconnected graph.
+    "sparse_random_graph": Run(partial(random_graph, 0), context=four_clients_are_many),
+}
+RUNS |= RESTORED
+ARCHIVED["4a2a8ab"] = [*RESTORED, "random_graph"]
 
 
 def fit(name, folder, ckpt_path=None, ranks=1, step=None, site=None, **changes):
@@ -419,7 +438,8 @@ def main(version, *names):
     with tempfile.TemporaryDirectory() as root:
         if names and archive_of(version).exists():
             unpack(version, root)
-        for name in names or [*ARCHIVED.get(version, OF_ALL_FORMATS), *([] if IS_FORMAT_1 else ["comparison"])]:
+        comparison = [] if IS_FORMAT_1 or version == "4a2a8ab" else ["comparison"]
+        for name in names or [*ARCHIVED.get(version, OF_ALL_FORMATS), *comparison]:
             record(name, Path(root, name))
         with tarfile.open(archive_of(version), "w:xz") as archive:
             archive.add(root, ".", filter=anonymous)

@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 from unittest.mock import patch
 
+import networkx as nx
 import pytest
 import torch
 import yaml
@@ -18,6 +19,7 @@ from stored_runs import (
     compare,
     fit,
     fit_sites,
+    four_clients_are_many,
     stored_clients,
     unpack,
 )
@@ -34,6 +36,7 @@ from lightning_fed.federation.checkpoints.settings import plain, require_equal
 from lightning_fed.modules import DiffusionTraining, FDistill
 from lightning_fed.modules.diffusion import load_denoiser
 from lightning_fed.report import write_report
+from lightning_fed.topology import ErdosRenyi
 
 FORMATS = range(1, FORMAT + 1)
 OF_RELEASES = [(release, name) for release, names in ARCHIVED.items() for name in names]
@@ -70,6 +73,7 @@ def contents(folder):
 
 
 @pytest.mark.parametrize(("version", "name"), ON_ONE_RANK)
+@pytest.mark.filterwarnings("ignore:The reported epsilon does not hold")
 def test_resumes_to_the_uninterrupted_result(version, name, enter):
     folder = enter(version, name)
     if RUNS[name].strategy and name != "plugin":
@@ -85,7 +89,7 @@ def resume_all(folders):
 
 @pytest.mark.integration
 def test_resumes_on_two_ranks(enter, monkeypatch):
-    names = ("choco_two_ranks", "fedavg_two_ranks", "modest")
+    names = ("choco_two_ranks", "fedavg_two_ranks", "modest", "private_schedule")
     runs = [run for run in ON_ONE_RANK if run[1] in names] + SHARDED
     folders = [enter(*run) for run in runs]
     for folder, result in zip(folders, run_ranks(2, resume_all, folders)[0], strict=True):
@@ -106,16 +110,39 @@ def test_client_models_are_those_that_the_release_read(release, name, enter):
     torch.testing.assert_close(found, torch.load("expected.pt")["clients"], rtol=0, atol=0)
 
 
-@pytest.mark.parametrize(("name", "step"), [("modest", 10), ("plugin", 10), ("unpartitioned", 26)])
+@pytest.mark.parametrize(
+    ("version", "name", "step"),
+    [
+        (1, "modest", 10),
+        (1, "plugin", 10),
+        (1, "unpartitioned", 26),
+        ("4a2a8ab", "random_graph", 10),
+        ("71a68c7", "random_graph", 10),
+    ],
+)
 @pytest.mark.filterwarnings("ignore:Be aware that when using")
 @pytest.mark.filterwarnings("ignore:a checkpoint within a round")
 @pytest.mark.filterwarnings("ignore:the checkpoint .* is damaged")
-def test_a_migrated_run_saves_and_resumes_again(name, step, enter):
-    folder = enter(1, name)
+def test_a_migrated_run_saves_and_resumes_again(version, name, step, enter):
+    folder = enter(version, name)
     _, first = fit(name, folder, CHECKPOINT, step=step)
     outcome, second = fit(name, folder, CHECKPOINT)
     assert second < first
     assert_resumed(outcome, second)
+
+
+def test_an_earlier_random_graph_does_not_reach_new_runs(enter):
+    topology = ErdosRenyi(0.6, seed=1)
+    with four_clients_are_many():
+        assert nx.utils.graphs_equal(topology.graph(4), nx.fast_gnp_random_graph(4, 0.6, seed=1))
+        topology.weights(4)  # fills its cache
+    earlier, batches = fit("random_graph", enter("4a2a8ab", "random_graph"), CHECKPOINT, topology=topology)
+    assert_resumed(earlier, batches)
+    new, _ = fit("random_graph", enter("71a68c7", "random_graph"), topology=topology)
+    assert_resumed(new, 1)
+    assert new["last.bias"] != pytest.approx(earlier["last.bias"], abs=1e-4)
+    with pytest.raises(ValueError, match="is not connected"):
+        fit("sparse_random_graph", Path.cwd())
 
 
 @pytest.mark.parametrize(

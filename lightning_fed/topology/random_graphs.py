@@ -60,13 +60,15 @@ class ErdosRenyi(Topology):
     """A random graph in which each pair of clients is joined independently (Gilbert 1959), drawn once.
 
     It is connected with high probability if ``probability`` is well above ``ln(N) / N``; a disconnected graph raises
-    ``ValueError``.
+    ``ValueError``. Above 30,000 clients it is drawn in time proportional to its edges instead of its pairs.
 
     Args:
         probability: probability of each edge, in (0, 1].
         seed: seed of the random graph.
         mixing: see :class:`Topology`.
     """
+
+    _is_always_pairwise = False  # to resume a run that began before large graphs had their own method
 
     def __init__(self, probability: float, seed: int = 0, mixing: Mixing = "metropolis") -> None:
         super().__init__(mixing)
@@ -75,8 +77,12 @@ class ErdosRenyi(Topology):
         self.probability = probability
         self.seed = seed
 
+    def _is_large(self, num_clients: int) -> bool:
+        return num_clients > PAIRWISE_CLIENTS
+
     def graph(self, num_clients: int, round: int = 0) -> nx.Graph:
-        draw = nx.gnp_random_graph if num_clients <= PAIRWISE_CLIENTS else nx.fast_gnp_random_graph
+        is_fast = self._is_large(num_clients) and not self._is_always_pairwise
+        draw = nx.fast_gnp_random_graph if is_fast else nx.gnp_random_graph
         graph = draw(num_clients, self.probability, seed=self.seed)
         if not nx.is_connected(graph):
             raise ValueError(

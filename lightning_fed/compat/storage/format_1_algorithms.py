@@ -13,6 +13,7 @@ import numpy as np
 import torch
 
 from lightning_fed.compat.storage.migration import StoredFederation
+from lightning_fed.compat.storage.random_graphs import redrawn
 
 # The classes that replace `GossipStrategy(method=...)`, the most specific first.
 GOSSIP_METHODS = {"BEERStrategy": "beer", "TrackingStrategy": "tracking", "ChocoStrategy": "choco"}
@@ -79,7 +80,7 @@ def _gossip(stored: StoredFederation, state: dict[str, Any], settings: dict[str,
     if _is_a(strategy, "GossipStrategy"):
         del settings["algorithm"]  # the method and the compressor determine the class
         current = next((method for name, method in GOSSIP_METHODS.items() if _is_a(strategy, name)), "average")
-        weights = strategy.topology.weights(strategy.num_clients, 0)
+        weights = redrawn(strategy.topology, strategy.num_clients, pairwise=True).weights(strategy.num_clients, 0)
         digests = [hashlib.blake2b(each.tobytes(), digest_size=4).hexdigest() for each in (weights, resummed(weights))]
         digest = digests[digests[1] in topology]
         stored.must_match.update(

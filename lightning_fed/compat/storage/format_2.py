@@ -1,8 +1,9 @@
-"""Format 2 to 3: files record their format, and MoDeST records its network model."""
+"""Format 2 to 3: files record their format, MoDeST records its network model, and large random graphs change."""
 
 from __future__ import annotations
 
 from lightning_fed.compat.storage.migration import Migration, StoredFederation
+from lightning_fed.compat.storage.random_graphs import PAIRWISE
 
 
 class FromFormat2(Migration):
@@ -14,6 +15,7 @@ class FromFormat2(Migration):
         models = state.get("models")
         if isinstance(models, dict) and {"models", "newest"} <= models.keys():
             models.setdefault("queues_uploads", True)
+        stored.header["settings"][PAIRWISE] = True
         stored.header["track_running_stats"] = dict.fromkeys(unfrozen_norms(stored), True)
 
 

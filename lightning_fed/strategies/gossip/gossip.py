@@ -11,10 +11,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed._lightning import rank_zero_info
+from lightning_fed._lightning import Trainer, rank_zero_info
 from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_numbers, given
 from lightning_fed.company import Member, check_company, members_of
+from lightning_fed.compat.storage.random_graphs import PAIRWISE, depends_on_release, redrawn, was_pairwise
 from lightning_fed.federation.clients.state import declared, state_dtype
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.robust_mixing import fewest_combined, robust_mix_
@@ -182,7 +183,26 @@ class GossipStrategy(FederatedStrategy):
     def setup_distributed(self) -> None:
         super().setup_distributed()
         self.exchange.message_dtype = torch.bfloat16 if self.message_dtype == "bf16" else None
-        weights = self.topology.sparse_weights(self.num_clients)  # refuses a bad graph before anything is loaded
+        if self.attack is not None:
+            self.attack.validate(self.num_clients)
+        if not depends_on_release(self.topology, self.num_clients):
+            self._check_topology()  # before anything is loaded
+
+    def setup(self, trainer: Trainer) -> None:
+        if depends_on_release(self.topology, self.num_clients):
+            if self._resume is not None:
+                self._keep_graph(was_pairwise(self._resume.header))
+            self._check_topology()
+        super().setup(trainer)
+
+    def _keep_graph(self, pairwise: bool) -> None:
+        """Use the random graph that a checkpoint was trained on, and record it in later checkpoints."""
+        if pairwise != self._settings.get(PAIRWISE, False):
+            self._settings[PAIRWISE] = pairwise
+            self.topology = redrawn(self.topology, self.num_clients, pairwise=pairwise)
+
+    def _check_topology(self) -> None:
+        weights = self.topology.sparse_weights(self.num_clients)
         if self.is_elastic and not is_symmetric(weights):
             raise ValueError(
                 "The weights of a directed topology are not doubly stochastic after a rank fails. With "
@@ -190,8 +210,6 @@ class GossipStrategy(FederatedStrategy):
             )
         if not isinstance(self.participation, FullParticipation):
             restrict(weights, np.arange(self.num_clients) > 0)  # likewise a directed graph under partial participation
-        if self.attack is not None:
-            self.attack.validate(self.num_clients)
         if self.robust is not None and isinstance(self.participation, FullParticipation):
             self._check_neighbours(self.robust)  # else who is there is known round by round
 
