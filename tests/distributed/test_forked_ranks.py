@@ -7,7 +7,7 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 from federations import FastClassifier, clients, loaders, silent_trainer
 
-from lightning_fed import FedAvgStrategy, SampleLevelPrivacy
+from lightning_fed import FedAvgStrategy, SampleLevelPrivacy, UserLevelPrivacy
 
 pytestmark = pytest.mark.integration
 
@@ -37,6 +37,20 @@ def test_privacy_accounting_continues_in_the_next_trainer(in_notebook):
     first, second = forked = in_notebook(epsilons_of_two_fits, 2)
     assert len(first) == 4 and 0 < first[0] < second[0]
     assert forked == epsilons_of_two_fits(1)
+
+
+def user_level_epsilons(privacy):
+    strategy = FedAvgStrategy(num_clients=4, weighting="uniform", privacy=privacy, start_method="fork")
+    module, spent = FastClassifier(norm=False), []
+    for trained in (module, module, FastClassifier(norm=False)):
+        silent_trainer(strategy, 2, max_epochs=1).fit(trained, loaders(clients(4))[0])
+        spent.append(strategy.epsilon())
+    return spent
+
+
+def test_user_level_accounting_continues_for_the_same_module(in_notebook):
+    privacy = UserLevelPrivacy(clip=1.0, noise_multiplier=1.0, delta=1e-3)
+    assert in_notebook(user_level_epsilons, privacy) == [privacy.epsilon(rounds, 4, 4) for rounds in (1, 2, 1)]
 
 
 def use_clients_after_fit(folder):

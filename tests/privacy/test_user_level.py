@@ -276,3 +276,50 @@ def test_schedulers_run_and_warn_if_a_client_changes_the_rates_of_others(interva
     assert trainer.optimizers[0].param_groups[0]["lr"] == pytest.approx(0.1 * 0.9**advances)
     found = [str(warning.message) for warning in recwarn if "epsilon does not hold" in str(warning.message)]
     assert [f"one client's {cause}" in text for text in found] == ([True] if cause else [])
+
+
+def private_strategy():
+    return FedAvgStrategy(num_clients=3, cohort_size=2, weighting="uniform", privacy=private())
+
+
+def fit_privately(strategy, module, epochs, ckpt_path=None):
+    trainer = silent_trainer(strategy, max_epochs=epochs)
+    trainer.fit(module, loaders(clients(3))[0], ckpt_path=ckpt_path)
+    return trainer
+
+
+def test_epsilon_continues_in_later_fits_of_the_same_module(tmp_path, monkeypatch):
+    strategy, module, notes = private_strategy(), Classifier(norm=False), []
+    monkeypatch.setattr("lightning_fed.privacy.rank_zero_info", notes.append)
+    after = [private().epsilon(rounds, 2, 3) for rounds in range(6)]
+    fit_privately(strategy, module, 2)
+    trainer = fit_privately(strategy, module, 1)
+    assert strategy.epsilon() == strategy.measure(strategy.exchange)["epsilon"] == after[3]
+    assert any(f"epsilon={after[3]} at delta=0.001 after 3 rounds" in note for note in notes)
+    assert strategy.epsilon(1) == after[1]
+    trainer.save_checkpoint(tmp_path / "second.ckpt")
+    trainer.fit_loop.max_epochs = 2
+    trainer.fit(module, loaders(clients(3))[0])
+    assert strategy.epsilon() == after[4]
+    for resuming, trained in ((private_strategy(), Classifier(norm=False)), (strategy, module)):
+        fit_privately(resuming, trained, 2, tmp_path / "second.ckpt")
+        assert resuming.epsilon() == after[4]
+    fit_privately(strategy, module, 1)
+    assert strategy.epsilon() == after[5]
+    fit_privately(strategy, Classifier(norm=False), 1)
+    assert strategy.epsilon() == after[1]
+
+
+def test_a_later_fit_draws_new_noise_from_a_secret_seed():
+    def noise_of_two_fits():
+        strategy, module, noise = private_strategy(), Classifier(norm=False, lr=0.0), []
+        for _ in range(2):
+            before = nn.utils.parameters_to_vector(module.parameters()).detach()
+            fit_privately(strategy, module, 1)
+            noise.append((strategy.x - before).numpy() * 2 / (CLIP * NOISE))
+        return noise
+
+    first, second = noise = noise_of_two_fits()
+    np.testing.assert_allclose(first, SECRET.noise(0, len(first)), atol=1e-5)
+    assert abs(np.corrcoef(first, second)[0, 1]) < 0.2 and second.std() == pytest.approx(1, abs=0.2)
+    np.testing.assert_allclose(noise_of_two_fits(), noise, atol=1e-5)

@@ -6,17 +6,19 @@ Shapes: N = clients, C = clients on this rank that have rows, L = numbers in a m
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from lightning_fed.centered_clipping import CenteredClipping
 from lightning_fed.federation.exchange.robust_mixing import SAMPLE_MORE, count_upload, robust_average, step_from_center
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping, norm_of_difference
 from lightning_fed.federation.federation import Federation
-from lightning_fed.privacy import Secret, SecretSample, UserLevelPrivacy
+from lightning_fed.federation.plan.randomness import Stream
+from lightning_fed.privacy import SECRET_BYTES, Secret, SecretSample, UserLevelPrivacy
 from lightning_fed.robust import RobustMix
 
 
@@ -76,6 +78,14 @@ class RobustMean(Aggregation):
         self._updates = dict(state)
 
 
+@dataclass
+class EarlierFits:
+    """The private rounds that a module was trained for before the current fit's round 0, which count toward epsilon."""
+
+    module: nn.Module | None = None
+    rounds: int = 0
+
+
 class PrivateMean(Aggregation):
     """``x + Delta``, ``Delta = 1/S (sum_k clip(x_k - x) + N(0, (z C)^2))`` (McMahan et al. 2018).
 
@@ -85,16 +95,22 @@ class PrivateMean(Aggregation):
         privacy: z and C.
         federation: whose cohorts are drawn from the secret too.
         cohort_size: S.
+        earlier: of the module; checkpoints save and restore it.
 
     Attributes:
         clip: C of the next aggregation. It may be set to any value that depends only on earlier results.
     """
 
-    def __init__(self, privacy: UserLevelPrivacy, federation: Federation, cohort_size: int) -> None:
+    def __init__(
+        self, privacy: UserLevelPrivacy, federation: Federation, cohort_size: int, earlier: EarlierFits | None = None
+    ) -> None:
         self.privacy, self.cohort_size = privacy, cohort_size
-        self._federation = federation
+        self._federation, self._earlier = federation, earlier or EarlierFits()
         self.clip = privacy.clip
-        self._keep_secret(federation.ranks.gather_plain(Secret.draw(privacy.secret_seed).key.hex())[0])
+        secret = Secret.draw(privacy.secret_seed)
+        if self._earlier.rounds:  # a `secret_seed` must not repeat the noise of an earlier fit
+            secret = Secret(secret.generator(Stream.PRIVACY, 0, self._earlier.rounds).bytes(SECRET_BYTES))
+        self._keep_secret(federation.ranks.gather_plain(secret.key.hex())[0])
 
     def _keep_secret(self, key: str) -> None:
         """Draw noise and cohorts from this secret from now on."""
@@ -129,9 +145,10 @@ class PrivateMean(Aggregation):
         return {} if self.privacy.adaptive_clipping is None else {"clip": self.clip}
 
     def state(self) -> dict[str, Any]:
-        return {"secret": self._secret.key.hex(), **self.adapted}
+        return {"secret": self._secret.key.hex(), "earlier_rounds": self._earlier.rounds, **self.adapted}
 
     def load_state(self, state: dict[str, Any]) -> None:
         self._keep_secret(state["secret"])
+        self._earlier.rounds = state.get("earlier_rounds", 0)
         if self.adapted:
             self.clip = state["clip"]

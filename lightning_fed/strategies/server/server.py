@@ -23,7 +23,14 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_fed._lightning import LRSchedulerCallable, OptimizerCallable, Trainer, TrainerFn, rank_zero_warn
+from lightning_fed._lightning import (
+    LightningModule,
+    LRSchedulerCallable,
+    OptimizerCallable,
+    Trainer,
+    TrainerFn,
+    rank_zero_warn,
+)
 from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_callables, check_counts, check_kinds, check_numbers, given
 from lightning_fed.company import Member, check_company, members_of, shown, without_own_row
@@ -48,7 +55,7 @@ from lightning_fed.privacy import (
     check_schedulers,
 )
 from lightning_fed.robust import RobustMix
-from lightning_fed.strategies.server.aggregation import Aggregation, PrivateMean, RobustMean, WeightedMean
+from lightning_fed.strategies.server.aggregation import Aggregation, EarlierFits, PrivateMean, RobustMean, WeightedMean
 from lightning_fed.strategies.server.server_model import ServerModel, optimizer_settings
 from lightning_fed.strategies.server.step_check import StepCheck
 from lightning_fed.strategies.weights.client_weights import ClientWeights, weights_named
@@ -147,7 +154,7 @@ class ServerStrategy(FederatedStrategy):
         self.client_weights = weights_named(weighting)
         self.server_optimizer, self.server_scheduler = server_optimizer, server_scheduler
         self.max_update_norm = max_update_norm
-        self.privacy = privacy
+        self.privacy, self._earlier_fits = privacy, EarlierFits()
         self.robust = robust
         self.attack = attack
         check_company(self.company())
@@ -396,6 +403,27 @@ class ServerStrategy(FederatedStrategy):
                 self.cohort_size, "raise cohort_size (or num_clients), or lower the assumed number of Byzantine clients"
             )
 
+    @override
+    def _begin(self, module: LightningModule) -> None:
+        if self.privacy is not None:  # a module keeps what it has spent, also in a new Trainer or from other weights
+            is_same = module is self._earlier_fits.module
+            self._earlier_fits = EarlierFits(module, self._spent_rounds if is_same else 0)
+        super()._begin(module)
+
+    @property
+    def _spent_rounds(self) -> int:
+        return self._earlier_fits.rounds + self.round
+
+    @override
+    def _worker_results(self) -> dict[str, Any]:
+        return {**super()._worker_results(), "spent_rounds": self._spent_rounds}
+
+    @override
+    def _take_worker_results(self, trainer: Trainer, results: dict[str, Any]) -> None:
+        super()._take_worker_results(trainer, results)
+        if self.privacy is not None and trainer.state.fn == TrainerFn.FITTING:
+            self._earlier_fits = EarlierFits(trainer.lightning_module, results["spent_rounds"] - self.round)
+
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         model = self.bank.consensus[0][: rows.shape[1]]
         self.server = ServerModel(
@@ -408,7 +436,7 @@ class ServerStrategy(FederatedStrategy):
 
     def _aggregation(self) -> Aggregation:
         if self.privacy is not None:
-            return PrivateMean(self.privacy, self.federation, self.cohort_size)
+            return PrivateMean(self.privacy, self.federation, self.cohort_size, self._earlier_fits)
         return WeightedMean() if self.robust is None else RobustMean(self.robust)
 
     @override
@@ -431,6 +459,7 @@ class ServerStrategy(FederatedStrategy):
                 counts_clients=self.federation.policy.schedule_by == "client_steps" and self.participation.may_be_empty,
             )
             rounds = (trainer.max_epochs or 0) * int(self.rounds_per_epoch)  # -1: nobody knows
+            rounds += self._earlier_fits.rounds if rounds > 0 else 0
             announce(self.privacy, rounds, self.cohort_size, self.num_clients)
 
     @override
@@ -500,10 +529,13 @@ class ServerStrategy(FederatedStrategy):
         self.server_buffers = torch.where(changed, buffers.to(self.server_buffers), self.server_buffers)
 
     def epsilon(self, rounds: int | None = None) -> float:
-        """The privacy budget spent after ``rounds`` rounds, by default those so far; infinite without privacy."""
+        """The privacy budget that ``rounds`` rounds spend; infinite without privacy.
+
+        By default these are the rounds so far, including those of this strategy's earlier fits of the same module.
+        """
         if self.privacy is None:
             return math.inf
-        rounds = self.round if rounds is None else rounds
+        rounds = self._spent_rounds if rounds is None else rounds
         return self.privacy.epsilon(rounds, self.cohort_size, self.num_clients)
 
     def measure(self, exchange: Exchange) -> dict[str, float]:
