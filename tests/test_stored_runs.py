@@ -1,15 +1,28 @@
-"""What each format has stored opens and resumes; unreadable and newer files are reported and kept."""
+"""What each format and release has stored opens and resumes; unreadable and newer files are reported and kept."""
 
 import json
 import shutil
 from pathlib import Path
 from unittest.mock import patch
 
+import networkx as nx
 import pytest
 import torch
 import yaml
 from ranks import run_ranks
-from stored_runs import CHECKPOINT, RUNS, Model, compare, fit, unpack
+from stored_runs import (
+    ARCHIVED,
+    CHECKPOINT,
+    OF_ALL_FORMATS,
+    RUNS,
+    Model,
+    compare,
+    fit,
+    fit_sites,
+    four_clients_are_many,
+    stored_clients,
+    unpack,
+)
 
 from lightning_fed import GossipStrategy, UserLevelPrivacy, client_models, newest_complete_checkpoint
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
@@ -23,14 +36,20 @@ from lightning_fed.federation.checkpoints.settings import plain, require_equal
 from lightning_fed.modules import DiffusionTraining, FDistill
 from lightning_fed.modules.diffusion import load_denoiser
 from lightning_fed.report import write_report
+from lightning_fed.topology import ErdosRenyi
 
 FORMATS = range(1, FORMAT + 1)
+OF_RELEASES = [(release, name) for release, names in ARCHIVED.items() for name in names]
+SHARDED = [(release, name) for release, name in OF_RELEASES if name.startswith("sharded")]
+SITES = [(release, name) for release, name in OF_RELEASES if RUNS[name].sites]
+ON_ONE_RANK = [(version, name) for version in FORMATS for name in OF_ALL_FORMATS]
+ON_ONE_RANK += [run for run in OF_RELEASES if run not in SHARDED + SITES]
 NEWER = f"has format {FORMAT + 1}, which is newer"
 
 
 @pytest.fixture
 def enter(tmp_path, monkeypatch):
-    """Unpacks a format, and makes the folder of one of its runs the working directory."""
+    """Unpacks an archive, and makes the folder of one of its runs the working directory."""
 
     def enter(version, name):
         unpack(version, tmp_path / str(version))
@@ -53,8 +72,8 @@ def contents(folder):
     return {path.relative_to(folder): path.read_bytes() for path in files}
 
 
-@pytest.mark.parametrize("name", RUNS)
-@pytest.mark.parametrize("version", FORMATS)
+@pytest.mark.parametrize(("version", "name"), ON_ONE_RANK)
+@pytest.mark.filterwarnings("ignore:The reported epsilon does not hold")
 def test_resumes_to_the_uninterrupted_result(version, name, enter):
     folder = enter(version, name)
     if RUNS[name].strategy and name != "plugin":
@@ -70,23 +89,60 @@ def resume_all(folders):
 
 @pytest.mark.integration
 def test_resumes_on_two_ranks(enter, monkeypatch):
-    names = ("choco_two_ranks", "fedavg_two_ranks", "modest")
-    folders = [enter(version, name) for version in FORMATS for name in names]
+    names = ("choco_two_ranks", "fedavg_two_ranks", "modest", "private_schedule")
+    runs = [run for run in ON_ONE_RANK if run[1] in names] + SHARDED
+    folders = [enter(*run) for run in runs]
     for folder, result in zip(folders, run_ranks(2, resume_all, folders)[0], strict=True):
         monkeypatch.chdir(folder)
         assert_resumed(*result)
 
 
-@pytest.mark.parametrize(("name", "step"), [("modest", 10), ("plugin", 10), ("unpartitioned", 26)])
+@pytest.mark.integration
+@pytest.mark.parametrize(("release", "name"), SITES)
+def test_sites_resume_from_their_own_folders(release, name, enter):
+    assert_resumed(*fit_sites(name, enter(release, name), CHECKPOINT))
+
+
+@pytest.mark.parametrize(("release", "name"), [run for run in OF_RELEASES if run[1] not in OF_ALL_FORMATS])
+def test_client_models_are_those_that_the_release_read(release, name, enter):
+    found = stored_clients(enter(release, name))
+    assert sum(map(len, found.values())) >= 2
+    torch.testing.assert_close(found, torch.load("expected.pt")["clients"], rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("version", "name", "step"),
+    [
+        (1, "modest", 10),
+        (1, "plugin", 10),
+        (1, "unpartitioned", 26),
+        ("4a2a8ab", "random_graph", 10),
+        ("71a68c7", "random_graph", 10),
+    ],
+)
 @pytest.mark.filterwarnings("ignore:Be aware that when using")
 @pytest.mark.filterwarnings("ignore:a checkpoint within a round")
 @pytest.mark.filterwarnings("ignore:the checkpoint .* is damaged")
-def test_a_migrated_run_saves_and_resumes_again(name, step, enter):
-    folder = enter(1, name)
+def test_a_migrated_run_saves_and_resumes_again(version, name, step, enter):
+    folder = enter(version, name)
     _, first = fit(name, folder, CHECKPOINT, step=step)
     outcome, second = fit(name, folder, CHECKPOINT)
     assert second < first
     assert_resumed(outcome, second)
+
+
+def test_an_earlier_random_graph_does_not_reach_new_runs(enter):
+    topology = ErdosRenyi(0.6, seed=1)
+    with four_clients_are_many():
+        assert nx.utils.graphs_equal(topology.graph(4), nx.fast_gnp_random_graph(4, 0.6, seed=1))
+        topology.weights(4)  # fills its cache
+    earlier, batches = fit("random_graph", enter("4a2a8ab", "random_graph"), CHECKPOINT, topology=topology)
+    assert_resumed(earlier, batches)
+    new, _ = fit("random_graph", enter("71a68c7", "random_graph"), topology=topology)
+    assert_resumed(new, 1)
+    assert new["last.bias"] != pytest.approx(earlier["last.bias"], abs=1e-4)
+    with pytest.raises(ValueError, match="is not connected"):
+        fit("sparse_random_graph", Path.cwd())
 
 
 @pytest.mark.parametrize(
@@ -124,7 +180,7 @@ def test_checkpoints_of_several_formats_are_ordered_by_progress(enter):
     assert newest_complete_checkpoint(later.parent) == later
 
 
-@pytest.mark.parametrize("version", FORMATS)
+@pytest.mark.parametrize("version", [*FORMATS, "71a68c7"])
 def test_generators_sample_as_they_did(version, enter):
     for name, kind in (("diffusion", DiffusionTraining), ("distillation", FDistill)):
         enter(version, name)
@@ -243,7 +299,7 @@ def test_a_new_argument_with_a_default_keeps_checkpoints_valid():
             require_equal(saved, {"rules": plain(rules)}, "last.ckpt")
 
 
-@pytest.mark.parametrize("version", FORMATS[1:])
+@pytest.mark.parametrize("version", [*FORMATS[1:], "71a68c7"])
 @pytest.mark.filterwarnings("ignore:The stored runs of")
 def test_a_comparison_is_not_repeated_after_arguments_were_added(version, enter):
     (path,) = enter(version, "comparison").rglob("config.yaml")
