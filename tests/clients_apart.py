@@ -38,16 +38,6 @@ def row_beside(make: Callable[[], pl.LightningModule], neighbour: float, rounds:
     return strategy.bank.rows.matrix[1].clone()
 
 
-def trains_alone(make: Callable[[], pl.LightningModule]) -> bool:
-    """Without a federation: some optimizers want other arguments, or other parameters, than a test can guess."""
-    try:
-        x = torch.randn(BATCH, FEATURES)
-        silent_trainer("auto", max_epochs=1).fit(make(), DataLoader(TensorDataset(x, x[:, :1]), BATCH))
-    except Exception:
-        return False
-    return True
-
-
 def assert_apart(make: Callable[[], pl.LightningModule], rounds: int = 2) -> None:
     one, other = (row_beside(make, neighbour, rounds) for neighbour in (1.0, 3.0))
     assert torch.equal(one, other), f"client 1's weights differ by {float((one - other).abs().max()):.3g}"

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from clients_apart import BATCH, Apart, assert_apart, row_beside, trains_alone
+from clients_apart import BATCH, Apart, assert_apart, row_beside
 from federations import silent_trainer
 from module_zoo import FEATURES, MODULES, Net, Normed, Teacher
 from torch import Tensor, nn
@@ -110,6 +110,30 @@ def test_what_an_optimizer_keeps_is_each_clients_own(name: str) -> None:
     assert_apart(lambda: Net(lambda parameters: kind(parameters, **settings)))
 
 
+# Optimizers that fail in plain Lightning with this module too, and the error of each.
+SECOND_DERIVATIVES = RuntimeError, "does not require grad"  # they need backward(create_graph=True)
+WHOLE_MODULE = AttributeError, "has no attribute '(named_)?parameters'"  # they take a module, not its parameters
+UNUSABLE = {
+    "adahessian": SECOND_DERIVATIVES,
+    "sophiah": SECOND_DERIVATIVES,
+    "adalomo": WHOLE_MODULE,
+    "adammini": WHOLE_MODULE,
+    "lomo": WHOLE_MODULE,
+    "bsam": (TypeError, "num_data"),
+    "demo": ((ImportError, ValueError), "einops|process group"),
+    "distributedmuon": (ValueError, "process group"),
+}
+
+
+def assert_apart_unless_unusable(name: str, make: Any) -> None:
+    if name not in UNUSABLE:
+        assert_apart(lambda: Net(make))
+        return
+    (error, message), x = UNUSABLE[name], torch.randn(BATCH, FEATURES)
+    with pytest.raises(error, match=message):
+        silent_trainer("auto", max_epochs=1).fit(Net(make), DataLoader(TensorDataset(x, x[:, :1]), BATCH))
+
+
 def of_timm() -> list[str]:
     import timm.optim
 
@@ -124,8 +148,7 @@ def test_timms_optimizers_keep_what_is_each_clients_own(name: str) -> None:
     def make(parameters: Any) -> Any:
         return timm.optim.create_optimizer_v2(parameters, opt=name, lr=0.01)
 
-    if trains_alone(lambda: Net(make)):
-        assert_apart(lambda: Net(make))
+    assert_apart_unless_unusable(name, make)
 
 
 def of_pytorch_optimizer() -> list[str]:
@@ -140,7 +163,13 @@ def test_what_other_optimizers_keep_is_each_clients_own(name: str) -> None:
     import pytorch_optimizer
 
     def make(parameters: Any) -> Any:
-        return pytorch_optimizer.load_optimizer(name)(parameters, lr=0.01)
+        matrices, vectors = ([p for p in parameters if p.dim() == dim] for dim in (2, 1))
+        if "muon" in name or name == "adago":
+            parameters = [{"params": matrices, "use_muon": True}, {"params": vectors, "use_muon": False}]
+        elif name == "spectralsphere":
+            parameters = matrices
+        settings = {"num_iterations": 100} if name == "ranger21" else {}
+        return pytorch_optimizer.load_optimizer(name)(parameters, lr=0.01, **settings)
 
     if name in ("magma", "sara"):  # which keep some of their state in attributes
         with pytest.raises(ValueError, match=r"keeps tensors in `_.*`, outside of its `state`"):
@@ -148,8 +177,8 @@ def test_what_other_optimizers_keep_is_each_clients_own(name: str) -> None:
     elif name == "splus" or name.startswith("schedulefree"):
         with pytest.raises(ValueError, match=r"uses different weights for training and evaluation"):
             row_beside(lambda: Net(make), 1.0)
-    elif trains_alone(lambda: Net(make)):
-        assert_apart(lambda: Net(make))
+    else:
+        assert_apart_unless_unusable(name, make)
 
 
 class LearnsItsRate(torch.optim.SGD):
