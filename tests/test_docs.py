@@ -247,7 +247,8 @@ def test_a_round_passes_through_the_functions_of_the_documented_list() -> None:
     follow = Follow()
     strategy = GossipStrategy(num_clients=4, local_steps=2)
     silent_trainer(strategy, max_epochs=3, callbacks=[follow]).fit(Classifier(norm=False), *loaders(clients(4)))
-    assert len(documented) == 12
+    rows = [line for line in page.splitlines() if line.startswith("|")][2:]
+    assert documented and len(documented) == len(rows), "each row must name a function and its file"
     assert [step for step in follow.entered if step in documented] == documented
 
 

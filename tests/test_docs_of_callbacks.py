@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import torch
 import yaml
 from documentation import ROOT, example, execute
 from federations import Classifier, clients, loaders, samples, silent_trainer
@@ -13,7 +14,7 @@ from lightning.pytorch import Trainer
 from lightning_fed.callbacks import GeometryReport, Grokfast, SharpnessMonitor
 from lightning_fed.cli import FederatedCLI
 from lightning_fed.data import DigitsDataModule
-from lightning_fed.modules import ALDRKL, SpectralDecoupling
+from lightning_fed.modules import ALDRKL, EquiangularHead, SpectralDecoupling
 
 DOCS = ROOT / "docs"
 
@@ -89,7 +90,19 @@ def test_the_curvature_of_one_class_is_measured() -> None:
 @pytest.mark.parametrize("name", ["neural_collapse", "neural_collapse_metrics", "equiangular_head"])
 @pytest.mark.integration
 def test_the_examples_of_neural_collapse_run(name: str, in_tmp_path: Path) -> None:
-    execute(DOCS / "callbacks/neural-collapse.md", example(DOCS / "callbacks/neural-collapse.md", name))
+    names = execute(DOCS / "callbacks/neural-collapse.md", example(DOCS / "callbacks/neural-collapse.md", name))
+    if name == "neural_collapse":
+        nc1, metrics = dict(names["monitor"].curves["nc1"]), names["trainer"].callback_metrics
+        assert nc1[5] < nc1[1] and metrics["nc/nc1"] < metrics["nc/model.layer1/nc1"]  # falls with time and depth
+    elif name == "neural_collapse_metrics":
+        features, labels = names["features"], names["labels"]
+        means = torch.stack([features[labels == label].mean(dim=0) for label in range(10)])
+        torch.testing.assert_close(names["moments"].means, means, check_dtype=False, rtol=0, atol=1e-6)
+        differs = torch.cdist(features, means).argmin(dim=1) != names["head"](features).argmax(dim=1)
+        assert float(names["nearest"].compute()) == pytest.approx(float(differs.float().mean()))
+    else:
+        assert isinstance(names["model"].model.get_classifier(), EquiangularHead)
+        assert names["model"](torch.randn(2, 1, 8, 8)).shape == (2, 10)
 
 
 @pytest.mark.integration

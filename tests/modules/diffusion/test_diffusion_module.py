@@ -289,7 +289,13 @@ def test_batches_that_do_not_fit(network: dict[str, Any], tensors: list[Tensor],
 
 
 def test_labels_may_be_small_integers() -> None:
-    train_on(module_of(network=unet_config(num_class_embeds=3)), IMAGES, torch.arange(4, dtype=torch.uint8) % 3)
+    weights = []
+    for dtype in (torch.uint8, torch.int64):
+        module = module_of(network=unet_config(num_class_embeds=3))
+        initial = flat(module.denoiser)
+        train_on(module, IMAGES, torch.arange(4, dtype=dtype) % 3)
+        weights.append(flat(module.denoiser))
+    assert torch.equal(*weights) and not torch.equal(weights[0], initial)
 
 
 @pytest.mark.integration
