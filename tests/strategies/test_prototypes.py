@@ -7,8 +7,13 @@ import numpy as np
 import pytest
 import torch
 from class_equations import cross_entropy, gradient_of, network, prototypes_of, server_random
+from federations import FastClassifier, samples, silent_trainer
+from lightning.pytorch.callbacks import LambdaCallback
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
+from lightning_fed.data import FederatedDataset
+from lightning_fed.federation.plan.participation import Participation
 from lightning_fed.strategies.distillation.fedproto import FedProtoStrategy
 from lightning_fed.strategies.distillation.fedsa import FedSAStrategy
 from lightning_fed.strategies.distillation.prototypes import margin_of
@@ -52,6 +57,27 @@ def prototype_bytes(problem, round):
 
 def test_fedproto():
     check_algorithm(partial(FedProtoStrategy, lam=0.7), fedproto, prototype_bytes)
+
+
+class InTurn(Participation):
+    def cohort(self, round, num_clients, seed):
+        return np.array([round % num_clients])
+
+    def validate(self, num_clients):
+        pass
+
+
+def test_fedproto_keeps_the_prototype_of_a_class_that_nobody_sends():
+    """Client 0 sends classes 0 and 1 in the first round, and client 1 classes 1 and 2 in the second."""
+    labels = torch.tensor([0, 0, 1, 1, 1, 1, 2, 2])
+    data = FederatedDataset(TensorDataset(samples(8).tensors[0], labels), [range(4), range(4, 8)])
+    strategy, rounds = FedProtoStrategy(num_clients=2, participation=InTurn()), []
+    record = LambdaCallback(on_train_epoch_end=lambda *_: rounds.append((strategy.G.clone(), strategy.known.tolist())))
+    silent_trainer(strategy, max_epochs=2, callbacks=[record]).fit(FastClassifier(norm=False), DataLoader(data, 4))
+    (first, known_first), (second, known_second) = rounds
+    assert known_first == [1, 1, 0, 0] and known_second == [1, 1, 1, 0]
+    assert first[0].any() and torch.equal(second[0], first[0])
+    assert not torch.equal(second[1], first[1]) and second[2].any() and not second[3].any()
 
 
 def gap(points):
