@@ -31,6 +31,8 @@ STRATEGIES: dict[str, Callable[[], FederatedStrategy]] = {
     "EControl": lambda: EControlStrategy(TopK(0.5), num_clients=N),
     "MoDeST": lambda: MoDeSTStrategy(num_clients=N, sample_size=3, seed=0),
 }
+# The modules that a strategy rejects, and a part of its error message. All others must train.
+REFUSED = {"EControl": {"Adversaries": "has automatic_optimization=False and steps by itself"}}
 
 
 def trained(strategy: str, devices: int) -> dict[str, np.ndarray | str]:
@@ -95,6 +97,9 @@ def test_a_client_alone_on_its_rank_resumes_counts_and_is_averaged_like_others(t
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_the_zoo_trains_alike_on_one_rank_and_on_two(strategy: str) -> None:
     alone = trained(strategy, 1)
+    refused = {module: why for module, why in alone.items() if isinstance(why, str)}
+    assert refused.keys() == REFUSED.get(strategy, {}).keys(), refused
+    assert all(message in refused[module] for module, message in REFUSED.get(strategy, {}).items()), refused
     for shared in run_ranks(2, trained, strategy, 2, timeout=300):
         for module, rows in alone.items():
             if isinstance(rows, str):
