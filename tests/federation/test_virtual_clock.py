@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import cProfile
 from pathlib import Path
 from typing import Any
 
@@ -288,12 +288,10 @@ def test_distributions_have_their_medians_and_bounds() -> None:
 
 
 def test_a_thousand_clients_are_bound_quickly() -> None:
-    seconds = []
-    for seed in range(3):
-        clock, begin = random_clock(), time.perf_counter()
-        clock.bind(1000, seed)
-        seconds.append(time.perf_counter() - begin)
-    assert min(seconds) < 0.2
+    clock = random_clock()
+    with cProfile.Profile() as profile:
+        clock.bind(1000, 0)
+    assert sum(entry.callcount for entry in profile.getstats()) < 20 * 1000  # a few calls per client, none per link
     assert clock._latency.nbytes < 5e6
 
 
