@@ -7,12 +7,14 @@ import runpy
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import nbformat
 import pytest
 import torch
 from documentation import ROOT
 from federations import silent_trainer
+from lightning.pytorch import LightningModule, Trainer
 from nbclient import NotebookClient
 from ranks import SEARCH_PATH
 from sklearn.datasets import load_digits
@@ -28,15 +30,27 @@ def short(in_tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return in_tmp_path
 
 
-def run(script: str, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> None:
+def run(script: str, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> dict[str, Any]:
     monkeypatch.setattr(sys, "argv", [script, *arguments])
-    runpy.run_path(str(EXAMPLES / script), run_name="__main__")
+    return runpy.run_path(str(EXAMPLES / script), run_name="__main__")
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("script", ["own_module.py", "callbacks_alone.py", "timm_network.py", "lora.py"])
 def test_a_script_runs(script: str, short: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run(script, monkeypatch)
+    fit, initial = Trainer.fit, {}
+
+    def fit_and_remember(trainer: Trainer, module: LightningModule, *data: Any) -> None:
+        initial.update({name: value.detach().clone() for name, value in module.named_parameters()})
+        fit(trainer, module, *data)
+
+    monkeypatch.setattr(Trainer, "fit", fit_and_remember)
+    trainer = run(script, monkeypatch)["trainer"]
+    weights = dict(trainer.lightning_module.named_parameters())
+    changed = {name for name, value in weights.items() if not torch.equal(value, initial[name])}
+    assert trainer.global_step == 2 and all(value.isfinite().all() for value in weights.values())
+    assert changed and all(weights[name].requires_grad for name in changed)
+    assert script == "callbacks_alone.py" or trainer.strategy.exchange.total_bytes > 0
 
 
 @pytest.mark.integration
@@ -52,12 +66,16 @@ def test_own_images_become_a_generator_for_diffusers(short: Path, monkeypatch: p
 @pytest.mark.integration
 def test_torchrun_starts_two_processes(short: Path) -> None:
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    subprocess.run(
+    done = subprocess.run(
         [*command, str(EXAMPLES / "two_processes.py")],
         env={**os.environ, "PYTHONPATH": SEARCH_PATH},
         timeout=600,
-        check=True,
+        capture_output=True,
+        text=True,
     )
+    assert done.returncode == 0, done.stderr
+    output = done.stdout + done.stderr
+    assert "Starting with 2 processes" in output and "`max_steps=2` reached" in output, output
 
 
 @pytest.mark.integration
