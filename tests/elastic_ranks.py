@@ -11,6 +11,7 @@ from datetime import timedelta
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
+import psutil
 import torch.distributed as dist
 from ranks import context, leave_fork_server
 
@@ -18,6 +19,34 @@ from lightning_fed.federation.elastic.store import STORE_VARIABLE
 
 # What the keys of the first fit on a store begin with.
 FIRST_FIT = "lightning_fed/run/0/0"
+# Seconds. A wait for something that must happen ends as soon as it does, so only a failing test pays for DEADLINE.
+DEADLINE = 300.0
+# Where ranks die, each death costs a few ping timeouts; a shorter one takes the ranks of a busy machine for dead.
+PING_TIMEOUT = 1.5
+
+
+def wait_until(condition: Callable[[], object], timeout: float = DEADLINE) -> None:
+    """Poll until a condition holds."""
+    deadline = time.monotonic() + timeout
+    while not condition():
+        assert time.monotonic() < deadline, f"the condition did not hold within {timeout} s"
+        time.sleep(0.01)
+
+
+class Gates:
+    """Used by a rank: reports its round, and waits at the given rounds until the test opens them.
+
+    What a test does between ``await_round`` and ``open`` happens in that round, however slow the machine is.
+    """
+
+    def __init__(self, *rounds: int) -> None:
+        self.rounds = rounds
+        self.store = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), timeout=timedelta(seconds=DEADLINE))
+
+    def reach(self, round: int) -> None:
+        self.store.set(f"round of rank/{os.environ['RANK']}", str(round))
+        if round in self.rounds:
+            self.store.wait([f"open/{round}"])
 
 
 class ElasticRanks:
@@ -43,6 +72,8 @@ class ElasticRanks:
         try:
             for rank in range(self.world_size):
                 self._start(rank)
+            # Imports take each rank a different time, which must not count towards the timeouts under test.
+            self._release(*self._pipes)
         except BaseException:
             self.__exit__()
             raise
@@ -70,6 +101,7 @@ class ElasticRanks:
     def stop(self, rank: int) -> None:
         """SIGSTOP: the process neither runs nor ends."""
         os.kill(self.pid(rank), signal.SIGSTOP)
+        wait_until(lambda: psutil.Process(self.pid(rank)).status() == psutil.STATUS_STOPPED)
 
     def resume(self, rank: int) -> None:
         """SIGCONT."""
@@ -80,9 +112,23 @@ class ElasticRanks:
         self.kill(rank)
         self._pipes.pop(rank).close()
         self._results.pop(rank, None)
+        self.store.delete_key(f"round of rank/{rank}")
         self._start(rank)
+        self._release(rank)
 
-    def await_key(self, key: str, timeout: float = 30.0) -> bytes:
+    def await_round(self, round: int, *ranks: int) -> None:
+        """Wait until some ranks, by default all that live, have reached a round of their :class:`Gates`."""
+        deadline = time.monotonic() + DEADLINE
+        for rank in ranks or [rank for rank, process in self._processes.items() if process.is_alive()]:
+            while int(self.await_key(f"round of rank/{rank}")) < round:
+                self._collect(0.01)
+                assert time.monotonic() < deadline, f"rank {rank} did not reach round {round} within {DEADLINE} s"
+
+    def open(self, round: int) -> None:
+        """Let ranks pass the gate of a round."""
+        self.store.set(f"open/{round}", "")
+
+    def await_key(self, key: str, timeout: float = DEADLINE) -> bytes:
         """Wait until a rank has written a key (without prefix) to the store; returns its value.
 
         Raises:
@@ -95,7 +141,7 @@ class ElasticRanks:
             time.sleep(0.01)
         return self.store.get(key)
 
-    def results(self, timeout: float = 60.0) -> dict[int, Any]:
+    def results(self, timeout: float = DEADLINE) -> dict[int, Any]:
         """What each rank has returned, by rank; those that were killed before are not in it.
 
         Raises:
@@ -106,7 +152,7 @@ class ElasticRanks:
             assert self._collect(deadline - time.monotonic()), f"ranks {self._pending()} did not end in {timeout} s"
         return dict(self._results)
 
-    def await_ends(self, *ranks: int, timeout: float = 30.0) -> None:
+    def await_ends(self, *ranks: int, timeout: float = DEADLINE) -> None:
         """Wait until some ranks have returned.
 
         Raises:
@@ -127,15 +173,23 @@ class ElasticRanks:
             rank = pending[pipe]  # type: ignore[index]
             try:
                 succeeded, value = pipe.recv()  # type: ignore[union-attr]
-            except EOFError:
+            except (EOFError, ConnectionResetError):  # it was killed
                 pipe.close()
                 continue
             assert succeeded, f"rank {rank} failed:\n{value}"
             self._results[rank] = value
         return bool(ready)
 
+    def _release(self, *ranks: int) -> None:
+        """Let ranks call the function, once all of them have imported it."""
+        for rank in ranks:
+            assert self._pipes[rank].poll(DEADLINE), f"rank {rank} did not start"
+            self._pipes[rank].recv()
+        for rank in ranks:
+            self._pipes[rank].send("go")
+
     def _start(self, rank: int) -> None:
-        receiver, sender = context.Pipe(duplex=False)
+        receiver, sender = context.Pipe()
         arguments = (sender, rank, self.world_size, self.store.port, self.function, self.args)
         process = context.Process(target=_run_rank, args=arguments)
         process.start()
@@ -164,6 +218,8 @@ def _run_rank(
             "WANDB_MODE": "offline",
         }
     )
+    sender.send("ready")
+    sender.recv()
     try:
         sender.send((True, function(*args)))
     except BaseException:

@@ -39,12 +39,13 @@ class Sites(ElasticRanks):
     def join_late(self, rank):
         self.absent.remove(rank)
         self._start(rank)
+        self._release(rank)
 
 
 def run_sites(sizes, folder, function, *args, **options):
     """The result of each rank, in order."""
     with Sites(sizes, folder, function, *args, **options) as sites:
-        return [result for _, result in sorted(sites.results(timeout=300).items())]
+        return [result for _, result in sorted(sites.results().items())]
 
 
 def at_site(sizes, folder, declared, function, args):

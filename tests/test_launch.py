@@ -13,12 +13,12 @@ from pathlib import Path
 
 import psutil
 import pytest
+from elastic_ranks import DEADLINE, wait_until
 from ranks import SEARCH_PATH, context
 
 from lightning_fed.cli.launch import main, parse
 
 ROOT = Path(__file__).parents[1]
-DEADLINE = 180.0  # seconds; processes that import everything start slowly on a busy machine
 
 # A rank of few imports. Each writes its process id, waits until the test lets it go on, and leaves a word.
 RANK = """
@@ -38,6 +38,16 @@ sys.exit(int(os.environ.get("EXIT_CODE", 0)))
 # A training script with Lightning's own environment and the elastic launcher in place of the stock one.
 SCRIPT = """
 import atexit, os, pathlib, sys, time
+
+if "LOCAL_RANK" in os.environ and "idle" in sys.argv:  # a further rank that only has to exist, without slow imports
+    rank = os.environ["LOCAL_RANK"]
+    pathlib.Path(f"pid-{rank}.tmp").write_text(str(os.getpid()))
+    os.rename(f"pid-{rank}.tmp", f"pid-{rank}")
+    while not os.path.exists("go"):
+        time.sleep(0.02)
+    pathlib.Path(f"done-{rank}").touch()
+    sys.exit()
+
 from lightning.fabric.plugins.environments import LightningEnvironment
 from lightning_fed.federation.trainer.elastic_launcher import ElasticScriptLauncher
 from lightning_fed.federation.elastic.network import PeerNetwork
@@ -134,13 +144,6 @@ def descendants(place: Path) -> list[psutil.Process]:
     return found
 
 
-def wait_until(condition: Callable[[], object], timeout: float = DEADLINE) -> None:
-    end = time.monotonic() + timeout
-    while not condition():
-        assert time.monotonic() < end, f"waited {timeout} s in vain"
-        time.sleep(0.02)
-
-
 def await_pids(place: Path, *names: str) -> list[int]:
     wait_until(lambda: all((place / f"pid-{name}").exists() for name in names))
     return [int((place / f"pid-{name}").read_text()) for name in names]
@@ -163,7 +166,7 @@ def test_survivors_go_on_after_rank_0_was_killed(start: Callable[..., subprocess
     launcher = start(*ranks(3), fork=False)
     pids = await_pids(tmp_path, "0-0", "1-0", "2-0")
     os.kill(pids[0], signal.SIGKILL)
-    time.sleep(0.3)
+    wait_until(lambda: not psutil.pid_exists(pids[0]))  # the launcher has seen it end
     (tmp_path / "go").touch()
     _, log = launcher.communicate(timeout=DEADLINE)
     assert launcher.returncode == 0
@@ -208,12 +211,12 @@ def test_an_interrupted_launcher_leaves_no_orphan(
 
 @pytest.mark.integration
 def test_a_second_interrupt_kills_ranks_that_do_not_end(start: Callable[..., subprocess.Popen], tmp_path: Path) -> None:
-    launcher = start(*ranks(2))
-    for pid in await_pids(tmp_path, "0-0", "1-0"):
-        os.kill(pid, signal.SIGSTOP)
-        wait_until(lambda pid=pid: psutil.Process(pid).status() == psutil.STATUS_STOPPED)  # or SIGTERM overtakes it
+    rank = "trap 'touch told-$RANK' TERM; touch ready-$RANK; while :; do sleep 0.1; done"
+    launcher = start(*launch("--ranks", "2", "--grace-period", str(10 * DEADLINE), "--", "sh", "-c", rank))
+    wait_until(lambda: len([*tmp_path.glob("ready-*")]) == 2)
     launcher.send_signal(signal.SIGTERM)
-    time.sleep(0.5)
+    wait_until(lambda: len([*tmp_path.glob("told-*")]) == 2)
+    time.sleep(0.3)  # a few polls of the launcher, in which it must not kill them
     assert launcher.poll() is None
     launcher.send_signal(signal.SIGTERM)
     launcher.communicate(timeout=DEADLINE)
@@ -243,7 +246,7 @@ def test_the_machine_with_the_store_waits_for_the_other(start: Callable[..., sub
     first = start(*ranks(2, "--ranks-of-this-machine", "0-0"))
     assert first.stderr is not None
     port = first.stderr.readline().split()[-1]
-    wait_until(lambda: "0" in done(tmp_path))
+    assert any("hosting the store until" in line for line in first.stderr) and "0" in done(tmp_path)
     time.sleep(0.5)
     assert first.poll() is None
     second = start(*ranks(2, "--ranks-of-this-machine", "1-1", "--store", f"127.0.0.1:{port}"))
@@ -391,7 +394,7 @@ def test_script_ranks_outlive_rank_0_and_take_the_store_with_them(
 def test_rank_0_of_a_script_waits_for_the_others(
     start: Callable[..., subprocess.Popen], tmp_path: Path, script: Path
 ) -> None:
-    main_process = start(sys.executable, str(script), "2")
+    main_process = start(sys.executable, str(script), "2", "idle")
     await_pids(tmp_path, "0", "1")
     (tmp_path / "go-0").touch()
     wait_until((tmp_path / "exits").exists)
@@ -408,11 +411,12 @@ def test_rank_0_of_a_script_waits_for_the_others(
 def test_an_interrupt_ends_the_ranks_for_which_rank_0_waits(
     start: Callable[..., subprocess.Popen], tmp_path: Path, script: Path
 ) -> None:
-    main_process = start(sys.executable, str(script), "2")
+    main_process = start(sys.executable, str(script), "2", "idle")
     await_pids(tmp_path, "0", "1")
     (tmp_path / "go-0").touch()
     wait_until((tmp_path / "exits").exists)
     time.sleep(0.5)
+    wait_until(lambda: psutil.Process(main_process.pid).status() == psutil.STATUS_SLEEPING)
     main_process.send_signal(signal.SIGINT)
     main_process.communicate(timeout=DEADLINE)
     assert sorted(done(tmp_path)) == ["0"]

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 from diffusers import UNet2DModel
-from elastic_ranks import ElasticRanks
+from elastic_ranks import PING_TIMEOUT, ElasticRanks
 from federations import silent_trainer
 from jsonargparse import ArgumentParser
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -579,7 +579,7 @@ class LostEarly(pl.Callback):
 def elastic(folder: str) -> dict[str, Any]:
     metrics = GenerativeMetrics(num=40, measures=["sliced_wasserstein"], data="val", directory=folder)
     grid, monitor = SampleGrid(num=4, directory=folder), DiffusionMonitor(directory=folder)
-    strategy = GossipStrategy(num_clients=4, on_peer_loss="drop", ping_timeout=0.5, timeout=30)
+    strategy = GossipStrategy(num_clients=4, on_peer_loss="drop", ping_timeout=PING_TIMEOUT, timeout=30)
     module = Recorded()
     lost = LostEarly(metrics, monitor, folder)
     trainer = fit([lost, metrics, grid, monitor], strategy, module=module, devices=2, max_epochs=3)

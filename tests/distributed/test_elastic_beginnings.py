@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +10,8 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from elastic_ranks import ElasticRanks
-from federations import Classifier, clients, loaders, silent_trainer
+from elastic_ranks import ElasticRanks, Gates
+from federations import Classifier, FastClassifier, clients, loaders, silent_trainer
 from filelock import FileLock, Timeout
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 
@@ -26,7 +25,8 @@ ELASTIC: dict[str, Any] = {"num_clients": 4, "on_peer_loss": "drop", "ping_timeo
 STRATEGIES: dict[str, Any] = {
     "gossip": lambda: GossipStrategy(**ELASTIC),
     "fedavg": lambda: FedAvgStrategy(**ELASTIC),
-    "modest": lambda: MoDeSTStrategy(sample_size=3, num_aggregators=1, success_fraction=1.0, **ELASTIC),
+    # A round whose models were on a killed rank is stuck until restart_timeout, which is a minute by default.
+    "modest": lambda: MoDeSTStrategy(3, num_aggregators=1, success_fraction=1.0, restart_timeout=8.0, **ELASTIC),
 }
 
 
@@ -52,16 +52,9 @@ def on_two_ranks(function: Any, *arguments: Any) -> dict[int, Any]:
         return ranks.results()
 
 
-def await_file(folder: Path, pattern: str) -> None:
-    deadline = time.monotonic() + 60
-    while not any(folder.glob(pattern)):
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-
-
 def fit_until(name: str, *ends: int) -> tuple[np.ndarray, int]:
     shrink = LambdaCallback(on_train_epoch_end=lambda _, module: module.net[0].weight.data.mul_(0.5))
-    trainer, module = trainer_of(name, 1, shrink if name == "fedavg" else pl.Callback()), Classifier()
+    trainer, module = trainer_of(name, 1, shrink if name == "fedavg" else pl.Callback()), FastClassifier()
     for end in ends:
         trainer.fit_loop.max_epochs = end
         trainer.fit(module, *data())
@@ -73,7 +66,7 @@ def test_two_fits_of_a_trainer_are_one_long_one(name: str) -> None:
     np.testing.assert_equal(on_two_ranks(fit_until, name, 2, 4), on_two_ranks(fit_until, name, 4))
 
 
-class Still(Classifier):
+class Still(FastClassifier):
     """Has the same weights in every round."""
 
     def __init__(self) -> None:
@@ -112,34 +105,38 @@ class Counts(Still):
             parameter.data += 1
 
 
-def fit_as_on_spot_machines(name: str, folder: Path) -> tuple[int, float]:
+def fit_as_on_spot_machines(name: str, folder: Path, *gated: int) -> tuple[int, float]:
     """The round and a weight with which this process has begun."""
-    begun = []
+    begun, gates = [], Gates(*gated)
     watch = LambdaCallback(
         on_train_start=lambda *_: begun.append((trainer.strategy.round, trainer.strategy.bank.rows.matrix.min())),
-        on_train_epoch_end=lambda *_: (time.sleep(0.2), (folder / f"{trainer.current_epoch}.done").touch()),
+        on_train_epoch_start=lambda *_: gates.reach(trainer.current_epoch),
     )
-    trainer = trainer_of(name, 60, watch, ModelCheckpoint(folder, "{epoch}", every_n_epochs=10, save_top_k=-1))
+    trainer = trainer_of(name, 20, watch, ModelCheckpoint(folder, "{epoch}", every_n_epochs=10, save_top_k=-1))
     trainer.fit(Counts(), *data(), ckpt_path=newest_complete_checkpoint(folder))
     return begun[0][0], float(begun[0][1])
 
 
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_a_rank_returns_from_the_newest_checkpoint(name: str, tmp_path: Path) -> None:
-    with ElasticRanks(2, fit_as_on_spot_machines, name, tmp_path) as ranks:
-        await_file(tmp_path, "13.done")
+    with ElasticRanks(2, fit_as_on_spot_machines, name, tmp_path, 14) as ranks:
+        ranks.await_round(14)
         ranks.restart(1)
-        round, steps = ranks.results(200)[1]
-    assert round >= 10 and (tmp_path / "epoch=59.ckpt").exists()
+        ranks.await_round(14)
+        ranks.open(14)
+        round, steps = ranks.results()[1]
+    assert round >= 10 and (tmp_path / "epoch=19.ckpt").exists()
     if name == "gossip":  # with the leader's model, of two steps a round; the others are sent one each round
         assert steps >= 2 * 12
 
 
 def test_a_new_leader_keeps_other_runs_out(tmp_path: Path) -> None:
-    with ElasticRanks(2, fit_as_on_spot_machines, "gossip", tmp_path) as ranks:
-        await_file(tmp_path, "1.done")
+    with ElasticRanks(2, fit_as_on_spot_machines, "gossip", tmp_path, 2, 11) as ranks:
+        ranks.await_round(2)
         ranks.kill(0)
-        await_file(tmp_path, "epoch=19.ckpt")
+        ranks.open(2)
+        ranks.await_round(11)
+        assert (tmp_path / "epoch=9.ckpt").exists()
         with pytest.raises(Timeout):
             FileLock(tmp_path / folders.LOCK).acquire(timeout=0)
 

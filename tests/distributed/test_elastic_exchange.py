@@ -8,14 +8,14 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from elastic_ranks import FIRST_FIT, ElasticRanks
+from elastic_ranks import PING_TIMEOUT, ElasticRanks, Gates
 from exchange_contract import TOLERANCE, check_mixing, check_server
 from marks import each_value
 from torch import Tensor
@@ -31,8 +31,8 @@ from lightning_fed.topology import Complete, Ring
 
 pytestmark = pytest.mark.integration
 
-# Short where ranks die; long where none does, and a busy machine must not be taken for a dead rank.
-PING_TIMEOUT, PATIENCE = 0.5, 20.0
+PATIENCE = 20.0  # the ping timeout where no rank dies
+PAUSE = 0.05  # seconds of local work in a round, so that a rank that is behind can catch up
 NUM_CLIENTS, WIDTH = 8, 5
 
 
@@ -135,45 +135,65 @@ def test_a_server_average_has_the_same_bits_everywhere() -> None:
 # ------------------------------------------------------------------------------------------------------ some not
 
 
-def mix_rounds(rounds: int, name: str, pause: float = 0.0) -> dict[str, Any]:
+def mix_rounds(rounds: int, name: str, gated: Sequence[int]) -> dict[str, Any]:
     """Rounds of gossip; returns the rows before and after each, and whether this rank took part in it."""
     weights_NN = {"ring": Ring(), "complete": Complete()}[name].weights(NUM_CLIENTS)
-    history = []
+    history, gates = [], Gates(*gated)
     with exchange_on_this_rank(ping_timeout=PING_TIMEOUT) as exchange:
-        store = exchange.network.store.client
         rows = own(exchange, common_rows(NUM_CLIENTS, WIDTH))
         for round in range(rounds):
+            gates.reach(round)
             here = exchange.takes_part(round)
             if here:
-                time.sleep(pause)
+                time.sleep(PAUSE)
                 rows += exchange.host + 1.0
             before = rows.clone()
             exchange.begin_round(round, [])
             exchange.mix_(rows, weights_NN)
             history.append((here, before.numpy(), rows.numpy().copy()))
-            store.add("rounds", 1)
-            store.set(f"round/{exchange.host}", str(round))
     return {"history": history, "bytes": exchange.sent_bytes, "clients": exchange.clients}
 
 
-def await_round(ranks: ElasticRanks, rank: int, round: int) -> None:
-    deadline = time.monotonic() + 20
-    key = f"{FIRST_FIT}/round/{rank}"
-    ranks.await_key(key)
-    while int(ranks.store.get(key)) < round:
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
+def kill_in_round_3(ranks: ElasticRanks, victim: int) -> None:
+    ranks.await_round(3)
+    ranks.kill(victim)
+    ranks.open(3)
+
+
+# A fault begins at the first of these rounds and ends at the second. At the third, all ranks have caught up.
+BEGINS, ENDS, IS_OVER = FAULT = 4, 10, 24
+ROUNDS = IS_OVER + 8
+
+
+def run_with_fault(ranks: ElasticRanks, begin: Callable[[], object], end: Callable[[], object]) -> dict[int, Any]:
+    """The results of ranks that have gates at the rounds of ``FAULT``; the last rank must not be held up by it."""
+    ranks.await_round(BEGINS)
+    begin()
+    ranks.open(BEGINS)
+    ranks.await_round(ENDS, ranks.world_size - 1)
+    end()
+    ranks.open(ENDS)
+    ranks.await_round(IS_OVER)
+    ranks.open(IS_OVER)
+    return ranks.results()
+
+
+def run_with_stop(ranks: ElasticRanks, sleeper: int) -> dict[int, Any]:
+    return run_with_fault(ranks, lambda: ranks.stop(sleeper), lambda: ranks.resume(sleeper))
+
+
+def run_with_cut(ranks: ElasticRanks) -> dict[int, Any]:
+    return run_with_fault(ranks, lambda: ranks.store.set("cut", ""), lambda: ranks.store.delete_key("cut"))
 
 
 @each_value(victim=[0, 2], name=["ring", "complete"])
 def test_survivors_of_a_killed_rank_mix_with_a_doubly_stochastic_matrix(name: str, victim: int) -> None:
-    with ElasticRanks(4, mix_rounds, 12, name, 0.1) as ranks:
-        await_round(ranks, victim, 2)
-        ranks.kill(victim)
+    with ElasticRanks(4, mix_rounds, 12, name, [3]) as ranks:
+        kill_in_round_3(ranks, victim)
         results = ranks.results()
     assert sorted(results) == [rank for rank in range(4) if rank != victim]
-    # The victim has died in round 3, or in a later one: from 5 on the survivors are among themselves.
-    for round in range(5, 12):
+    # The victim has died before round 3: from then on the survivors are among themselves.
+    for round in range(3, 12):
         before = np.concatenate([results[rank]["history"][round][1] for rank in sorted(results)])
         after = np.concatenate([results[rank]["history"][round][2] for rank in sorted(results)])
         np.testing.assert_allclose(before.sum(0), after.sum(0), rtol=0, atol=1e-11)
@@ -191,13 +211,9 @@ def test_survivors_of_a_killed_rank_mix_with_a_doubly_stochastic_matrix(name: st
 
 
 def test_both_sides_agree_which_rounds_a_stopped_rank_has_missed() -> None:
-    rounds, sleeper = 45, 1
-    with ElasticRanks(4, mix_rounds, rounds, "ring", 0.08) as ranks:
-        await_round(ranks, sleeper, 3)
-        ranks.stop(sleeper)
-        await_round(ranks, 3, 15)  # the others have gone on without it
-        ranks.resume(sleeper)
-        results = ranks.results()
+    rounds, sleeper = ROUNDS, 1
+    with ElasticRanks(4, mix_rounds, rounds, "ring", FAULT) as ranks:
+        results = run_with_stop(ranks, sleeper)
     missed = 0
     for round in range(rounds):
         steps = [results[rank]["history"][round] for rank in range(4)]
@@ -231,35 +247,34 @@ class FailingLinks:
 
     def send(self, rank: int, header: dict[str, Any], tensors: Sequence[Tensor]) -> None:
         if rank in self.unreached and self.store.check(["cut"]):
-            threading.Timer(PING_TIMEOUT / 2, self.inbox.put, [PeerLost(rank)]).start()
+            threading.Timer(0.25, self.inbox.put, [PeerLost(rank)]).start()
         else:
             self.deliver(rank, header, tensors)
 
 
 def upload_rounds(
-    rounds: int, pause: float, links: Sequence[tuple[int, int]] = (), message_timeout: float = 30.0
+    rounds: int, gated: Sequence[int], links: Sequence[tuple[int, int]] = (), message_timeout: float = 30.0
 ) -> list[tuple[bool, np.ndarray]]:
     """For each round whether this rank has taken part, and the average, of it or of a newer one."""
-    history = []
+    history, gates = [], Gates(*gated)
     with exchange_on_this_rank(ping_timeout=PING_TIMEOUT, message_timeout=message_timeout) as exchange:
         FailingLinks(exchange.network, links)
         for round in range(rounds):
+            gates.reach(round)
             here = exchange.takes_part(round)
             if here:
-                time.sleep(pause)
+                time.sleep(PAUSE)
             exchange.begin_round(round, [])
             rows = own(exchange, common_rows(NUM_CLIENTS, WIDTH)) + round
             average = exchange.upload_mean(rows, np.full(NUM_CLIENTS, 1 / NUM_CLIENTS))
             history.append((here, average.numpy()))
-            exchange.network.store.client.set(f"round/{exchange.host}", str(round))
     return history
 
 
 @pytest.mark.parametrize("victim", [0, 1])
 def test_the_average_goes_on_without_a_killed_rank(victim: int) -> None:
-    with ElasticRanks(4, upload_rounds, 12, 0.1) as ranks:
-        await_round(ranks, victim, 2)
-        ranks.kill(victim)
+    with ElasticRanks(4, upload_rounds, 12, [3]) as ranks:
+        kill_in_round_3(ranks, victim)
         results = ranks.results()
     survivors = [rank for rank in range(4) if rank != victim]
     assert sorted(results) == survivors
@@ -275,13 +290,9 @@ def test_the_average_goes_on_without_a_killed_rank(victim: int) -> None:
 
 @pytest.mark.parametrize("sleeper", [0, 1])
 def test_a_stopped_rank_gets_the_newest_average_and_takes_part_again(sleeper: int) -> None:
-    rounds = 45
-    with ElasticRanks(4, upload_rounds, rounds, 0.08) as ranks:
-        await_round(ranks, sleeper, 3)
-        ranks.stop(sleeper)
-        await_round(ranks, 3, 15)  # the others have gone on without it
-        ranks.resume(sleeper)
-        results = ranks.results()
+    rounds = ROUNDS
+    with ElasticRanks(4, upload_rounds, rounds, FAULT) as ranks:
+        results = run_with_stop(ranks, sleeper)
     awake = [results[rank] for rank in range(4) if rank != sleeper]
     for round in range(rounds):
         assert all(np.array_equal(history[round][1], awake[0][round][1]) for history in awake)
@@ -309,15 +320,11 @@ def means_of(ranks: set[int]) -> np.ndarray:
     ids=["one rank", "all ranks", "one way"],
 )
 def test_ranks_without_a_link_to_the_leader_go_on(links: list[tuple[int, int]], going_on: set[int]) -> None:
-    last = 60
-    with ElasticRanks(3, upload_rounds, last + 1, 0.05, links, 2 * PING_TIMEOUT) as ranks:
-        await_round(ranks, 2, 3)
-        ranks.store.set("cut", "")
-        await_round(ranks, 2, 12)
-        ranks.store.delete_key("cut")
+    last = ROUNDS - 1
+    with ElasticRanks(3, upload_rounds, ROUNDS, FAULT, links, 2 * PING_TIMEOUT) as ranks:
         results = {
             rank: {round: average for round, (here, average) in enumerate(history) if here}
-            for rank, history in ranks.results().items()
+            for rank, history in run_with_cut(ranks).items()
         }
     for round, average in results[2].items():
         means = [means_of(who) + round for who in ({0, 1, 2}, going_on, {0, 2})]
@@ -331,37 +338,33 @@ def test_ranks_without_a_link_to_the_leader_go_on(links: list[tuple[int, int]], 
         np.testing.assert_allclose(results[2][8], means_of(going_on) + 8, rtol=0, atol=1e-12)
 
 
-def mix_over(links: list[tuple[int, int]], until: int, pause: float) -> list[np.ndarray]:
+def mix_over(links: list[tuple[int, int]]) -> list[np.ndarray]:
     """This rank's rows after each round of mixing with everybody."""
-    history = []
+    history, gates = [], Gates(*FAULT)
     with exchange_on_this_rank(ping_timeout=PING_TIMEOUT, message_timeout=2 * PING_TIMEOUT) as exchange:
         FailingLinks(exchange.network, links)
         rows = own(exchange, common_rows(NUM_CLIENTS, WIDTH))
         weights = 0.9 * np.eye(NUM_CLIENTS) + 0.1 * Complete().weights(NUM_CLIENTS)
-        for round in range(until + 1):
-            time.sleep(pause)
+        for round in range(ROUNDS):
+            gates.reach(round)
+            time.sleep(PAUSE)
             exchange.begin_round(round, [])
             exchange.mix_(rows, weights)
             history.append(rows.numpy().copy())
-            exchange.network.store.client.set(f"round/{exchange.host}", str(round))
     return history
 
 
 def test_ranks_without_a_link_mix_with_the_others_and_then_again() -> None:
-    with ElasticRanks(3, mix_over, [(0, 1), (1, 0)], 120, 0.05) as ranks:
-        await_round(ranks, 2, 3)
-        ranks.store.set("cut", "")
-        await_round(ranks, 2, 20)
-        ranks.store.delete_key("cut")
-        results = ranks.results()
+    with ElasticRanks(3, mix_over, [(0, 1), (1, 0)]) as ranks:
+        results = run_with_cut(ranks)
     start = common_rows(NUM_CLIENTS, WIDTH).numpy()
-    rounds = [np.concatenate([results[rank][round] for rank in range(3)]) for round in range(121)]
+    rounds = [np.concatenate([results[rank][round] for rank in range(3)]) for round in range(ROUNDS)]
     spreads = [float(np.ptp(X, axis=0).max()) for X in [start, *rounds]]
     for X in rounds:  # the matrix was doubly stochastic in every round
         np.testing.assert_allclose(X.mean(axis=0), start.mean(axis=0), rtol=0, atol=1e-12)
     factors = np.array(spreads[1:]) / np.array(spreads[:-1])
     np.testing.assert_allclose(factors[[0, 1, 2, -3, -2, -1]], 0.9, rtol=0, atol=1e-9)
-    assert (factors[8:15] > 0.9 + 1e-3).all()  # without the link it takes longer
+    assert (factors[BEGINS:ENDS] > 0.9 + 1e-3).all()  # without the link it takes longer
 
 
 def spoil_a_client() -> dict[int, np.ndarray]:

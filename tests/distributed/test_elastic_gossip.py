@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import os
-import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from elastic_ranks import FIRST_FIT, ElasticRanks
+from elastic_ranks import FIRST_FIT, PING_TIMEOUT, ElasticRanks, Gates
 from federations import Classifier, clients, loaders, silent_trainer
 from lightning.pytorch import Callback, seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -27,7 +27,7 @@ ALGORITHMS: dict[str, Any] = {
     "dfedsam": lambda **settings: DFedSAMStrategy("ring", gossip_steps=2, **settings),
     "fedavg": lambda **settings: FedAvgStrategy(**settings),
 }
-PING_TIMEOUT, PATIENCE = 0.5, 20.0
+PATIENCE = 20.0  # the ping timeout where no rank dies
 
 
 def flat(module: torch.nn.Module) -> np.ndarray:
@@ -36,10 +36,10 @@ def flat(module: torch.nn.Module) -> np.ndarray:
 
 
 class Progress(Callback):
-    """Tells the test how far this rank is, and slows it down so that the test can kill it on the way."""
+    """Records each epoch; a rank also waits for the test before the gated epochs."""
 
-    def __init__(self, pause: float) -> None:
-        self.pause = pause
+    def __init__(self, gated: Sequence[int] = ()) -> None:
+        self.gates = Gates(*gated) if gated else None
         self.trained: list[bool] = []
         self.validated: list[int] = []
         self.rows: list[np.ndarray] = []
@@ -51,11 +51,12 @@ class Progress(Callback):
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         self.trained.append(False)
+        if self.gates is not None:
+            self.gates.reach(trainer.current_epoch)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
-        if trainer.strategy.joint_batch.parts and not self.trained[-1]:
+        if trainer.strategy.joint_batch.parts:
             self.trained[-1] = True
-            time.sleep(self.pause)
 
     def on_validation_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         self.validated.append(trainer.current_epoch)
@@ -64,20 +65,18 @@ class Progress(Callback):
         strategy = trainer.strategy
         self.rows.append(strategy.bank.rows.matrix.numpy().copy())
         self.models.append(flat(pl_module))
-        if strategy.peers is not None:
-            strategy.peers.network.store.client.set(f"epoch/{strategy.global_rank}", str(trainer.current_epoch))
 
 
 def fit(
     strategy: FederatedStrategy,
     epochs: int,
-    pause: float,
+    gated: Sequence[int],
     directory: str | None = None,
     norm: bool = True,
     **settings: Any,
 ) -> Any:
     seed_everything(3)
-    progress = Progress(pause)
+    progress = Progress(gated)
     checkpoints = [ModelCheckpoint(directory, "last", save_top_k=1, every_n_epochs=1)] if directory else []
     trainer = silent_trainer(
         strategy,
@@ -104,27 +103,18 @@ def fit(
 
 
 def fit_on_this_rank(
-    name: str, epochs: int, pause: float, ping_timeout: float, directory: str | None = None, norm: bool = True
+    name: str, epochs: int, gated: Sequence[int], ping_timeout: float, directory: str | None = None, norm: bool = True
 ) -> Any:
     strategy = ALGORITHMS[name](num_clients=NUM_CLIENTS, on_peer_loss="drop", ping_timeout=ping_timeout, timeout=30)
-    return fit(strategy, epochs, pause, directory, norm, devices=int(os.environ["WORLD_SIZE"]))
-
-
-def await_epoch(ranks: ElasticRanks, rank: int, epoch: int) -> None:
-    key = f"{FIRST_FIT}/epoch/{rank}"
-    ranks.await_key(key)
-    deadline = time.monotonic() + 20
-    while int(ranks.store.get(key)) < epoch:
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
+    return fit(strategy, epochs, gated, directory, norm, devices=int(os.environ["WORLD_SIZE"]))
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_the_trajectory_is_the_ordinary_one_while_all_live(name: str) -> None:
     norm = name != "fedavg"  # BatchNorm over a minibatch of two makes much of the last bit of an average
-    with ElasticRanks(WORLD_SIZE, fit_on_this_rank, name, 3, 0.0, PATIENCE, None, norm) as ranks:
+    with ElasticRanks(WORLD_SIZE, fit_on_this_rank, name, 3, (), PATIENCE, None, norm) as ranks:
         results = ranks.results()
-    single = fit(ALGORITHMS[name](num_clients=NUM_CLIENTS), 3, 0.0, norm=norm)
+    single = fit(ALGORITHMS[name](num_clients=NUM_CLIENTS), 3, (), norm=norm)
     for epoch in range(3):
         rows = np.concatenate([results[rank]["rows"][epoch] for rank in range(WORLD_SIZE)])
         np.testing.assert_allclose(rows, single["rows"][epoch], rtol=0, atol=1e-6)
@@ -138,10 +128,11 @@ def test_the_trajectory_is_the_ordinary_one_while_all_live(name: str) -> None:
 
 @pytest.mark.parametrize(("name", "victim"), [("gossip", 0), ("dfedsam", 1), ("fedavg", 0), ("fedavg", 1)])
 def test_the_others_finish_when_a_rank_is_killed(name: str, victim: int, tmp_path: Path) -> None:
-    epochs = 8
-    with ElasticRanks(WORLD_SIZE, fit_on_this_rank, name, epochs, 0.15, PING_TIMEOUT, str(tmp_path)) as ranks:
-        await_epoch(ranks, victim, 2)
+    epochs = 6
+    with ElasticRanks(WORLD_SIZE, fit_on_this_rank, name, epochs, [3], PING_TIMEOUT, str(tmp_path)) as ranks:
+        ranks.await_round(3)
         ranks.kill(victim)
+        ranks.open(3)
         results = ranks.results()
     survivors = [rank for rank in range(WORLD_SIZE) if rank != victim]
     assert sorted(results) == survivors
@@ -163,11 +154,16 @@ def test_the_others_finish_when_a_rank_is_killed(name: str, victim: int, tmp_pat
 
 
 def test_a_rank_that_is_started_again_begins_with_what_the_others_have_come_to() -> None:
-    epochs, victim = 60, 2
-    with ElasticRanks(WORLD_SIZE, fit_on_this_rank, "gossip", epochs, 0.1, PING_TIMEOUT) as ranks:
-        await_epoch(ranks, victim, 2)
+    epochs, victim = 12, 2
+    with ElasticRanks(WORLD_SIZE, fit_on_this_rank, "gossip", epochs, [3, 7], PING_TIMEOUT) as ranks:
+        ranks.await_round(3)
+        ranks.kill(victim)
+        ranks.open(3)
+        ranks.await_round(7)
         ranks.restart(victim)
-        results = ranks.results(90)
+        ranks.await_round(7)
+        ranks.open(7)
+        results = ranks.results()
     begin, models = results[victim]["begin"], results[0]["models"]
     assert any(np.array_equal(begin, model) for model in models[1:])
     assert any(results[victim]["trained"][10:]), "it meets the others again"
@@ -177,12 +173,16 @@ def test_a_rank_that_is_started_again_begins_with_what_the_others_have_come_to()
 
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_a_stopped_rank_takes_part_again(name: str) -> None:
-    epochs, sleeper = 40, 2
-    with ElasticRanks(WORLD_SIZE, fit_on_this_rank, name, epochs, 0.12, PING_TIMEOUT) as ranks:
-        await_epoch(ranks, sleeper, 2)
+    epochs, sleeper = 14, 2
+    with ElasticRanks(WORLD_SIZE, fit_on_this_rank, name, epochs, [2, 6, 8], PING_TIMEOUT) as ranks:
+        ranks.await_round(2)
         ranks.stop(sleeper)
-        await_epoch(ranks, 0, 10)  # the others have gone on without it
+        ranks.open(2)
+        ranks.await_round(6, 0)  # the others have gone on without it
         ranks.resume(sleeper)
+        ranks.open(6)
+        ranks.await_round(8)
+        ranks.open(8)
         results = ranks.results()
     assert sorted(results) == list(range(WORLD_SIZE))
     assert all(result["trained"] == [True] * epochs for rank, result in results.items() if rank != sleeper)
@@ -193,9 +193,10 @@ def test_a_stopped_rank_takes_part_again(name: str) -> None:
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_a_rank_that_wakes_when_all_is_over_leaves_what_was_saved(name: str, tmp_path: Path) -> None:
     epochs, sleeper = 6, 1
-    with ElasticRanks(WORLD_SIZE, fit_on_this_rank, name, epochs, 0.1, PING_TIMEOUT, str(tmp_path)) as ranks:
-        await_epoch(ranks, sleeper, 1)
+    with ElasticRanks(WORLD_SIZE, fit_on_this_rank, name, epochs, [2], PING_TIMEOUT, str(tmp_path)) as ranks:
+        ranks.await_round(2)
         ranks.stop(sleeper)
+        ranks.open(2)
         ranks.await_ends(*({*range(WORLD_SIZE)} - {sleeper}))
         saved = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
         ranks.resume(sleeper)
@@ -213,7 +214,7 @@ class EndAfterLeader(Callback):
 
 
 def end_after_leader(directory: str) -> Any:
-    strategy = FedAvgStrategy(num_clients=NUM_CLIENTS, on_peer_loss="drop", ping_timeout=PATIENCE)
+    strategy = FedAvgStrategy(num_clients=NUM_CLIENTS, on_peer_loss="drop", ping_timeout=2 * PING_TIMEOUT)
     saving = ModelCheckpoint(directory)
     callbacks = [EndAfterLeader(), saving]
     trainer = silent_trainer(strategy, devices=2, max_epochs=2, callbacks=callbacks, enable_checkpointing=True)
@@ -224,7 +225,7 @@ def end_after_leader(directory: str) -> Any:
 
 def test_a_rank_that_ends_after_the_leader_gets_its_metrics_and_checkpoint_path(tmp_path: Path) -> None:
     with ElasticRanks(2, end_after_leader, str(tmp_path)) as ranks:
-        ranks.await_ends(0, timeout=120)
+        ranks.await_ends(0)
         ranks.store.set(f"{FIRST_FIT}/leader has returned", "")
         results = ranks.results()
     assert all(results[0]) and results[1] == results[0]
@@ -242,7 +243,7 @@ def diverge_on_rank_one(on_nonfinite: str) -> Any:
                 strategy.bank.rows.matrix[strategy.bank.slot(2)] = torch.inf
 
     seed_everything(3)
-    progress = Progress(0.05)
+    progress = Progress()
     trainer = silent_trainer(strategy, WORLD_SIZE, max_epochs=4, callbacks=[Spoiler(), progress])
     try:
         trainer.fit(Classifier(norm=False), *loaders(clients(NUM_CLIENTS)))

@@ -7,6 +7,7 @@ import json
 import os
 import random
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,36 +15,37 @@ import lightning.pytorch as pl
 import numpy as np
 import pytest
 import torch
-from elastic_ranks import FIRST_FIT, ElasticRanks
+from elastic_ranks import FIRST_FIT, PING_TIMEOUT, ElasticRanks, Gates, wait_until
 from federations import Classifier, clients, loaders, silent_trainer
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 
 from lightning_fed import MoDeSTStrategy, RandomChurn, VirtualClock
-from lightning_fed.federation.elastic.store import connect_store, store_address
 
 pytestmark = pytest.mark.integration
 
-PING, RESTART = 0.5, 3.0
+RESTART = 6 * PING_TIMEOUT
 SETTINGS: dict[str, Any] = {
     "sample_size": 6,
     "num_aggregators": 2,
     "success_fraction": 0.8,
-    "aggregation_timeout": 2 * PING,
+    "aggregation_timeout": 2 * PING_TIMEOUT,
     "min_models": 1,
-    "ping_timeout": PING,
+    "ping_timeout": PING_TIMEOUT,
     "restart_timeout": RESTART,
     "on_peer_loss": "drop",
 }
+# Aggregators wait for every model, so the result does not depend on the speed of the ranks.
+PATIENT = {"success_fraction": 1.0, "restart_timeout": 60.0, "aggregation_timeout": None, "ping_timeout": 5.0}
 
 
 class Progress(pl.Callback):
-    """Writes each epoch's end into the store, where the test reads it; may wait there for a word from the test."""
+    """Records each epoch, and waits for the test at the end of the gated ones."""
 
-    def __init__(self, pause_at: int | None) -> None:
-        self.rank, self.pause_at = int(os.environ["RANK"]), pause_at
-        self.store = connect_store(*store_address(), 30)  # type: ignore[misc]
-        self.ends: list[float] = []
+    def __init__(self, gated: Sequence[int]) -> None:
+        self.gates = Gates(*gated)
+        self.began = time.monotonic()
+        self.waits: list[float] = []
         self.trained_in: dict[int, list[int]] = {}
 
     def on_train_batch_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule, outputs: Any, *_: Any) -> None:
@@ -53,10 +55,9 @@ class Progress(pl.Callback):
             self.trained_in[batch.round] = sorted(clients)
 
     def on_train_epoch_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
-        self.ends.append(time.monotonic())
-        self.store.set(f"epoch/{self.rank}/{trainer.current_epoch}", "")
-        if trainer.current_epoch == self.pause_at:
-            self.store.wait(["go on"])
+        self.waits.append(time.monotonic() - self.began)
+        self.gates.reach(trainer.current_epoch)
+        self.began = time.monotonic()
 
 
 def fit(
@@ -64,14 +65,14 @@ def fit(
     epochs: int,
     settings: dict[str, Any],
     directory: str | None = None,
-    pause_at: int | None = None,
+    gated: Sequence[int] = (),
     patience: int | None = None,
     ckpt_path: str | None = None,
     precision: Any = "32-true",
 ) -> dict[str, Any]:
     """One rank's whole run; what is left of it."""
     pl.seed_everything(1, verbose=False)
-    progress = Progress(pause_at)
+    progress = Progress(gated)
     callbacks: list[Any] = [progress]
     if patience is not None:
         callbacks.append(EarlyStopping("val/loss", patience=patience, min_delta=1e9))
@@ -104,29 +105,19 @@ def fit(
         "metrics": fitted,
         "loss": trainer.validate(module, val, verbose=False)[0]["val/loss"],
         "bytes": strategy.exchange.sent_bytes.copy(),
-        "longest_wait": max(np.diff(progress.ends)),
+        "longest_wait": max(progress.waits[1:]),
     }
 
 
 def await_leader(ranks: ElasticRanks, leader: int) -> None:
-    """Wait until a rank leads, and has logged something."""
-    ranks.await_key(f"{FIRST_FIT}/leader")
-    deadline = time.monotonic() + 20
-    while json.loads(ranks.store.get(f"{FIRST_FIT}/leader"))[0] != leader:
-        assert time.monotonic() < deadline, f"rank {leader} does not lead"
-        time.sleep(0.01)
-    time.sleep(0.3)
-
-
-def go_on(ranks: ElasticRanks) -> None:
-    ranks.store.set("go on", "")
+    wait_until(lambda: json.loads(ranks.store.get(f"{FIRST_FIT}/leader"))[0] == leader)
 
 
 def test_without_failures_it_is_the_simulated_federation() -> None:
-    settings = {**SETTINGS, "success_fraction": 1.0, "restart_timeout": 60.0, "aggregation_timeout": None}
+    settings = {**SETTINGS, **PATIENT}
     # Ranks add in another order, and BatchNorm makes a thousand times as much of that.
     exact: Any = "64-true"
-    with ElasticRanks(3, fit, 12, 5, settings, None, None, None, None, exact) as ranks:
+    with ElasticRanks(3, fit, 12, 5, settings, None, (), None, None, exact) as ranks:
         results = ranks.results()
     pl.seed_everything(1, verbose=False)
     strategy = MoDeSTStrategy(num_clients=12, **{**settings, "on_peer_loss": "raise"})
@@ -157,7 +148,7 @@ def fit_again(num_clients: int, epochs: tuple[int, int], settings: dict[str, Any
 
 
 def test_a_second_fit_goes_on_where_the_first_has_ended() -> None:
-    settings = {**SETTINGS, "success_fraction": 1.0, "restart_timeout": 60.0, "aggregation_timeout": None}
+    settings = {**SETTINGS, **PATIENT}
     with ElasticRanks(2, fit_again, 12, (3, 5), settings) as ranks:
         results = ranks.results()
     pl.seed_everything(1, verbose=False)
@@ -170,54 +161,62 @@ def test_a_second_fit_goes_on_where_the_first_has_ended() -> None:
 
 
 def test_survivors_of_kills_finish_and_take_over_logs_validation_and_checkpoints(tmp_path: Path) -> None:
-    with ElasticRanks(3, fit, 15, 100, SETTINGS, str(tmp_path)) as ranks:
-        for victim in (0, 1):
-            await_leader(ranks, victim)
-            ranks.await_key(f"epoch/{victim}/2")
-            ranks.kill(victim)
+    with ElasticRanks(3, fit, 15, 20, SETTINGS, str(tmp_path), [4, 9, 14]) as ranks:
+        ranks.await_round(2)  # the kills come while rounds are running, and before the next gate
+        ranks.kill(0)
+        ranks.open(4)
+        await_leader(ranks, 1)
+        ranks.open(9)
+        ranks.await_round(12)
+        ranks.kill(1)
+        ranks.open(14)
         results = ranks.results()
     assert list(results) == [2]
     survivor = results[2]
-    assert survivor["epochs"] == 100 and survivor["round"] == 101 and survivor["leads"]
+    assert survivor["epochs"] == 20 and survivor["round"] == 21 and survivor["leads"]
     assert np.isfinite(survivor["loss"]) and survivor["metrics"]["val/loss"] == pytest.approx(survivor["loss"])
     assert survivor["longest_wait"] < 2 * RESTART
-    assert set(survivor["trained_in"][99]) <= set(range(10, 15))
+    assert set(survivor["trained_in"][19]) <= set(range(10, 15))
     logs = sorted((tmp_path / "lightning_logs").glob("*/metrics.csv"))
     assert len(logs) == 3, "one of each leader"
     validated = sorted(int(row["epoch"]) for path in logs for row in csv.DictReader(path.open()) if row.get("val/loss"))
     assert len(validated) == len(set(validated)), "by one rank at a time"
-    assert validated[0] == 0 and validated[-1] == 99
-    newest = tmp_path / "epoch=99.ckpt"
+    assert validated[0] == 0 and validated[-1] == 19
+    newest = tmp_path / "epoch=19.ckpt"
     module = Classifier.load_from_checkpoint(newest)
     model = torch.cat([parameter.flatten() for parameter in module.parameters()]).detach()
     np.testing.assert_array_equal(model.numpy(), survivor["model"][: len(model)])
 
 
 def test_a_stopped_rank_is_replaced_and_then_takes_part_again() -> None:
-    with ElasticRanks(3, fit, 12, 60, SETTINGS) as ranks:
-        ranks.await_key("epoch/1/2")
+    reached = 9
+    with ElasticRanks(3, fit, 12, 20, SETTINGS, None, [4, reached, 14]) as ranks:
+        ranks.await_round(2)
         ranks.stop(2)
-        time.sleep(3 * PING)
-        ranks.await_key("epoch/1/8")  # the others go on meanwhile
-        reached = max(round for round in range(60) if ranks.store.check([f"epoch/1/{round}"]))
+        ranks.open(4)
+        ranks.await_round(reached, 1)  # the others go on meanwhile
         ranks.resume(2)
+        for round in (reached, 14):
+            ranks.await_round(round)
+            ranks.open(round)
         results = ranks.results()
-    assert len(results) == 3 and all(result["epochs"] == 60 for result in results.values())
+    assert len(results) == 3 and all(result["epochs"] == 20 for result in results.values())
     trained_in = results[2]["trained_in"]
     assert any(round < 4 for round in trained_in) and any(round > reached + 1 for round in trained_in)
     np.testing.assert_array_equal(results[0]["model"], results[2]["model"])
 
 
 def test_a_rank_that_is_started_again_catches_up_and_trains() -> None:
-    with ElasticRanks(3, fit, 12, 60, SETTINGS, None, 20) as ranks:
-        ranks.await_key("epoch/1/2")
+    with ElasticRanks(3, fit, 12, 20, SETTINGS, None, [4, 10]) as ranks:
+        ranks.await_round(2)
         ranks.kill(0)
-        ranks.await_key("epoch/1/8")
+        ranks.open(4)
+        ranks.await_round(9)
         ranks.restart(0)
-        ranks.await_key("epoch/0/8")
-        go_on(ranks)
+        ranks.await_round(9, 0)
+        ranks.open(10)
         results = ranks.results()
-    assert len(results) == 3 and all(result["epochs"] == 60 for result in results.values())
+    assert len(results) == 3 and all(result["epochs"] == 20 for result in results.values())
     assert results[0]["trained_in"], "its clients trained"
     assert min(results[0]["trained_in"]) > 8, "in later rounds than it missed"
     assert not results[0]["leads"] and results[1]["leads"]
@@ -231,7 +230,7 @@ def test_local_buffers_do_not_travel() -> None:
 
 
 def test_the_leader_stops_all_ranks_early() -> None:
-    with ElasticRanks(2, fit, 8, 500, SETTINGS, None, None, 3) as ranks:
+    with ElasticRanks(2, fit, 8, 500, SETTINGS, None, (), 3) as ranks:
         results = ranks.results()
     assert all(result["epochs"] < 30 for result in results.values())
 
@@ -240,7 +239,7 @@ def test_a_run_resumes_on_another_number_of_ranks(tmp_path: Path) -> None:
     with ElasticRanks(2, fit, 12, 3, SETTINGS, str(tmp_path)) as ranks:
         first = ranks.results()
     checkpoint = str(tmp_path / "epoch=2.ckpt")
-    with ElasticRanks(3, fit, 12, 6, SETTINGS, None, None, None, checkpoint) as ranks:
+    with ElasticRanks(3, fit, 12, 6, SETTINGS, None, (), None, checkpoint) as ranks:
         second = ranks.results()
     for result in second.values():
         assert result["epochs"] == 6 and result["round"] == 7 and min(result["trained_in"]) >= 3
@@ -259,10 +258,10 @@ def test_four_of_five_ranks_are_killed(repetition: int) -> None:
     with ElasticRanks(5, fit, 50, 30, {**SETTINGS, "sample_size": 10}) as ranks:
         last = next(rank for rank in range(5) if rank not in victims)
         for victim, round in zip(victims, rounds):
-            ranks.await_key(f"epoch/{last}/{round}", 60)
+            ranks.await_round(round, last)
             time.sleep(draw.uniform(0, 0.3))
             ranks.kill(victim)
-        results = ranks.results(100)
+        results = ranks.results()
     assert list(results) == [last]
     assert results[last]["epochs"] == 30 and np.isfinite(results[last]["loss"])
     assert results[last]["longest_wait"] < 2 * RESTART

@@ -10,7 +10,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed
-from elastic_ranks import ElasticRanks
+from elastic_ranks import PING_TIMEOUT, ElasticRanks
 from federations import CLASSES, Classifier, clients, loaders, samples, silent_trainer
 from ranks import run_ranks
 from torch import Tensor
@@ -183,7 +183,7 @@ class LostEarly(pl.Callback):
 def elastic(monitored: bool) -> dict[str, Any]:
     pl.seed_everything(0, verbose=False)
     monitor = NeuralCollapseMonitor(every_n_epochs=1, plots=False)
-    strategy = GossipStrategy(num_clients=4, on_peer_loss="drop", ping_timeout=0.5, timeout=30)
+    strategy = GossipStrategy(num_clients=4, on_peer_loss="drop", ping_timeout=PING_TIMEOUT, timeout=30)
     trainer = silent_trainer(strategy, 2, max_epochs=4, callbacks=[LostEarly(), *([monitor] if monitored else [])])
     module = Classifier()
     trainer.fit(module, *loaders(clients(4)))

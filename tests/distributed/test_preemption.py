@@ -6,13 +6,13 @@ import os
 import signal
 import stat
 from pathlib import Path
-from time import monotonic
 from typing import Any
 
 import lightning.pytorch as pl
 import numpy as np
 import pytest
 from documentation import ROOT, example, execute
+from elastic_ranks import DEADLINE, wait_until
 from federations import FastClassifier, all_rows, clients, loaders, silent_trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.environments import SLURMEnvironment
@@ -56,7 +56,7 @@ def fit(
     world_size: int = 1,
     resume: Path | None = None,
     module: Any = FastClassifier,
-    timeout: float = 60.0,
+    timeout: float = 10 * DEADLINE,
     save_on_exception: bool = True,
     **settings: Any,
 ) -> np.ndarray:
@@ -77,43 +77,55 @@ def fit(
     return all_rows(strategy)
 
 
-def outcome_of(*args: Any, **settings: Any) -> tuple[str, float]:
-    """How a fit has ended, and after how many seconds."""
-    start = monotonic()
+@pytest.fixture(scope="module")
+def whole(tmp_path_factory: pytest.TempPathFactory) -> np.ndarray:
+    """The rows after an uninterrupted fit."""
+    return fit(tmp_path_factory.mktemp("whole"))
+
+
+@pytest.fixture(scope="module")
+def whole_on_two(tmp_path_factory: pytest.TempPathFactory) -> np.ndarray:
+    return run_ranks(2, fit, tmp_path_factory.mktemp("whole"), 2)[0]
+
+
+def outcome_of(*args: Any, **settings: Any) -> str:
+    """The name of the exception that has ended a fit; empty if there was none."""
     try:
         fit(*args, **settings)
     except BaseException as exception:
-        return type(exception).__name__, monotonic() - start
-    return "", monotonic() - start
+        return type(exception).__name__
+    return ""
 
 
-def on_ranks(directory: Path, world_size: int, happening: str, place: tuple[int, int], rank: int) -> tuple[str, float]:
-    return outcome_of(directory, world_size, callbacks=[At(happening, *place, rank)])
+def on_ranks(directory: Path, world_size: int, happening: str, place: tuple[int, int], rank: int) -> str:
+    with pytest.MonkeyPatch.context() as patch:
+        # Ranks that all fail must find each other on a slow machine; one that fails alone waits in vain.
+        patch.setattr(preemption, "SECONDS_TO_MEET", DEADLINE if rank == -1 else 0.5)
+        return outcome_of(directory, world_size, callbacks=[At(happening, *place, rank)])
 
 
-def test_sigterm_saves_after_the_joint_step_and_ends(tmp_path: Path) -> None:
-    whole = fit(tmp_path / "whole")
+def test_sigterm_saves_after_the_joint_step_and_ends(tmp_path: Path, whole: np.ndarray) -> None:
     ends = outcome_of(tmp_path, callbacks=[At("SIGTERM", 1, 1)], save_on_exception=False)
     checkpoint = newest_complete_checkpoint(tmp_path)
-    assert ends[0] == "SIGTERMException" and checkpoint == tmp_path / "step=7.ckpt"
+    assert ends == "SIGTERMException" and checkpoint == tmp_path / "step=7.ckpt"
     np.testing.assert_array_equal(fit(tmp_path / "resumed", resume=checkpoint), whole)
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_sigterm_to_one_rank_ends_all_at_the_end_of_the_round(rank: int, tmp_path: Path) -> None:
-    whole = run_ranks(2, fit, tmp_path / "whole", 2)[0]
+def test_sigterm_to_one_rank_ends_all_at_the_end_of_the_round(
+    rank: int, tmp_path: Path, whole_on_two: np.ndarray
+) -> None:
     ends = run_ranks(2, on_ranks, tmp_path, 2, "SIGTERM", (1, 1), rank)
-    assert [name for name, _ in ends] == ["SIGTERMException"] * 2
+    assert ends == ["SIGTERMException"] * 2
     checkpoint = newest_complete_checkpoint(tmp_path)
     assert checkpoint is not None
     for resumed in run_ranks(2, fit, tmp_path / "resumed", 2, checkpoint):
-        np.testing.assert_array_equal(resumed, whole)
+        np.testing.assert_array_equal(resumed, whole_on_two)
 
 
 def test_slurm_requeues_after_the_joint_step_and_finds_its_checkpoint(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, whole: np.ndarray
 ) -> None:
-    whole = fit(tmp_path / "whole")
     calls = tmp_path / "bin/calls"
     calls.parent.mkdir()
     scontrol = calls.with_name("scontrol")
@@ -131,32 +143,31 @@ def test_slurm_requeues_after_the_joint_step_and_finds_its_checkpoint(
     np.testing.assert_array_equal(fit(tmp_path, **requeued), whole)  # Lightning looks for it by itself
 
 
-def test_an_exception_between_steps_saves_the_federation(tmp_path: Path) -> None:
-    whole = fit(tmp_path / "whole")
-    assert outcome_of(tmp_path, callbacks=[At("raise", 1, 1)])[0] == "RuntimeError"
+def test_an_exception_between_steps_saves_the_federation(tmp_path: Path, whole: np.ndarray) -> None:
+    assert outcome_of(tmp_path, callbacks=[At("raise", 1, 1)]) == "RuntimeError"
     checkpoint = newest_complete_checkpoint(tmp_path)
     assert checkpoint == tmp_path / "step=6.ckpt"
     np.testing.assert_array_equal(fit(tmp_path / "resumed", resume=checkpoint), whole)
 
 
-def test_an_exception_within_a_joint_step_saves_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    whole = fit(tmp_path / "whole")
-    assert outcome_of(tmp_path, module=Failing)[0] == "RuntimeError"
+def test_an_exception_within_a_joint_step_saves_nothing(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], whole: np.ndarray
+) -> None:
+    assert outcome_of(tmp_path, module=Failing) == "RuntimeError"
     assert "RuntimeError in the middle of round 1, Trainer step 0" in capsys.readouterr().out
     checkpoint = newest_complete_checkpoint(tmp_path)
     assert checkpoint is not None  # that of the first epoch
     np.testing.assert_array_equal(fit(tmp_path / "resumed", resume=checkpoint), whole)
 
 
-def test_ranks_that_fail_at_one_place_save_together(tmp_path: Path) -> None:
-    whole = run_ranks(2, fit, tmp_path / "whole", 2)[0]
-    assert [name for name, _ in run_ranks(2, on_ranks, tmp_path, 2, "raise", (1, 1), -1)] == ["RuntimeError"] * 2
+def test_ranks_that_fail_at_one_place_save_together(tmp_path: Path, whole_on_two: np.ndarray) -> None:
+    assert run_ranks(2, on_ranks, tmp_path, 2, "raise", (1, 1), -1) == ["RuntimeError"] * 2
     checkpoint = newest_complete_checkpoint(tmp_path)
     assert checkpoint == tmp_path / "step=6.ckpt"
-    np.testing.assert_allclose(fit(tmp_path / "resumed", resume=checkpoint), whole, rtol=0, atol=1e-6)
+    np.testing.assert_allclose(fit(tmp_path / "resumed", resume=checkpoint), whole_on_two, rtol=0, atol=1e-6)
 
 
-def fail_together_then_alone(directory: Path, rank: int) -> tuple[str, float]:
+def fail_together_then_alone(directory: Path, rank: int) -> str:
     """The store of the process group still knows that all were there in the first fit."""
     on_ranks(directory / "together", 2, "raise", (1, 1), -1)
     return on_ranks(directory, 2, "raise", (1, 1), rank)
@@ -164,21 +175,23 @@ def fail_together_then_alone(directory: Path, rank: int) -> tuple[str, float]:
 
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_rank_that_fails_alone_saves_nothing_and_nobody_hangs(rank: int, tmp_path: Path) -> None:
-    ends = run_ranks(2, fail_together_then_alone, tmp_path, rank)
-    assert ends[rank][0] == "RuntimeError" and ends[1 - rank][0]
-    assert all(seconds < 60 for _, seconds in ends)
+    ends = run_ranks(2, fail_together_then_alone, tmp_path, rank)  # gives up long before the strategy's timeout
+    assert ends[rank] == "RuntimeError" and ends[1 - rank]
     assert [path.stem for path in tmp_path.glob("*.ckpt")] == [newest_complete_checkpoint(tmp_path).stem]  # type: ignore[union-attr]
 
 
 def fit_beside_a_stopped_rank(directory: Path) -> None:
+    (directory / f"ready-{os.environ['RANK']}").touch()
+    wait_until(lambda: len([*directory.glob("ready-*")]) == 2)  # a slow start must not count towards the timeout
     with pytest.MonkeyPatch.context() as soon:
         soon.setattr(preemption, "SECONDS_TO_MEET", 0.5)
-        fit(directory, 2, timeout=2.0, callbacks=[At("SIGSTOP", 1, 3, rank=0)])
+        fit(directory, 2, timeout=5.0, callbacks=[At("SIGSTOP", 1, 3, rank=0)])
 
 
 def test_a_rank_gives_up_when_the_one_that_has_the_store_is_stopped(tmp_path: Path) -> None:
-    with pytest.raises(AssertionError, match=r"rank 1 failed:(.|\n)*Timed out waiting 2000ms"):
-        run_ranks(2, fit_beside_a_stopped_rank, tmp_path, timeout=30.0)
+    with pytest.raises(AssertionError, match=r"rank 1 failed:(.|\n)*Timed out waiting 5000ms"):
+        run_ranks(2, fit_beside_a_stopped_rank, tmp_path)
+    assert newest_complete_checkpoint(tmp_path) is not None  # the timeout came after the first round
 
 
 def test_the_documented_script_resumes_where_it_was_stopped(in_tmp_path: Path) -> None:

@@ -9,30 +9,30 @@ import queue
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import psutil
 import pytest
 import torch
-from elastic_ranks import ElasticRanks
+from elastic_ranks import DEADLINE, ElasticRanks, wait_until
 from torch import Tensor
 
 from lightning_fed.federation.elastic.links import Parcel
 from lightning_fed.federation.elastic.network import PeerLost, PeerNetwork, Received
 from lightning_fed.federation.elastic.store import store_address
 
-SEND_TIMEOUT = 1.0
-CONNECT_TIMEOUT = 30.0
+# Seconds: a timeout that a test waits for, and one that outlasts every test.
+SHORT, NEVER = 3.0, 10 * DEADLINE
 
 
-def serve() -> dict[str, Any]:
+def serve(send_timeout: float = DEADLINE) -> dict[str, Any]:
     """Do what messages say until one says "end"; returns which ranks were lost, in order."""
     address = store_address()
     assert address is not None
     rank, num_ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]) + 1
-    network = PeerNetwork(*address, rank, num_ranks, send_timeout=SEND_TIMEOUT, connect_timeout=CONNECT_TIMEOUT)
+    network = PeerNetwork(*address, rank, num_ranks, send_timeout=send_timeout, connect_timeout=DEADLINE)
     lost = []
     while True:
         item = network.inbox.get()
@@ -43,7 +43,7 @@ def serve() -> dict[str, Any]:
         if what == "note":
             network.note(item.sender, {**header, "do": "nothing"})
         elif what == "flush":
-            assert network.flush(5)
+            assert network.flush(DEADLINE)
             network.note(item.sender, header)
         elif what == "echo":
             network.send(item.sender, {**header, "do": "nothing"}, item.tensors)
@@ -52,21 +52,21 @@ def serve() -> dict[str, Any]:
         elif what == "pass on":
             network.send(header["origin"], {**header, "do": "nothing"}, item.tensors)
         elif what == "compute":
-            end = time.monotonic() + header["seconds"]
-            while time.monotonic() < end:
+            network.note(item.sender, header)
+            while True:
                 sum(range(1000))
         elif what == "end":
-            assert network.flush(5)
+            assert network.flush(DEADLINE)
             network.close()
             return {"lost": lost}
 
 
 @contextmanager
 def served(
-    num_servants: int, send_timeout: float = SEND_TIMEOUT, connect_timeout: float = CONNECT_TIMEOUT
+    num_servants: int, send_timeout: float = DEADLINE, connect_timeout: float = DEADLINE
 ) -> Iterator[tuple[ElasticRanks, PeerNetwork]]:
-    """Ranks that :func:`serve`, and this process as the last rank, whose timeouts these are."""
-    with ElasticRanks(num_servants, serve) as ranks:
+    """Ranks that :func:`serve`, and this process as the last rank, whose ``connect_timeout`` this is."""
+    with ElasticRanks(num_servants, serve, send_timeout) as ranks:
         network = PeerNetwork(
             "127.0.0.1",
             ranks.store.port,
@@ -82,20 +82,25 @@ def served(
             network.close()
 
 
-def await_ranks(network: PeerNetwork, ranks: Any, timeout: float = 90.0) -> None:
-    end = time.monotonic() + timeout
-    while network.ping(ranks, 0.5) != set(ranks):
-        assert time.monotonic() < end
+def await_ranks(network: PeerNetwork, ranks: Any) -> None:
+    wait_until(lambda: network.ping(ranks, 0.5) == set(ranks))
 
 
-def received(network: PeerNetwork, timeout: float = 30.0) -> Received:
-    item = network.inbox.get(timeout=timeout)
+def before_the_deadline(call: Callable[[], Any]) -> Any:
+    """The result of a call, which fails instead of waiting for a timeout of ``NEVER``."""
+    result: queue.SimpleQueue[Any] = queue.SimpleQueue()
+    threading.Thread(target=lambda: result.put(call()), daemon=True).start()
+    return result.get(timeout=DEADLINE)
+
+
+def received(network: PeerNetwork) -> Received:
+    item = network.inbox.get(timeout=DEADLINE)
     assert isinstance(item, Received), item
     return item
 
 
-def lost(network: PeerNetwork, timeout: float = 30.0) -> int:
-    item = network.inbox.get(timeout=timeout)
+def lost(network: PeerNetwork) -> int:
+    item = network.inbox.get(timeout=DEADLINE)
     assert isinstance(item, PeerLost), item
     return item.rank
 
@@ -109,7 +114,7 @@ def echo(network: PeerNetwork, rank: int, *tensors: Tensor, **header: Any) -> Re
 def end(ranks: ElasticRanks, network: PeerNetwork, living: list[int]) -> dict[int, Any]:
     for rank in living:
         network.note(rank, {"do": "end"})
-    return ranks.results(60)
+    return ranks.results()
 
 
 @pytest.mark.integration
@@ -139,7 +144,7 @@ def test_tensors_of_every_kind_come_back_unchanged() -> None:
             for sent, got in zip(tensors, answer.tensors, strict=True):
                 assert got.shape == sent.shape and not got.requires_grad
                 assert torch.equal(got.nan_to_num(7), sent.detach().nan_to_num(7))
-            assert network.flush(5)
+            assert network.flush(DEADLINE)
         assert network.wire_bytes == sum(tensor.nbytes for tensor in tensors)
 
 
@@ -177,17 +182,15 @@ def test_messages_of_one_sender_keep_their_order() -> None:
 @pytest.mark.integration
 def test_ping_tells_who_runs_whatever_its_main_thread_does() -> None:
     with served(4) as (ranks, network):
-        assert network.ping(range(5), 5) == {0, 1, 2, 3, 4}
+        assert network.ping(range(5), DEADLINE) == {0, 1, 2, 3, 4}
         ranks.kill(0)
         ranks.stop(1)
-        network.note(2, {"do": "compute", "seconds": 3})
-        time.sleep(0.2)
-        begin = time.monotonic()
-        assert network.ping([2, 3], 2.5) == {2, 3}
-        assert time.monotonic() - begin < 2.5
-        assert network.ping(range(4), 1) == {2, 3}
+        network.note(2, {"do": "compute"})
+        assert received(network).sender == 2  # its main thread is busy from now on
+        assert before_the_deadline(lambda: network.ping([2, 3], NEVER)) == {2, 3}
+        assert network.ping(range(4), SHORT) == {2, 3}
         ranks.resume(1)
-        assert network.ping([1], 5) == {1}
+        assert network.ping([1], DEADLINE) == {1}
         assert network.ping([], 0) == set()
 
 
@@ -196,14 +199,13 @@ def test_a_rank_that_has_not_started_gets_its_notes_later() -> None:
     with ElasticRanks(0, serve) as ranks:
         address = "127.0.0.1", ranks.store.port
         early = PeerNetwork(*address, rank=0, num_ranks=2)
-        begin = time.monotonic()
         early.note(1, {"number": 1})
         assert early.ping([1], 0.1) == set()
         early.send(1, {"number": 2}, [torch.ones(3)])
-        assert time.monotonic() - begin < 1
+        assert early.is_sending(1)  # the call has returned, and the message waits
         late = PeerNetwork(*address, rank=1, num_ranks=2)
         assert [received(late).header["number"] for _ in range(2)] == [1, 2]
-        assert early.flush(1)
+        assert early.flush(DEADLINE)
         early.close()
         late.close()
 
@@ -233,7 +235,7 @@ def test_a_rank_killed_amid_a_stream_of_messages_harms_nobody_else() -> None:
                 ranks.kill(0)
         answers = {1: 0, 2: 0}
         while min(answers.values()) < 20:
-            item = network.inbox.get(timeout=30)
+            item = network.inbox.get(timeout=DEADLINE)
             if isinstance(item, PeerLost):
                 assert item.rank == 0
             elif item.sender != 0:
@@ -252,7 +254,7 @@ def test_ranks_meet_anew_after_rank_0_was_killed() -> None:
 
 @pytest.mark.integration
 def test_a_stopped_rank_is_lost_and_comes_back_over_a_new_link() -> None:
-    with served(2) as (ranks, network):
+    with served(2, send_timeout=SHORT) as (ranks, network):
         echo(network, 0)
         network.note(0, {"do": "flush"})  # stopped amid a message of its own, it would lose that link as well
         received(network)
@@ -265,7 +267,7 @@ def test_a_stopped_rank_is_lost_and_comes_back_over_a_new_link() -> None:
         ranks.resume(0)
         # A signal takes effect when it likes: the first message may have come through, and be answered now.
         network.send(0, {"do": "echo", "number": 1}, [torch.ones(5)])
-        while not isinstance(item := network.inbox.get(timeout=30), Received) or "number" not in item.header:
+        while not isinstance(item := network.inbox.get(timeout=DEADLINE), Received) or "number" not in item.header:
             assert item == PeerLost(0) or item.sender == 0
         results = end(ranks, network, [0, 1])
         # Rank 0 does not hear of the loss if the new link comes first.
@@ -295,9 +297,9 @@ def test_a_link_to_a_rank_that_is_being_restarted_waits_for_it() -> None:
 
 @pytest.mark.integration
 def test_an_idle_link_lives_longer_than_any_timeout() -> None:
-    with served(1, connect_timeout=3.0) as (ranks, network):
+    with served(1, SHORT, SHORT) as (ranks, network):
         echo(network, 0)
-        time.sleep(4)
+        time.sleep(SHORT + 1)
         assert echo(network, 0).sender == 0
         assert end(ranks, network, [0]) == {0: {"lost": []}}
 
@@ -339,16 +341,14 @@ def test_close_leaves_no_thread_and_no_connection() -> None:
 @pytest.mark.integration
 def test_close_does_not_wait_for_a_stopped_or_a_missing_rank() -> None:
     others = set(threading.enumerate())  # a link that an earlier test gave up may still end
-    with served(2, send_timeout=60, connect_timeout=60) as (ranks, network):
+    with served(2, send_timeout=NEVER, connect_timeout=NEVER) as (ranks, network):
         echo(network, 0)
         ranks.stop(0)
         ranks.kill(1)
         for rank in range(2):
             network.send(rank, {"do": "echo"}, [torch.ones(300_000)])
         time.sleep(0.2)
-        begin = time.monotonic()
-        network.close()
-        assert time.monotonic() - begin < 10  # of the 60 that each of the two might take
+        before_the_deadline(network.close)
         left = set(threading.enumerate()) - others
         assert not [thread for thread in left if thread.name.startswith(("send-to", "receive-from"))]
 
@@ -375,7 +375,7 @@ def test_what_is_not_json_of_the_right_form_is_refused(text: bytes) -> None:
     with served(1) as (ranks, network):
         link = network._connect(0)
         with pytest.raises(RuntimeError):
-            link.send(Parcel(torch.frombuffer(bytearray(text), dtype=torch.uint8), []), SEND_TIMEOUT)
+            link.send(Parcel(torch.frombuffer(bytearray(text), dtype=torch.uint8), []), SHORT)
         link.close()
         network._client.queue_push("mail/0/1", text.decode("latin1"))
         assert echo(network, 0).header["incarnation"] == 1

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from elastic_ranks import FIRST_FIT, ElasticRanks
+from elastic_ranks import DEADLINE, FIRST_FIT, PING_TIMEOUT, ElasticRanks
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 from torch import nn
 
@@ -23,7 +23,7 @@ from lightning_fed.federation.plan.participation import FullParticipation
 from lightning_fed.federation.trainer.initial_model import start_alike
 
 
-def meet(ping_timeout: float = 0.5) -> Peers:
+def meet(ping_timeout: float = PING_TIMEOUT) -> Peers:
     """The peers of this rank, listening."""
     peers = Peers(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), ping_timeout, message_timeout=10.0)
     peers.start()
@@ -98,7 +98,7 @@ def tell_logs() -> list[dict[str, float]]:
     store.wait([f"told/{other}" for other in range(3)])
     gathered: list[dict[str, LogEntry]] = []
     if rank == 0:
-        peers.events.wait_for(lambda: len(peers._logs) == 2, 10.0)
+        peers.events.wait_for(lambda: len(peers._logs) == 2, DEADLINE)
         gathered = peers.gather_logs({"loss": mean})
         assert peers.gather_logs({}) == [{}], "nothing is told twice"
     store.set(f"done/{rank}", "")

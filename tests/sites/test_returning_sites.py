@@ -7,6 +7,7 @@ import time
 
 import pytest
 import torch
+from elastic_ranks import PING_TIMEOUT
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 from site_runs import (
@@ -55,7 +56,7 @@ class Script(Callback):
 
 
 def fit(site, name, epochs, waits=(), options=None):
-    options = {"data": "own", "on_peer_loss": "drop", "ping_timeout": 1.5, "timeout": 60.0, **(options or {})}
+    options = {"data": "own", "on_peer_loss": "drop", "ping_timeout": PING_TIMEOUT, "timeout": 60.0, **(options or {})}
     options |= {"sample_size": 3, "success_fraction": 0.6, "restart_timeout": 8.0} if name == "modest" else {}
     module, script, mine = Net(norm=True), Script(waits), site if options["data"] == "own" else 2
     saving = [ModelCheckpoint("checkpoints", monitor="val/loss", save_last=True)] if options["data"] == "own" else []
@@ -84,17 +85,17 @@ def test_a_killed_site_rejoins(name, sizes, victims, data, tmp_path):
     survivor = 1 if 0 in victims else 0
     with Sites(sizes, tmp_path, fit, name, 8, (2, 5), {"data": data}) as sites:
         for victim in victims:
-            sites.await_key(f"at/{victim}/2", timeout=120)
+            sites.await_key(f"at/{victim}/2")
         for victim in victims:
             sites.kill(victim)
         sites.store.set("go/2", "")
-        sites.await_key(f"at/{survivor}/5", timeout=120)
+        sites.await_key(f"at/{survivor}/5")
         for victim in victims:
             sites.restart(victim)
-        sites.await_key(f"at/{victims[0]}/5", timeout=120)
+        sites.await_key(f"at/{victims[0]}/5")
         assert data == "shared" or any(sites.store.check([f"began/{victims[0]}/{round}"]) for round in (1, 2))
         sites.store.set("go/5", "")
-        results = sites.results(timeout=120)
+        results = sites.results()
     assert_one_model(results)
     returned = results[victims[-1]]
     assert not returned["trained"] & {2, 3, 4} and returned["trained"] & {6, 7}
@@ -128,19 +129,17 @@ class Mean(Net):
 
 def weigh(site):
     module, script = Mean(site), Script(waits=(1,))
-    strategy = named("fedavg", data="own", on_peer_loss="drop", ping_timeout=1.0, start_timeout=15.0)
+    strategy = named("fedavg", data="own", on_peer_loss="drop", ping_timeout=PING_TIMEOUT, start_timeout=5.0)
     trainer = trainer_of(strategy, 5, [script])
-    script.store.set(f"ready/{site}", "")
-    script.store.wait(["ready/0", "ready/1"])  # a slow process start must not count towards start_timeout
     trainer.fit(module, training_loader(site))
     return float(module.head.detach())
 
 
 def test_a_late_site_is_weighted_by_its_size(tmp_path):
     with Sites((1, 1, 1), tmp_path, weigh, absent=[2]) as sites:
-        sites.await_key("at/0/1", timeout=120)
+        sites.await_key("at/0/1")
         sites.join_late(2)
-        sites.await_key("at/2/1", timeout=120)
+        sites.await_key("at/2/1")
         sites.store.set("go/1", "")
         assert [*sites.results().values()] == pytest.approx([(SAMPLES[1] + 2 * SAMPLES[2]) / sum(SAMPLES)] * 3)
 
@@ -157,12 +156,12 @@ def fit_and_exit(site):
 
 def test_a_site_rejoins_after_sigterm(tmp_path):
     with Sites((1, 1), tmp_path, fit_and_exit) as sites:
-        sites.await_key("at/1/1", timeout=120)
+        sites.await_key("at/1/1")
         os.kill(sites.pid(1), signal.SIGTERM)
         sites.store.set("go/1", "")
-        sites.await_ends(1, timeout=120)
+        sites.await_ends(1)
         sites.restart(1)
-        results = sites.results(timeout=120)
+        results = sites.results()
     assert_one_model(results)
     assert 4 in results[1]["trained"] and 0 not in results[1]["trained"]
 
@@ -173,7 +172,7 @@ def need_all(site):
 
 def test_too_few_sites_end_the_run(tmp_path):
     with Sites((1, 1, 1), tmp_path, need_all) as sites:
-        sites.await_key("at/2/1", timeout=120)
+        sites.await_key("at/2/1")
         sites.kill(2)
         sites.store.set("go/1", "")
         errors = sites.results().values()
