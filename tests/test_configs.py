@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import copy
+import math
 from inspect import isabstract
 from pathlib import Path
 
 import pytest
 import torch
+from federations import silent_trainer
 from lightning.pytorch import Trainer
 from lightning.pytorch.loggers import Logger
 
@@ -31,23 +34,43 @@ OTHER_SERVERS = [
 ]
 
 
+class WithBaseline(FederatedCLI):
+    """Keeps the untrained model. After one round accuracy is often near chance, so a fixed bound would say little."""
+
+    def before_fit(self) -> None:
+        self.untrained = copy.deepcopy(self.model)
+
+    def assert_has_learned(self, split: str, untrained_split: str) -> None:
+        """The run's loss or accuracy is better than the untrained model's in plain Lightning, by more than rounding."""
+        trainer = silent_trainer("auto")
+        evaluate = trainer.test if untrained_split == "test" else trainer.validate
+        before, after = evaluate(self.untrained, self.datamodule, verbose=False)[0], self.trainer.callback_metrics
+        loss, accuracy = (float(after[f"{split}/{name}"]) for name in ("loss", "acc"))
+        assert math.isfinite(loss) and 0 < accuracy <= 1
+        assert loss < before[f"{untrained_split}/loss"] - 1e-4 or accuracy > before[f"{untrained_split}/acc"] + 0.05
+
+
 @pytest.mark.parametrize("name", ON_A_CPU)
 def test_a_configuration_trains(name: str, in_tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if name != "quickstart.yaml":  # figures are still built, but rendering them takes longer than the training
         monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda self, path, **_: Path(path).touch())
     short = "--trainer.max_epochs 1 --trainer.devices 1 --trainer.enable_model_summary false"
     logger = "--trainer.logger CSVLogger --trainer.logger.save_dir runs"
-    cli = FederatedCLI(["fit", "--config", str(CONFIGS / name), *short.split(), *logger.split()])
+    cli = WithBaseline(["fit", "--config", str(CONFIGS / name), *short.split(), *logger.split()])
     if isinstance(cli.trainer.strategy, FederatedStrategy):
         assert cli.trainer.strategy.round >= 1
-    assert cli.trainer.callback_metrics["test/acc" if cli.config.fit.test_after_fit else "train/acc"] > 0
+    if cli.config.fit.test_after_fit:
+        cli.assert_has_learned("test", "test")
+    else:  # grokking fits its training data long before it generalizes
+        cli.assert_has_learned("train", "val")
 
 
 @pytest.mark.parametrize("path", sorted(CONFIGS.glob("personalized/*.yaml")), ids=lambda path: path.stem)
 def test_a_personalized_configuration_trains(path: Path, in_tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda self, path, **_: Path(path).touch())
-    cli = FederatedCLI(["fit", "--config", str(path), "--trainer.max_epochs", "1", "--trainer.accelerator", "cpu"])
-    assert cli.trainer.strategy.round == 1 and cli.trainer.callback_metrics["val/acc"] > 0
+    cli = WithBaseline(["fit", "--config", str(path), "--trainer.max_epochs", "1", "--trainer.accelerator", "cpu"])
+    assert cli.trainer.strategy.round == 1
+    cli.assert_has_learned("val", "val")
 
 
 @pytest.mark.parametrize("name", OTHERS)
