@@ -47,6 +47,7 @@ from lightning_fed.federation.checkpoints.manifest import peek
 
 # Name, module whose `main` takes the rest of the command line, and what `lightning-fed --help` says.
 OWN_SUBCOMMANDS = {
+    "check": ("lightning_fed.cli.check", "Check that each client trains as if it were alone."),
     "compare": ("lightning_fed.cli.compare", "Compare algorithms or settings over several seeds."),
     "configs": ("lightning_fed.cli.configs", "Write the example configurations into ./configs."),
     "doctor": ("lightning_fed.cli.doctor.command", "Check training, resuming and bandwidth on this hardware."),

@@ -35,6 +35,7 @@ from lightning_fed.callbacks import (
     Grokfast,
     HealthMonitor,
     HessianSpectrum,
+    IsolationCheck,
     LocalLipschitz,
     MedianGradient,
     NeuralCollapseMonitor,
@@ -140,6 +141,7 @@ CATALOGUE: Catalogue = {
             "prefix": NAME,
         }
     ),
+    IsolationCheck: Case({"num_clients": COUNT, "tolerance": NOT_NEGATIVE, "timeout": POSITIVE}),
     LocalLipschitz: Case(
         {
             "epsilon": POSITIVE,

@@ -39,7 +39,7 @@ CASES = [
     (kind, name)
     for kind in public_subclasses(callbacks, pl.Callback)
     for name in ("auto", "gossip")
-    if kind not in {*FOR_GENERATORS, "GeometryReport"} and (kind, name) not in UNSUPPORTED
+    if kind not in {*FOR_GENERATORS, "GeometryReport", "IsolationCheck"} and (kind, name) not in UNSUPPORTED
 ]
 
 
@@ -64,6 +64,11 @@ def test_callback_matches_the_cpu(kind, name, in_tmp_path):
 def test_geometry_report(in_tmp_path):
     fit(strategy("gossip"), callbacks=[make("SharpnessMonitor"), make("GeometryReport")])
     assert any(in_tmp_path.rglob("*.png"))
+
+
+def test_the_isolation_check_asks_for_the_cpu():
+    with pytest.raises(ValueError, match="Run it once on the CPU"):
+        fit(strategy("gossip"), callbacks=[make("IsolationCheck")])
 
 
 def test_generator_callbacks(in_tmp_path):

@@ -1,0 +1,69 @@
+"""``lightning-fed check``: runs the start of a fit with ``IsolationCheck``.
+
+::
+
+    lightning-fed check --config experiment.yaml
+
+It takes the arguments of ``fit``, trains on the CPU in one process, and stops when the check has passed. It saves no
+logs or checkpoints. The exit status is 1 if a client does not train as if it were alone.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+import warnings
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from lightning_fed._lightning import Checkpoint, DummyLogger, SaveConfigCallback, Trainer
+from lightning_fed.configuration.federated_cli import FederatedCLI
+from lightning_fed.isolation.check import IsolationCheck
+
+ONE_PROCESS = ("--trainer.accelerator=cpu", "--trainer.devices=1", "--trainer.num_nodes=1")
+NO_OUTPUT = ("--trainer.logger=false", "--trainer.enable_model_summary=false")
+
+
+class Passed(Exception):
+    """Ends the fit before anything else runs."""
+
+
+class StoppingCheck(IsolationCheck):
+    """Ends the fit when the check has passed."""
+
+    def _finish(self) -> None:
+        super()._finish()
+        raise Passed
+
+
+class CheckCLI(FederatedCLI):
+    """Fits with the check, which takes its settings from an ``IsolationCheck`` in the config, if there is one."""
+
+    def instantiate_trainer(self, **settings: Any) -> Trainer:
+        trainer = super().instantiate_trainer(**settings)
+        callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]
+        given = next((callback for callback in callbacks if isinstance(callback, IsolationCheck)), IsolationCheck())
+        dropped = (Checkpoint, IsolationCheck, SaveConfigCallback)
+        callbacks[:] = [callback for callback in callbacks if not isinstance(callback, dropped)]
+        callbacks.append(StoppingCheck(given.num_clients, tolerance=given.tolerance, timeout=given.timeout))
+        trainer.logger = DummyLogger()  # some callbacks require a logger
+        return trainer
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run ``lightning-fed check``; returns the exit status.
+
+    Args:
+        arguments: what follows ``check``; None for those of the process.
+    """
+    arguments = sys.argv[1:] if arguments is None else arguments
+    if not arguments or {"-h", "--help"} & {*arguments}:
+        print(__doc__)
+        return 0 if arguments else 2
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""  # autograd cannot be forked once it has started threads for GPUs
+    with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings(), suppress(Passed):
+        warnings.filterwarnings("ignore", "LightningCLI's args parameter")
+        CheckCLI(["fit", *arguments, *ONE_PROCESS, *NO_OUTPUT, f"--trainer.default_root_dir={folder}"])
+    return 0

@@ -1,0 +1,131 @@
+"""Records what local steps make of some clients, in the fit and in a forked process alike."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+from lightning_fed._lightning import LightningModule
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
+from lightning_fed.isolation.shared_values import (
+    MODULE_ATTRIBUTE,
+    Name,
+    checksum_of,
+    checksum_of_tensor,
+    shared_values,
+    thinned,
+)
+from lightning_fed.patching import patched
+
+SAMPLED_NUMBERS = 4096
+SEARCHED_STEPS = 3  # after each of which, and after a client's last one, shared values are recorded
+
+
+@dataclass
+class Record:
+    """One client after one local step, before any communication.
+
+    Attributes:
+        client: its number.
+        step: the number of the minibatch in the round, from 0.
+        quantity: ``"weights"``, or ``"gradients"`` if the strategy exchanges those before the optimizer steps.
+        checksums: of that quantity and of the float buffers.
+        sample: evenly spaced entries of both, to measure a difference.
+        is_trained: the step has produced a gradient, or weights other than before.
+        minibatch: checksums of its tensors and arrays.
+        values: checksums of the values that user code can reach; empty in most steps.
+    """
+
+    client: int
+    step: int
+    quantity: str
+    checksums: list[int]
+    sample: np.ndarray
+    is_trained: bool
+    minibatch: list[Any]
+    values: dict[Name, Any]
+
+
+class Recorder:
+    """Observes the joint steps of a federation without changing them.
+
+    Args:
+        federation: whose steps.
+        module: the user's.
+        clients: those to record.
+        emit: receives the records of each joint step, and that step.
+    """
+
+    def __init__(
+        self,
+        federation: Federation,
+        module: LightningModule,
+        clients: Collection[int],
+        emit: Callable[[list[Record], JointBatch], None],
+    ) -> None:
+        self._federation, self._module, self._clients, self._emit = federation, module, clients, emit
+        self._first = federation.joint_index
+        self._weights = dict.fromkeys(clients, checksum_of_tensor(federation.bank.consensus[0]))
+
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        """Record the joint steps that run inside."""
+        algorithm = self._federation.algorithm
+        after_joint_step, directions = algorithm.after_joint_step, algorithm.directions
+
+        def after_step(joint: JointBatch) -> None:
+            if not (algorithm.gathers_gradients and joint.is_last_of_round):
+                self._record(joint, None)
+            after_joint_step(joint)
+
+        def before_exchange(gradients: Tensor, exchange: Any) -> Tensor | None:
+            self._record(self._federation.joint_batch, gradients)
+            return directions(gradients, exchange)
+
+        with patched(algorithm, "after_joint_step", after_step), patched(algorithm, "directions", before_exchange):
+            yield
+
+    def _record(self, joint: JointBatch, gradients: Tensor | None) -> None:
+        parts = {part.client: part for part in joint.parts if part.client in self._clients}
+        bank = self._federation.bank
+        bank.absorb()
+        is_searched = joint.index < self._first + SEARCHED_STEPS or any(part.is_last for part in parts.values())
+        values = shared_values(self._module) if is_searched else {}
+        clients = parts if gradients is None else self._clients  # also those whose last minibatch came earlier
+        self._emit([self._of(client, joint, parts.get(client), gradients, values) for client in clients], joint)
+
+    def _of(
+        self,
+        client: int,
+        joint: JointBatch,
+        part: ClientBatch | None,
+        gradients: Tensor | None,
+        values: dict[Name, Any],
+    ) -> Record:
+        bank = self._federation.bank
+        slot, is_bound = bank.slot(client), bank.bound == client
+        vectors = [rows.bound if is_bound else rows.matrix[slot] for rows in (bank.rows, bank.buffers)]
+        if gradients is not None:
+            vectors[0] = gradients[slot]
+        checksums = [*map(checksum_of_tensor, vectors)]
+        is_trained = checksums[0] != self._weights[client] if gradients is None else bool(vectors[0].any())
+        self._weights[client] = checksums[0]
+        sample = torch.cat([as_real(thinned(vector.detach(), SAMPLED_NUMBERS)) for vector in vectors])
+        if not is_bound:  # the module shows another client's attributes
+            values = {name: checksum for name, checksum in values.items() if name[0] != MODULE_ATTRIBUTE}
+        minibatch = [checksum_of(leaf) for leaf in tree_leaves(None if part is None else part.batch)]
+        quantity = "weights" if gradients is None else "gradients"
+        return Record(client, joint.index, quantity, checksums, sample.numpy(), is_trained, minibatch, values)
+
+
+def as_real(vector: Tensor) -> Tensor:
+    """In float64; the magnitudes of complex numbers."""
+    return (vector.abs() if vector.is_complex() else vector).double()

@@ -1,0 +1,185 @@
+"""Checksums of the values that user code can reach. They only explain a difference, so the search has limits."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import sys
+import zlib
+from argparse import Namespace
+from collections import deque
+from collections.abc import Container, Iterator
+from contextlib import suppress
+from functools import partial
+from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils.data import Dataset
+
+from lightning_fed._lightning import LightningModule
+
+MAX_VALUES, MAX_ENTRIES, MAX_NUMBERS = 20_000, 200, 1 << 16
+LIBRARIES = {
+    *sys.stdlib_module_names,
+    *("lightning", "lightning_fabric", "lightning_fed", "pytorch_lightning"),
+    *("numpy", "torch", "torchmetrics", "tqdm", "wandb"),
+} - {"__main__"}
+PLAIN = (type(None), bool, int, float, complex, str, bytes, np.generic, itertools.count)
+TORCH_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
+HOLDERS = (SimpleNamespace, Namespace, Dataset)
+FRAMEWORK = {*vars(LightningModule())}
+MODULE_ATTRIBUTE = "the module's attribute"
+
+Name = tuple[str, str]  # the kind of value, such as "the global", and an expression for it
+Found = Iterator[tuple[Name, Any]]
+
+
+def shared_values(module: LightningModule) -> dict[Name, Any]:
+    """A checksum of each value that the module, the callbacks or the training data refer to, nearest first."""
+    trainer = module.trainer
+    callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]
+    dataset = getattr(trainer.train_dataloader, "dataset", None)
+    queue: deque[tuple[Name, Any]] = deque(
+        [
+            *((("the callback's attribute", type(callback).__name__), callback) for callback in callbacks),
+            ((MODULE_ATTRIBUTE, type(module).__name__), module),
+            (("the data module's attribute", "datamodule"), getattr(trainer, "datamodule", None)),
+            (("the dataset's attribute", "dataset"), getattr(dataset, "data_of_user", dataset)),
+            (("the collate function's attribute", "collate_fn"), getattr(dataset, "collate_of_user", None)),
+        ]
+    )
+    checksums: dict[Name, Any] = {}
+    seen: dict[int, Any] = {}
+    for _ in range(MAX_VALUES):
+        if not queue:
+            break
+        name, value = queue.popleft()
+        if (checksum := checksum_of(value)) is not None:
+            checksums.setdefault(name, checksum)
+        if not isinstance(value, (*PLAIN, Tensor, np.ndarray)) and id(value) not in seen:
+            seen[id(value)] = value
+            queue.extend(references(name, value))
+    return checksums
+
+
+def checksum_of(value: Any) -> Any:
+    """A summary of the value itself, without what it refers to; None if it has none."""
+    if isinstance(value, PLAIN):
+        return hash(value) if isinstance(value, (str, bytes, int)) else repr(value)
+    if isinstance(value, torch.Generator):
+        value = value.get_state()
+    if isinstance(value, Tensor):
+        is_plain = type(value) in (Tensor, nn.Parameter) and value.layout == torch.strided and value.is_cpu
+        with suppress(RuntimeError, NotImplementedError):  # such as one that has escaped from vmap
+            return checksum_of_tensor(thinned(value.detach(), MAX_NUMBERS)) if is_plain else None
+        return None
+    if isinstance(value, np.ndarray):
+        return None if value.dtype.hasobject else zlib.crc32(value.flat[:: value.size // MAX_NUMBERS + 1].tobytes())
+    if isinstance(value, np.random.Generator):
+        return repr(value.bit_generator.state)
+    if isinstance(value, np.random.RandomState):
+        return repr(value.get_state())
+    if type(value) is random.Random:
+        return hash(value.getstate()[1])
+    return len(value) if isinstance(value, (dict, list, tuple, set, deque)) else None
+
+
+def thinned(tensor: Tensor, most: int) -> Tensor:
+    """At most so many evenly spaced entries."""
+    return tensor.reshape(-1)[:: tensor.numel() // most + 1]
+
+
+def checksum_of_tensor(tensor: Tensor) -> int:
+    """Of all bits of a dense tensor."""
+    flat = tensor.detach().reshape(-1)
+    flat = flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)
+    return zlib.crc32(flat.view(torch.uint8).numpy().data)
+
+
+def is_users(package: Any) -> bool:
+    """Whether a module name belongs to the program or to a third-party library that it builds on."""
+    return not isinstance(package, str) or package.partition(".")[0] not in LIBRARIES
+
+
+def references(name: Name, value: Any) -> Found:
+    """The values that one refers to, found without running its code."""
+    kind, path = name
+    if isinstance(value, dict):
+        for key, entry in list(itertools.islice(dict.items(value), MAX_ENTRIES)):
+            yield (kind, f"{path}[{key!r}]" if isinstance(key, PLAIN) else f"{path}[...]"), entry
+    elif isinstance(value, (list, tuple, deque)):
+        for index, entry in enumerate(list(itertools.islice(value, MAX_ENTRIES))):
+            yield (kind, f"{path}[{index}]"), entry
+    elif isinstance(value, partial):
+        yield from ((name, value.func), ((kind, f"{path}.args"), value.args), (name, value.keywords))
+    elif isinstance(value, MethodType):
+        yield from ((name, value.__func__), (name, value.__self__))
+    elif isinstance(value, (staticmethod, classmethod)):
+        yield name, value.__func__
+    elif isinstance(value, property):
+        yield name, value.fget
+    elif isinstance(value, FunctionType):
+        yield from used_by(value)
+    elif isinstance(value, type):
+        for owner in filter(lambda owner: is_users(owner.__module__), value.__mro__):
+            yield from attributes(("the class attribute", owner.__name__), owner)
+    elif not isinstance(value, ModuleType):
+        yield from parts_of(name, value)
+
+
+def parts_of(name: Name, value: Any) -> Found:
+    """An object's attributes and class; of a library's object only those that lead back to user code."""
+    if not type(value).__dictoffset__:
+        return
+    if isinstance(value, nn.Module):
+        for child, layer in value._modules.items():
+            yield (name[0], f"{name[1]}.{child}"), layer
+        yield from ((name, hook) for hooks in TORCH_HOOKS for hook in getattr(value, hooks).values())
+        if name[0] != MODULE_ATTRIBUTE:  # the module's own weights are what is compared
+            for own, tensor in (*value._parameters.items(), *value._buffers.items()):
+                yield (name[0], f"{name[1]}.{own}"), tensor
+    if is_users(type(value).__module__) or isinstance(value, HOLDERS) or type(value).__name__ == "LambdaCallback":
+        yield from attributes(name, value, skipped=FRAMEWORK if isinstance(value, nn.Module) else ())
+        yield name, type(value)
+    elif "__wrapped__" in vars(value):  # functools.lru_cache
+        yield name, vars(value)["__wrapped__"]
+
+
+def attributes(name: Name, owner: Any, skipped: Container[str] = ()) -> Found:
+    """The entries of an object's or a class's ``__dict__``."""
+    for attribute, value in list(vars(owner).items()):
+        if attribute not in skipped and (not attribute.startswith("__") or isinstance(value, FunctionType)):
+            yield (name[0], f"{name[1]}.{attribute}"), value
+
+
+def used_by(function: FunctionType) -> Found:
+    """The closure, default arguments and attributes of a function, and the globals that its code names."""
+    yield from attributes(("the function attribute", function.__name__), function)
+    yield ("the function", function.__name__), vars(function).get("__wrapped__")
+    if not is_users(function.__globals__.get("__name__")):
+        return
+    code = function.__code__
+    for variable, cell in zip(code.co_freevars, function.__closure__ or ()):
+        with suppress(ValueError):  # it is empty
+            yield ("the closure variable", f"{function.__name__}.{variable}"), cell.cell_contents
+    positional = zip(reversed(code.co_varnames[: code.co_argcount]), reversed(function.__defaults__ or ()))
+    for argument, default in (*positional, *(function.__kwdefaults__ or {}).items()):
+        yield ("the default argument", f"{function.__name__}.{argument}"), default
+    names = list(dict.fromkeys(names_in(code)))
+    for used in filter(function.__globals__.__contains__, names):
+        value = function.__globals__[used]
+        yield ("the global", used), value
+        if isinstance(value, ModuleType) and is_users(value.__name__):
+            for attribute in filter(vars(value).__contains__, names):
+                yield ("the global", f"{used}.{attribute}"), vars(value)[attribute]
+
+
+def names_in(code: CodeType) -> Iterator[str]:
+    """The global and attribute names in a function, its lambdas and its comprehensions."""
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from names_in(constant)
