@@ -70,7 +70,7 @@ class IsolationCheck(EngineCallback):
         timeout: seconds that a forked process may take for one step.
 
     Attributes:
-        compared: for each checked client of all ranks, the number of steps that changed it and were found equal.
+        compared: for each checked client, the number of steps that changed it and were found equal; on every rank.
     """
 
     def __init__(self, num_clients: int = 3, *, tolerance: float = 0.0, timeout: float = 300.0) -> None:

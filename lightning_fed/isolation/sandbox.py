@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ctypes
+import faulthandler
 import mmap
 import multiprocessing
+import multiprocessing.util
 import os
 import random
 import shutil
@@ -12,12 +14,14 @@ import signal
 import stat
 import sys
 import tempfile
+import time
 import traceback
 import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from queue import SimpleQueue
@@ -30,6 +34,7 @@ from lightning_fed.isolation.journal import Journal
 
 MAP_FIXED, MAP_NORESERVE, PR_SET_PDEATHSIG, OMP_PAUSE_SOFT = 0x10, 0x4000, 1, 1
 KEPT_FLAGS = os.O_RDWR | os.O_APPEND
+STACK_SECONDS = 0.5  # for a stalled process to write it
 Send = Callable[[Any], None]
 
 
@@ -76,14 +81,14 @@ def run_forked(work: Callable[[Send], None], timeout: float) -> Result:
                     run_child(work, writer, journal, folder)
             try:
                 os.setpgid(pid, pid)
-                return collect(reader, timeout)
+                return collect(reader, timeout, partial(stack_of, pid, folder))
             finally:
                 os.killpg(pid, signal.SIGKILL)  # with its loader workers
                 os.waitpid(pid, 0)
                 journal.roll_back()
 
 
-def collect(reader: Connection, timeout: float) -> Result:
+def collect(reader: Connection, timeout: float, stack: Callable[[], str]) -> Result:
     """Receive messages until the process has finished, died or stalled."""
     messages: list[Any] = []
     while reader.poll(timeout):
@@ -94,7 +99,15 @@ def collect(reader: Connection, timeout: float) -> Result:
         if isinstance(message, Result):
             return Result(messages, message.failure, message.files)
         messages.append(message)
-    return Result(messages, f"made no progress for timeout={timeout} seconds")
+    return Result(messages, f"made no progress for timeout={timeout} seconds\n\n{stack()}")
+
+
+def stack_of(pid: int, folder: str) -> str:
+    """Where the threads of a stalled process are waiting."""
+    os.kill(pid, signal.SIGUSR2)
+    time.sleep(STACK_SECONDS)
+    file = Path(folder) / "stack"
+    return file.read_text(errors="replace") if file.exists() else ""
 
 
 def run_child(work: Callable[[Send], None], writer: Connection, journal: Journal, folder: str) -> NoReturn:
@@ -105,7 +118,10 @@ def run_child(work: Callable[[Send], None], writer: Connection, journal: Journal
             os.setpgid(0, 0)
             ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
             unshare_memory()
+            # As a multiprocessing.Process does; otherwise loader workers would fetch shared tensors from the fit.
+            multiprocessing.util._run_after_forkers()  # type: ignore[attr-defined]
             held = unshare_descriptors(writer.fileno(), folder)
+            faulthandler.register(signal.SIGUSR2, os.open(Path(folder) / "stack", os.O_WRONLY | os.O_CREAT))
             watch_files(journal, folder)
             restart_thread_pools()
             work(writer.send)
