@@ -14,8 +14,8 @@ from ranks import run_ranks
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
 import lightning_fed as fed
-from lightning_fed import cli, testing
-from lightning_fed.callbacks import IsolationCheck
+from lightning_fed import SampleLevelPrivacy, cli, testing
+from lightning_fed.callbacks import Grokfast, IsolationCheck, SharpnessAware
 from lightning_fed.compression import TopK
 from lightning_fed.data import ClientLoaders
 
@@ -54,6 +54,16 @@ def test_every_strategy(name):
 def test_ways_to_train_clients_of_unequal_size(strategy, settings):
     compared = checked(FastClassifier(dropout=0.0), strategy(), loaders(clients(4))[0], **settings)
     assert len(compared) == 2 and min(compared.values()) >= 2
+
+
+@integration
+def test_secret_minibatches_and_noise_are_repeated():
+    privacy = SampleLevelPrivacy(clip=1.0, noise_multiplier=1.0, delta=1e-3)
+    assert checked(Net(), fed.FedAvgStrategy(num_clients=CLIENTS, sample_privacy=privacy)) == BOTH
+
+
+def test_callbacks_that_keep_their_state_per_client():
+    assert checked(Net(), callbacks=[Grokfast(), SharpnessAware()]) == BOTH
 
 
 def test_validation_within_the_round():
@@ -155,7 +165,7 @@ def test_the_command_checks_a_config_and_writes_nothing(tmp_path, caplog):
     arguments = ["check", "--config", str(ROOT / "configs" / "quickstart.yaml")]
     with pytest.raises(SystemExit) as stopped:
         cli.main(arguments)
-    assert stopped.value.code == 0 and "IsolationCheck passed: clients [0, 9, 19]" in caplog.text
+    assert stopped.value.code == 0 and "IsolationCheck passed: clients [0, 10, 19]" in caplog.text
     assert not any(tmp_path.iterdir())
     with pytest.raises(ValueError, match=r"the callback's attribute Rescaling\.steps"):
         cli.main([*arguments, "--trainer.callbacks+=leaking_programs.Rescaling"])
