@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from lightning_fed._lightning import Checkpoint, DummyLogger, SaveConfigCallback, Trainer
+from lightning_fed._lightning import Checkpoint, DummyLogger, ProgressBar, SaveConfigCallback, Trainer
 from lightning_fed.configuration.federated_cli import FederatedCLI
 from lightning_fed.isolation.check import IsolationCheck
 
@@ -45,7 +45,7 @@ class CheckCLI(FederatedCLI):
         trainer = super().instantiate_trainer(**settings)
         callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]
         given = next((callback for callback in callbacks if isinstance(callback, IsolationCheck)), IsolationCheck())
-        dropped = (Checkpoint, IsolationCheck, SaveConfigCallback)
+        dropped = (Checkpoint, IsolationCheck, ProgressBar, SaveConfigCallback)
         callbacks[:] = [callback for callback in callbacks if not isinstance(callback, dropped)]
         callbacks.append(StoppingCheck(given.num_clients, tolerance=given.tolerance, timeout=given.timeout))
         trainer.logger = DummyLogger()  # some callbacks require a logger

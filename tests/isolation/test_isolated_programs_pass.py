@@ -63,7 +63,7 @@ def test_secret_minibatches_and_noise_are_repeated():
 
 
 def test_callbacks_that_keep_their_state_per_client():
-    assert checked(Net(), callbacks=[Grokfast(), SharpnessAware()]) == BOTH
+    assert checked(Net(), callbacks=[SharpnessAware(), Grokfast()]) == BOTH
 
 
 def test_validation_within_the_round():
