@@ -1,19 +1,102 @@
-"""Temporarily replaces a method of one object."""
+"""The registry of patches: each records the attribute that it replaces, and restores exactly that."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+import re
+import warnings
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
+MISSING: Any = object()  # the original of an attribute that the object only inherited, or did not have
 
-@contextmanager
-def patched(owner: object, name: str, replacement: Any) -> Iterator[None]:
-    """Set an instance attribute, and afterwards restore the one that the object had, if any."""
-    earlier = {name: vars(owner)[name]} if name in vars(owner) else {}
-    vars(owner)[name] = replacement
-    try:
-        yield
-    finally:
+# The patches in effect, oldest first, by the id of the object and the name of the attribute.
+ACTIVE: dict[tuple[int, str], list[Patch]] = {}
+
+
+class Patch:
+    """A context in which an attribute of an object or a class is replaced; the name may be ``__class__``.
+
+    Patches of the same attribute may end in any order.
+    """
+
+    __slots__ = ("name", "original", "owner", "replacement")
+    original: Any
+
+    def __init__(self, owner: object, name: str, replacement: Any) -> None:
+        self.owner, self.name, self.replacement = owner, name, replacement
+
+    def __enter__(self) -> None:
+        owner, name = self.owner, self.name
+        self.original = type(owner) if name == "__class__" else vars(owner).get(name, MISSING)
+        assign(owner, name, self.replacement)
+        ACTIVE.setdefault((id(owner), name), []).append(self)
+
+    def __exit__(self, *error: object) -> None:
+        key = id(self.owner), self.name
+        patches = ACTIVE.get(key, [])
+        if self not in patches:  # it was copied together with its owner
+            return
+        if patches[-1] is self:
+            assign(self.owner, self.name, self.original)
+        else:
+            patches[patches.index(self) + 1].original = self.original
+        patches.remove(self)
+        if not patches:
+            del ACTIVE[key]
+
+
+patched = Patch
+
+
+def assign(owner: object, name: str, value: Any) -> None:
+    """Set or remove an object's own attribute, bypassing a ``__setattr__`` such as that of ``nn.Module``."""
+    if name == "__class__":
+        owner.__class__ = value
+    elif isinstance(owner, type):
+        delattr(owner, name) if value is MISSING else setattr(owner, name, value)
+    elif value is MISSING:
         vars(owner).pop(name, None)
-        vars(owner).update(earlier)
+    else:
+        vars(owner)[name] = value
+
+
+class Patches(ExitStack):
+    """Patches that end together, when this is closed. It can be used again afterwards."""
+
+    def set(self, owner: object, name: str, replacement: Any) -> None:
+        """Replace an attribute."""
+        self.enter_context(Patch(owner, name, replacement))
+
+    def wrap(self, owner: object, name: str, wrapper: Callable[..., Any]) -> None:
+        """Call ``wrapper(method, ...)`` instead of an object's method."""
+        self.set(owner, name, partial(wrapper, getattr(owner, name)))
+
+    def override(self, owner: object, **members: Any) -> None:
+        """Give an object a subclass of the same name with these members: an instance cannot override a property."""
+        base = type(owner)
+        self.set(owner, "__class__", type(base.__name__, (base,), {**members, "__module__": base.__module__}))
+
+    def hide_from_copies(self, owner: object) -> None:
+        """Let copies and pickles of an object have the originals of all its patched attributes."""
+        get_state = getattr(owner, "__getstate__", partial(vars, owner))  # `object` has none before Python 3.11
+        self.set(owner, "__getstate__", lambda: without_patches(owner, get_state()))
+
+    def ignore_warning(self, message: str) -> None:
+        """Add a warning filter. Unlike with ``catch_warnings``, filters that other code adds meanwhile remain."""
+        filters: Any = warnings.filters
+        entry = "ignore", re.compile(message, re.IGNORECASE), Warning, None, 0
+        filters.insert(0, entry)
+
+        @self.callback
+        def remove() -> None:
+            filters[:] = [each for each in filters if each is not entry]
+
+
+def without_patches(owner: object, state: Any) -> Any:
+    """The result of an object's ``__getstate__`` as it would be without patches."""
+    if not isinstance(state, dict):
+        return state
+    originals = {name: patches[0].original for name in state if (patches := ACTIVE.get((id(owner), name)))}
+    return {name: value for name, value in {**state, **originals}.items() if value is not MISSING}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from lightning_fed._lightning import Trainer
@@ -12,6 +11,7 @@ from lightning_fed.callbacks.gradients.sharpness_aware import SharpnessAware
 from lightning_fed.checks import check_choice, check_numbers
 from lightning_fed.federation.steps.rules import LocalGradient
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.patching import Patches
 
 # Each kind of budget, and the column of a history that counts it.
 BUDGETS = {"rounds": "rounds", "local_steps": "steps", "bytes": "bytes", "virtual_seconds": "virtual_seconds"}
@@ -46,14 +46,14 @@ class Meter:
         self.strategy = trainer.strategy if isinstance(trainer.strategy, FederatedStrategy) else None
         self._steps = self._gradients = 0  # of this rank
         self._global_step = trainer.global_step
-        self._rules = [rule for rule in self.strategy.local_rules if rule.takes_second_pass] if self.strategy else []
-        for rule in self._rules:
-            vars(rule)["after_backward"] = partial(self._count_passes, rule.after_backward)
+        self._patches = Patches()
+        for rule in self.strategy.local_rules if self.strategy else ():
+            if rule.takes_second_pass:
+                self._patches.wrap(rule, "after_backward", self._count_passes)
 
     def close(self) -> None:
         """Stop counting the additional passes of local rules."""
-        for rule in self._rules:
-            vars(rule).pop("after_backward", None)
+        self._patches.close()
 
     def _count_passes(self, after_backward: Callable[[LocalGradient], None], gradient: LocalGradient) -> None:
         def recompute() -> None:

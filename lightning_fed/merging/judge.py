@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Literal
@@ -16,6 +15,7 @@ from lightning_fed._lightning import Callback, LightningDataModule, LightningMod
 from lightning_fed.checks import check_choice, check_kinds, check_names
 from lightning_fed.federation.plan.randomness import seed_generators
 from lightning_fed.merging.average import State
+from lightning_fed.patching import Patches
 
 
 class Judge:
@@ -114,18 +114,12 @@ class Judge:
 
         Data are split and shuffled in the same way for every model.
         """
-        attributes = dict(vars(self.data))
-        if loader is not None:
-            self.data.val_dataloader = loader  # type: ignore[method-assign]
-        try:
-            with isolate_rng(), warnings.catch_warnings():
-                seed_generators(0, self.device)
-                warnings.filterwarnings("ignore", ".*has shuffling enabled")
-                self.trainer.validate(self.module, datamodule=self.data, verbose=False)
-        finally:
-            vars(self.data).pop("val_dataloader", None)
-            if "val_dataloader" in attributes:
-                self.data.val_dataloader = attributes["val_dataloader"]  # type: ignore[method-assign]
+        with isolate_rng(), Patches() as patches:
+            if loader is not None:
+                patches.set(self.data, "val_dataloader", loader)
+            seed_generators(0, self.device)
+            patches.ignore_warning(".*has shuffling enabled")
+            self.trainer.validate(self.module, datamodule=self.data, verbose=False)
 
     def __call__(self, model: State) -> float:
         value = self.measure(model)

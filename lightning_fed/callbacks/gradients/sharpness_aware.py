@@ -37,6 +37,7 @@ from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.rules import SharpnessAwareRule
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.federation.trainer.settings import check_second_passes
+from lightning_fed.patching import Patches
 from lightning_fed.replay import Recording, Replay, backward_with_hooks
 from lightning_fed.second_pass import loss_of
 from lightning_fed.sharpness import check_ball, is_measured_by_size, perturbed
@@ -130,6 +131,7 @@ class SharpnessAware(GradientCallback, EngineCallback):
         self._moves: set[nn.Parameter] = set()
         self._window: list[MicroBatch] = []
         self._first_training_step: Callable[..., Any] | None = None
+        self._patches = Patches()
         self._replay: Replay | None = None
         self._rho_now = 0.0
         self._sharpness: Tensor | None = None  # the sum over this epoch's second passes
@@ -202,7 +204,7 @@ class SharpnessAware(GradientCallback, EngineCallback):
             )
         if self._rule is None:
             self._first_training_step = trainer.strategy.training_step
-            trainer.strategy.__dict__["training_step"] = partial(self._first_pass, trainer, pl_module)
+            self._patches.set(trainer.strategy, "training_step", partial(self._first_pass, trainer, pl_module))
             self._window = []
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -217,7 +219,7 @@ class SharpnessAware(GradientCallback, EngineCallback):
 
     def _leave(self, trainer: Trainer) -> None:
         if self._first_training_step is not None:
-            trainer.strategy.__dict__.pop("training_step", None)
+            self._patches.close()
             self._first_training_step = self._replay = None
         self._window = []
 

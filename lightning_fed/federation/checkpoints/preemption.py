@@ -20,6 +20,7 @@ import torch.distributed as dist
 
 from lightning_fed._lightning import Callback, Checkpoint, Trainer, rank_zero_info
 from lightning_fed.federation.federation import Federation
+from lightning_fed.patching import Patches
 
 # How long a rank that has failed waits for the others to fail at the same place.
 SECONDS_TO_MEET = 5.0
@@ -33,20 +34,20 @@ class Preemption:
     Args:
         federation: whose fit.
         trainer: its Trainer.
+        patches: of the Trainer call.
     """
 
-    def __init__(self, federation: Federation, trainer: Trainer) -> None:
+    def __init__(self, federation: Federation, trainer: Trainer, patches: Patches) -> None:
         self.federation = federation
+        self._patches = patches
         self.trainer = trainer
         self.fit = next(FITS)
         self._asked = federation.requests = {"end": False, "requeue": False}
         self._signals = trainer._signal_connector
         self._requeue: Callable[[int, Any], None] = self._signals._slurm_sigusr_handler_fn
         # Lightning registers what it finds under these names at the end of the set-up.
-        vars(self._signals).update(_sigterm_notifier_fn=self._note_end, _slurm_sigusr_handler_fn=self._note_requeue)
-        for callback in self._checkpoint_callbacks():
-            if callback.__dict__.get("on_exception") is save_nothing:
-                del callback.__dict__["on_exception"]
+        patches.set(self._signals, "_sigterm_notifier_fn", self._note_end)
+        patches.set(self._signals, "_slurm_sigusr_handler_fn", self._note_requeue)
 
     def _note_end(self, signum: int, frame: FrameType | None) -> None:
         launcher = self.trainer.strategy.launcher
@@ -75,13 +76,6 @@ class Preemption:
                 f"{self.federation.joint_index}."
             )
             self._signals.received_sigterm = True  # Lightning raises at the end of the batch
-            for callback in self._checkpoint_callbacks():
-                callback.__dict__["save_on_exception"] = True  # of which Lightning takes SIGTERM for one
-
-    def forget(self) -> None:
-        """Give Lightning its handlers back."""
-        for name in ("_sigterm_notifier_fn", "_slurm_sigusr_handler_fn"):
-            vars(self._signals).pop(name, None)
 
     def after_exception(self, exception: BaseException, is_within_joint_step: bool) -> None:
         """Keep callbacks from saving what could not be resumed: half a joint step, or ranks at different places.
@@ -97,6 +91,9 @@ class Preemption:
         if not federation.shards:  # nor is there anything that a run could go on from
             self._save_nothing()
             return
+        if self._signals.received_sigterm:
+            for callback in self._checkpoint_callbacks():
+                self._patches.set(callback, "save_on_exception", True)
         if is_within_joint_step:
             reason = f"in the middle of {place}"
         elif ranks.lockstep.world_size == 1 or all_are_at(place, self.fit):
@@ -113,7 +110,7 @@ class Preemption:
 
     def _save_nothing(self) -> None:
         for callback in self._checkpoint_callbacks():
-            callback.__dict__["on_exception"] = save_nothing
+            self._patches.set(callback, "on_exception", save_nothing)
 
     def _checkpoint_callbacks(self) -> list[Callback]:
         callbacks: list[Callback] = self.trainer.callbacks  # type: ignore[attr-defined]

@@ -18,6 +18,7 @@ from torch import Tensor
 from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule, extract_batch_size
+from lightning_fed.patching import Patch
 from lightning_fed.second_pass import ignore_log
 from lightning_fed.tensor_subclasses import whole_of
 
@@ -158,10 +159,11 @@ class ClientLogs:
         return self
 
     def __enter__(self) -> None:
-        self.module.__dict__["log"] = self._caught
+        self._patch = Patch(self.module, "log", self._caught)
+        self._patch.__enter__()
 
     def __exit__(self, *error: object) -> None:
-        del self.module.__dict__["log"]
+        self._patch.__exit__()
         self._batch, self._clients = None, ()
 
     def log(

@@ -9,8 +9,8 @@ storage. A tensor with the same version and the same count has not been written 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import torch
@@ -18,6 +18,7 @@ from torch import Tensor
 
 from lightning_fed.federation.clients.seal import checksum
 from lightning_fed.federation.clients.values import CONSTANTS, MAPPINGS, inner_of, is_container, mark
+from lightning_fed.patching import Patch
 
 
 class WriteTracker:
@@ -90,11 +91,9 @@ def is_plain(tensor: Tensor) -> bool:
     return type(tensor) in (Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
 
 
-@contextmanager
-def counting_data_accesses(accesses: dict[int, int]) -> Iterator[None]:
+def counting_data_accesses(accesses: dict[int, int]) -> Patch:
     """Count each ``tensor.data`` whose storage address is a key of ``accesses``."""
-    tensor_class: Any = Tensor
-    original, is_inherited = tensor_class.data, "data" not in vars(Tensor)
+    original: Any = Tensor.data
 
     def data(tensor: Tensor) -> Any:
         if is_plain(tensor):
@@ -103,11 +102,4 @@ def counting_data_accesses(accesses: dict[int, int]) -> Iterator[None]:
                     accesses[address] += 1
         return original.__get__(tensor)
 
-    tensor_class.data = property(torch.compiler.disable(data), original.__set__)
-    try:
-        yield
-    finally:
-        if is_inherited:
-            del tensor_class.data
-        else:
-            tensor_class.data = original
+    return Patch(Tensor, "data", property(torch.compiler.disable(data), original.__set__))

@@ -42,6 +42,7 @@ from lightning_fed.federation.sample_privacy.poisson import (
 )
 from lightning_fed.federation.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.patching import patched
 from lightning_fed.second_pass import ignore_log, logging_by
 
 CHECKPOINT = "budget-exhausted.ckpt"
@@ -133,8 +134,6 @@ class DPSGD:
         groups = module.trainer.optimizers[0].param_groups
         parameters = [parameter for group in groups for parameter in group["params"] if parameter.requires_grad]
         self._local, self._gradients = local, PrivateGradients(module, parameters, privacy)
-        # The engine restores this hook with the others that it replaces.
-        vars(module)["on_train_epoch_end"] = partial(self._end_epoch, module, module.on_train_epoch_end)
         rank_zero_info(
             f"Sample-level differential privacy: fed/sample_epsilon is the largest epsilon of a client at delta="
             f"{privacy.delta}. Training metrics are not private, so they are not logged (docs/guides/privacy.md)."
@@ -145,7 +144,8 @@ class DPSGD:
             rank_zero_warn(
                 "Epsilon continues from the checkpoint. It omits any later rounds that other sites have already seen."
             )
-        with self._gradients.attached():
+        end_epoch = partial(self._end_epoch, module, module.on_train_epoch_end)
+        with patched(module, "on_train_epoch_end", end_epoch), self._gradients.attached():
             yield
 
     # --------------------------------------------------------------------------------------------------------- steps

@@ -13,13 +13,14 @@ from typing import Any
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
+from lightning_fed.patching import Patches
 
 HOOKS = "on_train_batch_start", "on_train_batch_end", "optimizer_step"
 Turn = Callable[[ClientBatch], AbstractContextManager[Any]]
 
 
 class ModuleHooks:
-    """Stands between Lightning and the hooks that a module overrides, during one fit; ``patchable`` restores them.
+    """Stands between Lightning and the hooks that a module overrides, during one fit.
 
     Args:
         module: the user's.
@@ -28,8 +29,6 @@ class ModuleHooks:
 
     Attributes:
         see_ends: the module wants to know when a client's minibatch is over.
-        begin: called when a joint batch has come and all callbacks have had their hook, before those of the module;
-            returns it.
         is_stepping: the module's own ``optimizer_step`` runs, for one client.
     """
 
@@ -38,19 +37,25 @@ class ModuleHooks:
         self._own = {hook: getattr(module, hook) for hook in HOOKS if is_in_use(hook, module)}
         self.see_ends = "on_train_batch_end" in self._own
         self._arguments: tuple[Any, ...] = ()
-        self.begin: Callable[[int], JointBatch]
         self.is_stepping = False
-        # Functions, not methods: whoever copies the module (for an average by hand) does not copy the engine.
-        module.__dict__["on_train_batch_start"] = lambda batch, batch_idx: self._start(batch_idx)
+
+    def install(self, begin: Callable[[int], JointBatch], patches: Patches) -> None:
+        """Replace the module's hooks.
+
+        Args:
+            begin: begins a joint step and returns its batch; called after the callbacks' ``on_train_batch_start``.
+            patches: of the Trainer call.
+        """
+        module = self.module
+        patches.set(module, "on_train_batch_start", lambda batch, batch_idx: self._start(begin(batch_idx), batch_idx))
         if "on_train_batch_end" in self._own:  # Lightning calls too late: clients have communicated. See `end`
-            module.__dict__["on_train_batch_end"] = lambda *arguments: None
+            patches.set(module, "on_train_batch_end", lambda *arguments: None)
         if "optimizer_step" in self._own:
-            module.__dict__["optimizer_step"] = lambda *arguments: self._step(*arguments)
+            patches.set(module, "optimizer_step", lambda *arguments: self._step(*arguments))
 
     # ------------------------------------------------------------------------------------------- around a minibatch
 
-    def _start(self, batch_idx: int) -> int | None:
-        joint = self.begin(batch_idx)
+    def _start(self, joint: JointBatch, batch_idx: int) -> int | None:
         if "on_train_batch_start" not in self._own:
             return None
         joint.unstack()

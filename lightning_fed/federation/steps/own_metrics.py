@@ -10,6 +10,7 @@ from typing import Any, Literal
 from lightning_fed._lightning import Trainer, _LoggerConnector, convert_tensors_to_scalars
 from lightning_fed.federation.clients.logs import ClientLogs, forked
 from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize
+from lightning_fed.patching import Patches
 
 
 class OwnMetrics(_LoggerConnector):
@@ -22,17 +23,10 @@ class OwnMetrics(_LoggerConnector):
     client_logs: ClientLogs
 
     @classmethod
-    def follow(cls, trainer: Trainer, logs: ClientLogs) -> None:
+    def follow(cls, trainer: Trainer, logs: ClientLogs, patches: Patches) -> None:
         """Let a Trainer show what the client at work has logged."""
-        connector = trainer._logger_connector
-        connector.__class__ = cls
-        vars(connector)["client_logs"] = logs
-
-    @staticmethod
-    def leave(trainer: Trainer) -> None:
-        """Let the Trainer have Lightning's own connector again."""
-        trainer._logger_connector.__class__ = _LoggerConnector
-        vars(trainer._logger_connector).pop("client_logs", None)
+        patches.set(trainer._logger_connector, "__class__", cls)
+        patches.set(trainer._logger_connector, "client_logs", logs)
 
     @property
     def callback_metrics(self) -> dict[str, Any]:

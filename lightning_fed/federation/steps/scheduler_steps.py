@@ -16,6 +16,7 @@ from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.step_counts import active_clients
+from lightning_fed.patching import Patches
 
 
 class SchedulerSteps:
@@ -71,14 +72,10 @@ class SchedulerSteps:
             self._client, self._asked = client, []
             for scheduler, state in zip(self._schedulers, self._states):
                 vars(scheduler).update(state)
-        for scheduler in self._schedulers:
-            vars(scheduler)["step"] = partial(self._step, scheduler)
-        try:
-            with context:
-                yield
-        finally:
+        with Patches() as patches, context:
             for scheduler in self._schedulers:
-                del vars(scheduler)["step"]
+                patches.set(scheduler, "step", partial(self._step, scheduler))
+            yield
 
     def _step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
         step = partial(type(scheduler).step, scheduler, *args, **kwargs)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,15 +16,15 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.trainer.agreement import refuse
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.leaders_results import saving_callbacks
-from lightning_fed.patching import patched
+from lightning_fed.patching import Patches, patched
 
 
-def adapt_checkpointing(federation: Federation, trainer: Trainer) -> ExitStack:
-    """Patch the Trainer and its ``ModelCheckpoint`` callbacks, before their setup and until the result is closed."""
-    undo, ranks = ExitStack(), federation.ranks
+def adapt_checkpointing(federation: Federation, trainer: Trainer, patches: Patches) -> None:
+    """Patch the Trainer and its ``ModelCheckpoint`` callbacks, before their setup."""
+    ranks = federation.ranks
 
     def patch(owner: object, name: str, replacement: Any) -> None:
-        undo.enter_context(patched(owner, name, partial(replacement, federation, trainer, getattr(owner, name))))
+        patches.wrap(owner, name, partial(replacement, federation, trainer))
 
     patch(trainer._checkpoint_connector, "hpc_save_path", requeue_path)
     if ranks.world_size > 1:
@@ -35,7 +34,6 @@ def adapt_checkpointing(federation: Federation, trainer: Trainer) -> ExitStack:
             patch(callback, "setup", set_up_at_site)
         if ranks.are_sites or len({*ranks.machine_of}) > 1:
             patch(callback, "file_exists", exists_anywhere)
-    return undo
 
 
 def requeue_path(federation: Federation, trainer: Trainer, _: Any, folderpath: str | Path) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,7 @@ from lightning_fed.federation.checkpoints.durable_files import UrlPath, path_of
 from lightning_fed.federation.checkpoints.manifest import files_in
 from lightning_fed.federation.checkpoints.requeue import HPC, numbers_in
 from lightning_fed.federation.trainer.leaders_results import saving_callbacks
-from lightning_fed.patching import patched
+from lightning_fed.patching import Patches, patched
 
 
 class InProcessLauncher(_Launcher):
@@ -58,12 +57,11 @@ def resolve(trainer: Trainer, parse: Any, state_fn: TrainerFn, ckpt_path: Any, *
     is_lockstep = trainer.world_size > 1 and not getattr(trainer.strategy, "is_elastic", False)
     if ckpt_path == HPC and is_lockstep and not numbers_in(trainer.default_root_dir):
         return HPC  # other disks may have one, so all ranks raise together once they are connected
-    with ExitStack() as undo:
+    with Patches() as patches:
         highest = "_CheckpointConnector__max_ckpt_version_in_folder"
-        undo.enter_context(patched(trainer._checkpoint_connector, highest, highest_requeue_number))
+        patches.set(trainer._checkpoint_connector, highest, highest_requeue_number)
         for callback in saving_callbacks(trainer):
-            find = partial(find_last, callback, callback._find_last_checkpoints)
-            undo.enter_context(patched(callback, "_find_last_checkpoints", find))
+            patches.wrap(callback, "_find_last_checkpoints", partial(find_last, callback))
         return parse(state_fn, ckpt_path, *args, **kwargs)
 
 

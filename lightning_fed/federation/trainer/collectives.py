@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import PosixPath
 from pickle import UnpicklingError
 from typing import Any, TypeVar
@@ -15,6 +13,7 @@ from typing_extensions import override
 
 from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
 from lightning_fed.federation.trainer.reuse import ReusableStrategy
+from lightning_fed.patching import Patch
 
 Value = TypeVar("Value")
 SCALARS = (str, bool, int, float, type(None))
@@ -76,8 +75,7 @@ class FederationCollectives(ReusableStrategy):
         return result
 
 
-@contextmanager
-def metrics_within(site: Ranks) -> Iterator[None]:
+def metrics_within(site: Ranks) -> Patch:
     """Inside, torchmetrics synchronizes a metric's state, which may list each sample, only within the site."""
     sync = Metric.sync
 
@@ -87,8 +85,4 @@ def metrics_within(site: Ranks) -> Iterator[None]:
         if site.world_size > 1:
             sync(self, dist_sync_fn, site.group, *args, **kwargs)
 
-    Metric.sync = sync_within_site  # type: ignore[method-assign]
-    try:
-        yield
-    finally:
-        Metric.sync = sync  # type: ignore[method-assign]
+    return Patch(Metric, "sync", sync_within_site)

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import warnings
 from collections import OrderedDict
-from contextlib import ExitStack
-from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
@@ -21,11 +18,9 @@ from lightning_fed.federation.trainer.checkpoint_folders import adapt_checkpoint
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.leader_only import leave_to_leader, log_apart
 from lightning_fed.federation.trainer.lightning_callbacks import adapt_callbacks
-from lightning_fed.federation.trainer.module_patches import patchable
 from lightning_fed.federation.trainer.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.trainer.runtime_checks import check_monitors, check_unchanged
-from lightning_fed.federation.trainer.schedules import federated_schedules
-from lightning_fed.federation.trainer.single_process import as_single_process
+from lightning_fed.federation.trainer.schedules import adapt_schedules
 from lightning_fed.federation.trainer.site_hooks import SiteHooks
 from lightning_fed.federation.trainer.training_data import request_whole
 from lightning_fed.federation.trainer.wandb_logging import WandbLogging
@@ -44,27 +39,27 @@ class Companion(EngineCallback):
         self.fit, self.federation = fit, fit.federation
         self._wandb = WandbLogging(fit)
         self._preemption: Preemption | None = None
-        self._patches = ExitStack()
-        self._schedules = ExitStack()
 
     @classmethod
     def accompany(cls, trainer: Trainer, fit: Fit) -> None:
         """Become the first callback of a Trainer, until its run ends."""
+        fit.patches.close()  # those of a call that this one is nested in
         companion = cls(fit)
         trainer.callbacks = [companion, *callbacks_of_user(trainer)]  # type: ignore[attr-defined]
         companion._wandb.attach(trainer)
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        patches = self.fit.patches
         # Every batch would begin with a broadcast that keeps the ranks in lock step, and that pairs with other
         # collectives as soon as one rank has more batches.
-        trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None  # type: ignore[method-assign]
+        patches.set(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", lambda: None)
         if self.federation.ranks.is_elastic:
-            leave_to_leader(self.federation, trainer)
+            leave_to_leader(self.federation, trainer, patches)
             if not self.federation.ranks.is_global_zero:
                 log_apart(self.federation, trainer)
         self._wandb.setup()
         # What steps log is reduced over ranks already; what hooks log is compared if it is monitored.
-        warnings.filterwarnings("ignore", r"It is recommended to use `self\.log\(.*sync_dist=True")
+        patches.ignore_warning(r"It is recommended to use `self\.log\(.*sync_dist=True")
         before_transfer = type(pl_module)._on_before_batch_transfer
         owners = [owner for owner in (pl_module, trainer.datamodule) if owner is not None]  # type: ignore[attr-defined]
         has_hook = any(is_in_use("on_before_batch_transfer", owner) for owner in owners)
@@ -79,28 +74,28 @@ class Companion(EngineCallback):
                 batch.replace(lambda minibatch: before_transfer(pl_module, minibatch, dataloader_idx), one_by_one=True)
             return batch
 
-        self._patches.enter_context(patchable(pl_module))
-        pl_module.__dict__["_on_before_batch_transfer"] = of_each_client
-        self._patches.enter_context(adapt_checkpointing(self.federation, trainer))
+        patches.hide_from_copies(pl_module)
+        patches.set(pl_module, "_on_before_batch_transfer", of_each_client)
+        adapt_checkpointing(self.federation, trainer, patches)
         if self.federation.ranks.are_sites:
             self._site = SiteHooks(self.fit, pl_module)
-            self._patches.enter_context(self._site.install())
+            self._site.install()
 
         note_original_parameters(pl_module)
         if stage == "fit":
-            self._schedules.enter_context(federated_schedules(trainer, self.fit))
-            source = trainer.fit_loop._data_source
-            vars(source)["dataloader"] = partial(request_whole, partial(type(source).dataloader, source))
+            adapt_schedules(trainer, self.fit)
+            patches.wrap(trainer.fit_loop._data_source, "dataloader", request_whole)
             # The federation restores the data positions itself, and warns if it cannot.
-            warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
-            adapt_callbacks(trainer, pl_module, self.federation)
-            self._preemption = Preemption(self.federation, trainer)
+            patches.ignore_warning("You're resuming from a checkpoint that ended before the epoch ended")
+            adapt_callbacks(trainer, pl_module, self.federation, patches)
+            self._preemption = Preemption(self.federation, trainer, patches)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if not trainer.fast_dev_run:  # type: ignore[attr-defined]  # which saves nothing
             claim_folders(self.fit, trainer)
         if trainer.world_size == 1:
-            self._patches.enter_context(as_single_process(trainer))
+            # Optuna's pruning callback, for one, otherwise waits to be polled after the fit, and prunes nothing.
+            self.fit.patches.override(trainer._accelerator_connector, is_distributed=False)
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         self._wandb.on_save_checkpoint(checkpoint)
@@ -109,12 +104,9 @@ class Companion(EngineCallback):
         self._wandb.on_load_checkpoint(checkpoint)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
-        self._schedules.close()
-        try:
-            if self._preemption is not None:
-                self._preemption.after_exception(exception, self.fit.is_within_joint_step)
-        finally:
-            self._restore(trainer)  # Lightning calls no teardown hook after an exception
+        self._restore(trainer)  # Lightning calls no teardown hook after an exception
+        if self._preemption is not None:
+            self._preemption.after_exception(exception, self.fit.is_within_joint_step)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         self._wandb.teardown()
@@ -122,37 +114,19 @@ class Companion(EngineCallback):
 
     def _restore(self, trainer: Trainer) -> None:
         """Undo all changes to the module, the Trainer and its callbacks."""
-        self._schedules.close()
-        if self._preemption is not None:
-            self._preemption.forget()
-            self._preemption = None
-        self._patches.close()
-        self._wandb.restore()
-        vars(trainer.fit_loop._data_source).pop("dataloader", None)
-        OwnMetrics.leave(trainer)
-        for replaced in ("_broadcast_sigterm_tensor", "_should_check_val_fx", "_build_kwargs"):
-            trainer.fit_loop.epoch_loop.__dict__.pop(replaced, None)
-        callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
-        for callback in callbacks:
-            for replaced in (
-                "_should_skip_check",
-                "_should_skip_saving_checkpoint",
-                "on_train_batch_end",
-                "_update",
-                "lr_find",
-            ):
-                callback.__dict__.pop(replaced, None)
+        self.fit.patches.close()
         trainer.callbacks = callbacks_of_user(trainer)  # type: ignore[attr-defined]  # another Trainer may get them
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        patches = self.fit.patches
         self._wandb.on_train_start()
-        OwnMetrics.follow(trainer, self.fit.joint_step.local.logs)
-        self._patches.enter_context(protect_batch_norm(self.federation, pl_module))
-        self._patches.enter_context(
-            guard_early_probes(self.federation, pl_module, lambda: self.fit.is_within_joint_step)
-        )
+        OwnMetrics.follow(trainer, self.fit.joint_step.local.logs, patches)
+        protect_batch_norm(self.federation, pl_module, patches)
+        patches.enter_context(guard_early_probes(self.federation, pl_module, lambda: self.fit.is_within_joint_step))
+        if self.fit.joint_step.local.has_context:  # each client's turn sets it
+            patches.set(pl_module, "client_context", getattr(pl_module, "client_context", {}))
         # Lightning would look at the signature of `training_step` again for every batch.
-        trainer.fit_loop.epoch_loop._build_kwargs = self._arguments_of_step  # type: ignore[method-assign]
+        patches.set(trainer.fit_loop.epoch_loop, "_build_kwargs", self._arguments_of_step)
 
     def _arguments_of_step(self, kwargs: OrderedDict[str, Any], batch: Any, batch_idx: int) -> OrderedDict[str, Any]:
         kwargs["batch"] = batch

@@ -15,6 +15,7 @@ from lightning_fed.federation.steps.joint_step import JointStep
 from lightning_fed.federation.trainer.between_steps import BetweenSteps
 from lightning_fed.federation.trainer.epoch_limit import EpochLimit
 from lightning_fed.federation.trainer.settings import check_training
+from lightning_fed.patching import Patches
 
 
 class Fit:
@@ -27,12 +28,14 @@ class Fit:
     Attributes:
         epoch_limit: see there.
         folders: into which this run saves.
+        patches: those that last until the current Trainer call ends.
     """
 
     def __init__(self, federation: Federation, begin_algorithm: Callable[[], None]) -> None:
         self.federation, self.begin_algorithm = federation, begin_algorithm
         self.epoch_limit = EpochLimit()
         self.folders = OwnFolders()
+        self.patches = Patches()
         self._joint_step: JointStep | None = None
         self._running: RunningValues | None = None
         self._evaluation: Evaluation | None = None
@@ -49,7 +52,7 @@ class Fit:
         self._joint_step = joint_step
         self._running = RunningValues(joint_step.module, joint_step.local.logs)
         self._between_steps = BetweenSteps(self.federation, joint_step.module)
-        joint_step.hooks.begin = self.begin_joint_step
+        joint_step.hooks.install(self.begin_joint_step, self.patches)
 
     @property
     def between_steps(self) -> BetweenSteps:

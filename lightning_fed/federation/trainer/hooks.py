@@ -228,6 +228,7 @@ class FederationHooks(CheckpointHooks):
 
     @override
     def on_exception(self, exception: BaseException) -> None:
+        self.fit.patches.close()  # those for the callbacks' `on_exception`, which Lightning has called by now
         if self.lightning_module is not None:
             explain_out_of_memory(exception, self.federation, self.lightning_module)
         if isinstance(exception, (SystemExit, KeyboardInterrupt)):  # Lightning's SIGTERMException is the former

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -14,8 +13,9 @@ from torch.nn.parameter import is_lazy
 from lightning_fed._lightning import LightningModule, is_param_in_hook_signature
 from lightning_fed.data.client_loaders import ClientLoaders, minibatches
 from lightning_fed.federation.plan.sources.loaders import is_map_style, members_of
-from lightning_fed.federation.steps.manual_optimization import call_closure, stepping_by
+from lightning_fed.federation.steps.manual_optimization import call_closure
 from lightning_fed.federation.trainer.training_data import WholeData, request_whole
+from lightning_fed.patching import Patches
 from lightning_fed.second_pass import unlogged
 from lightning_fed.snapshot import Snapshot
 
@@ -35,7 +35,7 @@ def initialize_lazy_layers(module: LightningModule, client: int) -> None:
     for parameter in snapshot.parameters:
         snapshot.add_tensor(parameter)
     snapshot.add_dict(vars(trainer.strategy))
-    with ExitStack() as stack:
+    with Patches() as stack:
         stack.callback(snapshot.restore)
         stack.callback(module.zero_grad)
         if not module.automatic_optimization:
@@ -82,11 +82,11 @@ def first_minibatch(module: LightningModule, client: int) -> Any:
         position.restore()
 
 
-def use_idle_optimizers(module: LightningModule, stack: ExitStack) -> None:
+def use_idle_optimizers(module: LightningModule, patches: Patches) -> None:
     """Give a step with manual optimization temporary optimizers that do nothing."""
     strategy = module.trainer.strategy
     strategy.setup_optimizers(module.trainer)
     schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
     for stepper in (*strategy.optimizers, *strategy._lightning_optimizers, *schedulers):
-        stack.enter_context(stepping_by(stepper, call_closure))
-    vars(module)["manual_backward"] = lambda loss, *args, **kwargs: loss.backward(*args, **kwargs)
+        patches.set(stepper, "step", call_closure)
+    patches.set(module, "manual_backward", lambda loss, *args, **kwargs: loss.backward(*args, **kwargs))

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from lightning_fed._lightning import Callback, EarlyStopping, ModelCheckpoint, Trainer
 from lightning_fed.federation.federation import Federation
+from lightning_fed.patching import Patches
 
 
 def log_apart(federation: Federation, trainer: Trainer) -> None:
@@ -16,7 +18,7 @@ def log_apart(federation: Federation, trainer: Trainer) -> None:
             logger._version = f"{version}_rank_{federation.ranks.global_rank}"
 
 
-def leave_to_leader(federation: Federation, trainer: Trainer) -> None:
+def leave_to_leader(federation: Federation, trainer: Trainer, patches: Patches) -> None:
     """Let only the leader stop early, validate and save; sites do the latter two themselves, unless catching up."""
     ranks, loop = federation.ranks, trainer.fit_loop.epoch_loop
 
@@ -26,17 +28,15 @@ def leave_to_leader(federation: Federation, trainer: Trainer) -> None:
     def validates() -> bool:
         return federation.round >= federation.first_round and (ranks.are_sites or ranks.is_global_zero)
 
-    is_due = loop._should_check_val_fx
-    loop._should_check_val_fx = lambda data_fetcher: validates() and is_due(data_fetcher)  # type: ignore[method-assign]
+    patches.wrap(loop, "_should_check_val_fx", lambda is_due, data_fetcher: validates() and is_due(data_fetcher))
     callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
     for callback in callbacks:
         if isinstance(callback, EarlyStopping):
-            skip_unless(callback, "_should_skip_check", lambda: validates() and leads())
+            patches.wrap(callback, "_should_skip_check", partial(skip_unless, lambda: validates() and leads()))
         if isinstance(callback, ModelCheckpoint):
-            skip_unless(callback, "_should_skip_saving_checkpoint", validates)
+            patches.wrap(callback, "_should_skip_saving_checkpoint", partial(skip_unless, validates))
 
 
-def skip_unless(callback: Callback, method: str, condition: Callable[[], bool]) -> None:
+def skip_unless(condition: Callable[[], bool], skips: Callable[[Trainer], bool], trainer: Trainer) -> bool:
     """Add a condition to the method by which a callback decides to do nothing."""
-    skips = getattr(type(callback), method)
-    callback.__dict__[method] = lambda trainer: not condition() or skips(callback, trainer)
+    return not condition() or skips(trainer)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -23,9 +24,10 @@ from lightning_fed._lightning import (
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.trainer.leaders_results import saving_callbacks
 from lightning_fed.federation.trainer.learning_rate_finder import find_learning_rate
+from lightning_fed.patching import Patches, patched
 
 
-def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Federation) -> None:
+def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Federation, patches: Patches) -> None:
     """Let averages of weights be those of the consensus model, and refuse what cannot work.
 
     Raises:
@@ -41,7 +43,7 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
                     f"{name} (Tuner.lr_find) trains on the pooled data, without privacy or fault tolerance. Tune with "
                     "a Trainer without these options, then set the learning rate."
                 )
-            callback.__dict__["lr_find"] = partial(find_learning_rate, callback)
+            patches.set(callback, "lr_find", partial(find_learning_rate, callback))
         if isinstance(callback, BatchSizeFinder):
             raise ValueError(
                 f"{name} (Tuner.scale_batch_size) disables all other callbacks, including the one that "
@@ -58,9 +60,9 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
                 "support. Use EMAWeightAveraging, or a network without BatchNorm."
             )
         if isinstance(callback, WeightAveraging):
-            average_consensus(callback, federation)
+            average_consensus(callback, federation, patches)
         if isinstance(callback, ThroughputMonitor):
-            count_minibatches(callback, federation)
+            patches.wrap(callback, "_update", partial(count_minibatches, federation))
 
 
 def warn_of_unsaved_clients(trainer: Trainer, federation: Federation) -> None:
@@ -73,34 +75,30 @@ def warn_of_unsaved_clients(trainer: Trainer, federation: Federation) -> None:
         )
 
 
-def average_consensus(callback: WeightAveraging, federation: Federation) -> None:
+def average_consensus(callback: WeightAveraging, federation: Federation, patches: Patches) -> None:
     """One update is one of the consensus model, once an epoch; within one the module is some client, or an old one.
 
     It comes in epochs with a step at which the callback would update the average.
     """
-    update, is_due = type(callback).on_train_batch_end, False
+    is_due = False
 
-    def at_the_end_of_an_epoch(trainer: Trainer, *arguments: Any) -> None:
+    def at_the_end_of_an_epoch(update: Callable[..., None], trainer: Trainer, *arguments: Any) -> None:
         nonlocal is_due
         is_due = is_due or callback.should_update(step_idx=trainer.global_step - 1)
         if is_due and federation.joint_index == 0 and federation.round == federation.epoch_start:
-            callback.__dict__["should_update"] = lambda **index: True
-            update(callback, trainer, *arguments)
-            del callback.__dict__["should_update"]
+            with patched(callback, "should_update", lambda **index: True):
+                update(trainer, *arguments)
             is_due = False
 
-    callback.__dict__["on_train_batch_end"] = at_the_end_of_an_epoch
+    patches.wrap(callback, "on_train_batch_end", at_the_end_of_an_epoch)
 
 
-def count_minibatches(callback: ThroughputMonitor, federation: Federation) -> None:
-    """Every client's minibatch counts, not one a joint step."""
-    update = type(callback)._update
-
-    def of_each_client(trainer: Trainer, module: LightningModule, batch: Any, number: int) -> None:
-        for minibatch in [part.batch for part in federation.joint_batch.parts] if trainer.training else [batch]:
-            update(callback, trainer, module, minibatch, number)
-
-    callback.__dict__["_update"] = of_each_client
+def count_minibatches(
+    federation: Federation, update: Callable[..., None], trainer: Trainer, module: LightningModule, batch: Any, at: int
+) -> None:
+    """Let a ``ThroughputMonitor`` count every client's minibatch, not one per Trainer step."""
+    for minibatch in [part.batch for part in federation.joint_batch.parts] if trainer.training else [batch]:
+        update(trainer, module, minibatch, at)
 
 
 def has_batch_norm(module: nn.Module) -> bool:

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from lightning_fed._lightning import LightningModule, rank_zero_info
 from lightning_fed.federation.federation import Federation
+from lightning_fed.patching import Patches
 
 # The parameters that each module had before any callback's `setup`.
 _ORIGINAL: WeakKeyDictionary[nn.Module, list[nn.Parameter]] = WeakKeyDictionary()
@@ -70,29 +71,25 @@ def guard_early_probes(federation: Federation, module: LightningModule, is_in_st
     return undo
 
 
-def protect_batch_norm(federation: Federation, module: LightningModule) -> ExitStack:
-    """Keep the probes' batch hooks from updating the encoder's BatchNorm statistics, until the result is closed.
+def protect_batch_norm(federation: Federation, module: LightningModule, patches: Patches) -> None:
+    """Keep the probes' batch hooks from updating the encoder's BatchNorm statistics.
 
     They would update one client's statistics with another client's minibatch.
     """
-    undo, probes = ExitStack(), probe_tensors(federation, module)
+    probes = probe_tensors(federation, module)
     layers = [part for part in module.modules() if isinstance(part, _BatchNorm) and id(part.running_mean) not in probes]
     for callback in module.trainer.callbacks if probes and layers else ():  # type: ignore[attr-defined]
-        attributes = vars(callback)
-        if probes & optimized_by(attributes.values()):
+        if probes & optimized_by(vars(callback).values()):
             rank_zero_info(f"The batch hooks of {type(callback).__name__} do not update clients' BatchNorm statistics.")
-            for hook in {"on_train_batch_start", "on_train_batch_end"} - attributes.keys():
-                attributes[hook] = partial(call_without_statistics, layers, getattr(callback, hook))
-                undo.callback(delattr, callback, hook)
-    return undo
+            for hook in ("on_train_batch_start", "on_train_batch_end"):
+                patches.wrap(callback, hook, partial(call_without_statistics, layers))
 
 
 def call_without_statistics(layers: list[_BatchNorm], hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
     """Call a hook while the layers normalize as usual but keep their running statistics."""
-    with ExitStack() as undo:
+    with Patches() as patches:
         for layer in layers:
-            undo.callback(setattr, layer, "track_running_stats", layer.track_running_stats)
-            layer.track_running_stats = False
+            patches.set(layer, "track_running_stats", False)
         hook(*args, **kwargs)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any
 
@@ -16,9 +15,8 @@ from lightning_fed.federation.steps.scheduler_steps import is_finished
 from lightning_fed.federation.trainer.fit import Fit
 
 
-@contextmanager
-def federated_schedules(trainer: Trainer, fit: Fit) -> Iterator[None]:
-    """Inside, ``estimated_stepping_batches`` counts rounds of any length, and ``schedule_by`` takes effect."""
+def adapt_schedules(trainer: Trainer, fit: Fit) -> None:
+    """Make ``estimated_stepping_batches`` count rounds of any length, and ``schedule_by`` take effect."""
     base: Any = type(trainer)
     federation, loop = fit.federation, trainer.fit_loop.epoch_loop
     count = cache(lambda sampler, epochs: count_steps(federation, epochs))  # a reloaded loader has a new sampler
@@ -32,15 +30,9 @@ def federated_schedules(trainer: Trainer, fit: Fit) -> Iterator[None]:
         steps = count(federation.sampler, max(self.max_epochs, 1))
         return steps if self.max_steps < 0 else min(steps, self.max_steps)
 
-    members = {"estimated_stepping_batches": property(estimate), "__module__": base.__module__}
-    trainer.__class__ = type(base.__name__, (base,), members)  # an instance cannot override a property
+    fit.patches.override(trainer, estimated_stepping_batches=property(estimate))
     if federation.policy.schedule_by == "client_steps":
-        vars(loop)["update_lr_schedulers"] = partial(update_per_client, trainer, fit, loop.update_lr_schedulers)
-    try:
-        yield
-    finally:
-        trainer.__class__ = base
-        vars(loop).pop("update_lr_schedulers", None)
+        fit.patches.wrap(loop, "update_lr_schedulers", partial(update_per_client, trainer, fit))
 
 
 def update_per_client(

@@ -19,7 +19,6 @@ from lightning_fed._lightning import (
     StochasticWeightAveraging,
     WeightAveraging,
 )
-from lightning_fed.checks import given
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
 from lightning_fed.federation.clients.rows import trainable_parameters
 from lightning_fed.federation.clients.shard_checks import OR_WHOLE, ShardChecks
@@ -29,6 +28,7 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.consensus import power_iterations
 from lightning_fed.federation.steps.optimizer_trials import is_elementwise
 from lightning_fed.fsdp import shard_blocks, sharded_parts
+from lightning_fed.patching import patched
 from lightning_fed.tensor_subclasses import is_sharded, whole_of
 
 NEED_WHOLE_MODULES = (BaseFinetuning, LearningRateFinder, StochasticWeightAveraging, WeightAveraging)
@@ -96,7 +96,7 @@ def sharded(module: LightningModule, federation: Federation) -> Iterator[None]:
 @contextmanager
 def sharded_in_blocks(module: LightningModule, sharding: Sharding) -> Iterator[None]:
     """Afterwards the module is an ordinary one again, unless the run has failed."""
-    trainer, forward, own_forward = module.trainer, module.forward, vars(module).get("forward")
+    trainer, forward = module.trainer, module.forward
     originals = dict(module.named_parameters())
     parts = [
         (part, type(part), {key: copy.copy(vars(part)[key]) for key in ("_parameters", *HOOKS.split())})
@@ -110,10 +110,9 @@ def sharded_in_blocks(module: LightningModule, sharding: Sharding) -> Iterator[N
     for parameter in originals.values():
         parameter.data, parameter.grad = parameter.new_empty(0, device=HOST), None
     # For calls outside of steps, as by the model summary.
-    vars(module)["forward"] = wraps(forward)(lambda *args, **kwargs: sharding.run(partial(forward, *args, **kwargs)))
-    yield
-    del vars(module)["forward"]
-    vars(module).update(given(forward=own_forward))
+    gathering = wraps(forward)(lambda *args, **kwargs: sharding.run(partial(forward, *args, **kwargs)))
+    with patched(module, "forward", gathering):
+        yield
     if trainer.interrupted:  # other ranks may not come to gather
         return
     sharding.reshard()

@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Callable
-from contextlib import ExitStack
-from functools import partial
 from typing import Any
 
 from lightning_fed._lightning import CombinedLoader, LightningModule, sized_len
@@ -15,7 +13,6 @@ from lightning_fed.federation.trainer.agreement import refuse, require_agreement
 from lightning_fed.federation.trainer.collectives import metrics_within
 from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.leaders_results import saving_callbacks
-from lightning_fed.patching import patched
 
 
 class SiteHooks:
@@ -34,17 +31,15 @@ class SiteHooks:
         self.has_trained = False
         self._logs = SiteLogs(fit.federation.ranks, module, "training")
 
-    def install(self) -> ExitStack:
-        """Apply the patches, until the result is closed; those of the module go with its others."""
-        undo, module, trainer = ExitStack(), self.module, self.module.trainer
-        undo.enter_context(metrics_within(self.federation.ranks.site))
-        vars(module)["on_train_epoch_end"] = partial(self._end_training_epoch, module.on_train_epoch_end)
+    def install(self) -> None:
+        """Apply the patches for this Trainer call."""
+        patches, module, trainer = self.fit.patches, self.module, self.module.trainer
+        patches.enter_context(metrics_within(self.federation.ranks.site))
+        patches.wrap(module, "on_train_epoch_end", self._end_training_epoch)
         for hook in ("on_validation_epoch_end", "on_test_epoch_end"):
-            vars(module)[hook] = partial(self._end_evaluation, getattr(module, hook))
+            patches.wrap(module, hook, self._end_evaluation)
         for loop in (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
-            source = loop._data_source
-            undo.enter_context(patched(source, "dataloader", partial(self._checked_loaders, source.dataloader)))
-        return undo
+            patches.wrap(loop._data_source, "dataloader", self._checked_loaders)
 
     def publish_training(self) -> None:
         """Log what the steps of all sites have logged in this epoch; a collective call."""

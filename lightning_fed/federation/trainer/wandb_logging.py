@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -14,7 +14,6 @@ from lightning_fed.federation.trainer.wandb_artifacts import with_client_files
 from lightning_fed.federation.trainer.wandb_clients import client_table, is_private
 from lightning_fed.federation.trainer.wandb_config import add_settings
 from lightning_fed.federation.trainer.wandb_identity import RunIdentity, upcoming_checkpoint
-from lightning_fed.patching import patched
 
 ROUND, BYTES, TABLE = "fed/round", "fed/bytes_sent", "fed/clients"
 
@@ -34,7 +33,6 @@ class WandbLogging:
     def __init__(self, fit: Fit) -> None:
         self.fit, self.federation = fit, fit.federation
         self.loggers: list[WandbLogger] = []
-        self._undo = ExitStack()
         self._failed: set[str] = set()
         self._defined: set[str] = set()
         self._is_open = self._owes_settings = False
@@ -48,20 +46,16 @@ class WandbLogging:
             return
         self._identity = RunIdentity(self.federation, self.loggers)
         if trainer.state.fn == TrainerFn.FITTING:
-            self._patch(trainer.strategy, "setup_environment", self._choose_run)
+            self.fit.patches.wrap(trainer.strategy, "setup_environment", self._choose_run)
         for logger in self.loggers:
-            self._patch(logger, "log_metrics", partial(self._log_metrics, logger))
-            self._patch(logger, "_scan_and_log_checkpoints", partial(self._log_checkpoints, logger))
-            self._patch(logger, "__getstate__", state_without_patches)
+            self.fit.patches.wrap(logger, "log_metrics", partial(self._log_metrics, logger))
+            self.fit.patches.wrap(logger, "_scan_and_log_checkpoints", partial(self._log_checkpoints, logger))
+            self.fit.patches.hide_from_copies(logger)  # it may be among a module's hyperparameters
 
     @property
     def _is_in_use(self) -> bool:
         """False also during the trial fits of Lightning's tuners, which take the loggers away."""
         return bool(self.loggers) and self.loggers[0] in self.trainer.loggers
-
-    def restore(self) -> None:
-        """Undo the patches. The loggers keep their run id."""
-        self._undo.close()
 
     def setup(self) -> None:
         """After Lightning has opened the run on the rank that logs."""
@@ -101,10 +95,6 @@ class WandbLogging:
                 for callback in logger._checkpoint_callbacks.values():
                     logger._scan_and_log_checkpoints(callback)
                 logger._checkpoint_callbacks.clear()
-
-    def _patch(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-        """Call ``wrapper(method, ...)`` instead of a method."""
-        self._undo.enter_context(patched(owner, name, Patch(wrapper, getattr(owner, name))))
 
     def _choose_run(self, setup_environment: Callable[[], None]) -> None:
         """The only moment at which peers are connected and Lightning has not opened the run yet."""
@@ -167,12 +157,3 @@ class WandbLogging:
             if task not in self._failed:
                 self._failed.add(task)
                 warnings.warn(f"W&B: could not {task} ({type(error).__name__}: {error}). Continuing.", stacklevel=3)
-
-
-class Patch(partial[Any]):
-    """A method that :class:`WandbLogging` has replaced."""
-
-
-def state_without_patches(get_state: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    """Keep a logger picklable, for example among a module's hyperparameters."""
-    return {name: value for name, value in get_state().items() if not isinstance(value, Patch)}

@@ -18,6 +18,7 @@ from lightning_fed.checks import check_counts, check_kinds, check_names, given
 from lightning_fed.fsdp import sharded_parts
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition, empty_text
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser
+from lightning_fed.patching import patched
 
 # A map is halved until its sides are no longer than this, and then read by one kernel as large as itself.
 LAST_SIDE = 4
@@ -35,7 +36,7 @@ def ending_in_order(part: nn.Module, found: dict[nn.Module, Tensor]) -> Iterator
 
     That hook frees the gathered weights, and gathers them again when a gradient reaches what the part has returned.
     """
-    forward, own_forward, has_ended = part.forward, vars(part).get("forward"), False
+    forward, has_ended = part.forward, False
 
     def until_seen(*args: Any, **kwargs: Any) -> Any:
         nonlocal has_ended
@@ -49,14 +50,8 @@ def ending_in_order(part: nn.Module, found: dict[nn.Module, Tensor]) -> Iterator
         if has_ended:
             raise _AllSeen
 
-    vars(part)["forward"] = until_seen
-    try:
-        with part.register_forward_hook(raise_again):
-            yield
-    finally:
-        del vars(part)["forward"]
-        if own_forward is not None:
-            vars(part)["forward"] = own_forward
+    with patched(part, "forward", until_seen), part.register_forward_hook(raise_again):
+        yield
 
 
 class FeatureDiscriminator(nn.Module):
