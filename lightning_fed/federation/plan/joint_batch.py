@@ -66,6 +66,11 @@ class JointBatch:
         for part, batch in zip(self.parts, batches):
             part.batch = batch
 
+    def separate(self) -> None:
+        """Keep the minibatches only in the parts, where they may then be changed."""
+        self.unstack()
+        self.stacked = None
+
     def replace(self, made_of: Callable[[Any], Any], one_by_one: bool) -> None:
         """Put what a function makes of the minibatches in their place.
 
@@ -76,8 +81,7 @@ class JointBatch:
         if self.stacked is not None and not one_by_one:
             self.stacked = made_of(self.stacked)
             return
-        self.unstack()
-        self.stacked = None
+        self.separate()
         for part in self.parts:
             part.batch = made_of(part.batch)
 

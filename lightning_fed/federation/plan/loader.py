@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 import torch
 from torch.utils.data import (
+    ConcatDataset,
     DataLoader,
     Dataset,
     DistributedSampler,
@@ -19,6 +21,7 @@ from torch.utils.data import (
 )
 
 from lightning_fed._lightning import rank_zero_info
+from lightning_fed.federation.plan.data_generators import DataGenerators, seeded
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation, seed_generators
@@ -43,6 +46,8 @@ class JointDataset(Dataset[JointBatch]):
         self.__seed = seed
         self.__replica = replica
         inner = dataset.dataset if hasattr(dataset, "client_indices") and hasattr(dataset, "dataset") else dataset
+        self.__concatenated = inner if type(inner) is ConcatDataset else None
+        self.__generators = DataGenerators(dataset, collate)
         self.__tensors = inner.tensors if type(inner) is TensorDataset and collate is default_collate else None
 
     @property
@@ -78,8 +83,7 @@ class JointDataset(Dataset[JointBatch]):
                 tensor.index_select(0, numbers).view(*shape, *tensor.shape[1:]) for tensor in self.__tensors
             ]
             return plan
-        plan.unstack()
-        plan.stacked = None
+        plan.separate()
         for part, batch in zip(plan.parts, list(self.__batches(plan))):
             part.batch = batch
         return plan
@@ -91,8 +95,17 @@ class JointDataset(Dataset[JointBatch]):
             return
         for part in plan.parts:
             key = (self.__seed, plan.round, part.client, part.index, self.__replica)
-            seed_generators(derive_seed(Stream.DATA, *key), torch.device("cpu"))
-            yield self.collated(part.batch)
+            yield self.collated_with_seed(part.batch, derive_seed(Stream.DATA, *key), plan.round)
+
+    def collated_with_seed(self, numbers: torch.Tensor, seed: int, round: int) -> Any:
+        """A training minibatch, for which the global generators and the dataset's own are seeded."""
+        seed_generators(seed, torch.device("cpu"))
+        generators, whole = self.__generators.current(round), self.__concatenated
+        if len(generators) > 1 and whole is not None:  # there may be one for each of thousands of clients
+            places = sorted({bisect_right(whole.cumulative_sizes, number) for number in numbers.tolist()})
+            generators = self.__generators.search({id(whole): [whole.datasets[place] for place in places]})
+        with seeded(generators, seed):
+            return self.collated(numbers)
 
     def collated(self, numbers: torch.Tensor) -> Any:
         """The user's collated batch of these samples; int64 ``[batch]``."""

@@ -39,6 +39,9 @@ class Stream(IntEnum):
     PAIRS = 31
     INITIALIZATION = 32
     STRAGGLERS = 27
+    TRANSFER = 41
+    BATCH_START = 42
+    OWN_GENERATOR = 43
 
 
 def derive_seed(stream: Stream, *key: int) -> int:

@@ -13,10 +13,9 @@ from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.loader import JointDataset, as_loaded, is_indexed, loading_of
-from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
+from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.federation.plan.secret import Secret
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
-from lightning_fed.federation.plan.sources.source import CPU
 
 
 @dataclass(slots=True)
@@ -57,8 +56,8 @@ class PoissonDataset(JointDataset):
     def __sample(self, round: int, part: ClientBatch) -> PoissonBatch:
         data, key = self.__clients[part.client], (round, part.client, part.index)
         chosen = data.indices[self.__secret.generator(Stream.SHUFFLE, *key).random(len(data.indices)) < data.rate]
-        seed_generators(derive_seed(Stream.DATA, self.__seed, *key), CPU)
-        batch = data.dataset.collated(torch.tensor(chosen if len(chosen) else data.indices[:1], dtype=torch.int64))
+        numbers = torch.tensor(chosen if len(chosen) else data.indices[:1], dtype=torch.int64)
+        batch = data.dataset.collated_with_seed(numbers, derive_seed(Stream.DATA, self.__seed, *key), round)
         if batch is None:
             raise ValueError(
                 "collate_fn has returned None, but with sample_privacy a skipped step would reveal its samples. "

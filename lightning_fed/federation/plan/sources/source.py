@@ -16,6 +16,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.data import DataLoader
 
 from lightning_fed.data.client_loaders import minibatches
+from lightning_fed.federation.plan.data_generators import DataGenerators, seeded
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sources.loaders import batch_size_of, is_map_style, length_of, members_of
 from lightning_fed.federation.plan.sources.state import (
@@ -61,6 +62,8 @@ class Source:
         self._initial = digest(members_of(loader))
         self._has_memory = has_opaque_state(loader)
         self._dataset = getattr(loader, "dataset", loader)
+        indexed = [member for member in members_of(loader) if is_map_style(member)]  # a stream's may order its samples
+        self._generators = DataGenerators(*((member.dataset, member.collate_fn) for member in indexed))
         self._epoch: int | None = None  # that the user had set on the dataset when this pass began
 
     def read(self, count: int = 1) -> list[Any]:
@@ -164,6 +167,14 @@ class Source:
         return islice(minibatches(self.loader), None if self._length is None else max(0, self._length - start))
 
     def _fetch(self) -> Any:
+        generators = self._generators.current(self.number)
+        if not generators:
+            return self._fetch_next()
+        index = 0 if self._iterator is None else self._reads[self.number]
+        with seeded(generators, derive_seed(Stream.DATA, *self.key, self.number, index)):
+            return self._fetch_next()
+
+    def _fetch_next(self) -> Any:
         if self._iterator is None:
             self._iterator = self._open()
         else:

@@ -1,0 +1,118 @@
+"""Seeds the random generators that datasets, transforms and data modules keep in attributes, for each minibatch."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import partial
+from types import FunctionType, MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+
+from lightning_fed._lightning import LightningModule, Trainer
+from lightning_fed.federation.plan.randomness import Stream, derive_seed
+
+GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+# A LightningModule's generators are client state, and the global ones are seeded anyway.
+NOT_SEARCHED = (type, ModuleType, torch.Tensor, LightningModule, Trainer, random.SystemRandom)
+GLOBAL = (torch.default_generator, vars(np.random.mtrand)["_rand"], vars(random)["_inst"])
+SCALARS = {int, float, bool, str, bytes, type(None)}
+MAX_DEPTH = 10
+MAX_ENTRIES = 64  # a longer container is taken for data if these hold no generator
+
+
+class DataGenerators:
+    """The generators that can be reached from some objects.
+
+    Args:
+        owners: where to search.
+        skip: classes whose instances are not searched.
+    """
+
+    def __init__(self, *owners: Any, skip: tuple[type, ...] = ()) -> None:
+        self._owners, self._skip = owners, NOT_SEARCHED + skip
+        self._found: list[Any] = []
+        self._searches = 0
+        self._period: int | None = None
+
+    def current(self, period: int) -> list[Any]:
+        """The generators in a round or pass.
+
+        The first minibatch may create them, so the second one searches again. After that, only objects that had some
+        are searched again in each period, since hooks may replace them.
+        """
+        if self._searches < 2 or (self._found and period != self._period):
+            self._found, self._searches, self._period = self.search(), self._searches + 1, period
+        return self._found
+
+    def search(self, children: Mapping[int, Sequence[Any]] | None = None) -> list[Any]:
+        """Find them in a fixed order; ``children`` limits the search inside some objects, given by id."""
+        seen: set[int] = {*map(id, GLOBAL)}
+
+        def within(values: Iterable[Any], depth: int) -> list[Any]:
+            found: list[Any] = []
+            for position, value in enumerate(values):
+                if position == MAX_ENTRIES and not found and not isinstance(values, Attributes):
+                    break
+                if type(value) in SCALARS or id(value) in seen or isinstance(value, self._skip):
+                    continue
+                seen.add(id(value))
+                if isinstance(value, GENERATORS):
+                    found.append(value)
+                elif depth:
+                    found += within((children or {}).get(id(value)) or children_of(value), depth - 1)
+            return found
+
+        return within(self._owners, MAX_DEPTH)
+
+
+class Attributes(list[Any]):
+    """An object's attribute values, which are searched however many they are."""
+
+
+def children_of(value: Any) -> Iterable[Any]:
+    if isinstance(value, (list, tuple)):
+        return value
+    if isinstance(value, dict):
+        return dict.values(value)
+    if isinstance(value, partial):
+        return value.func, value.args, value.keywords
+    if isinstance(value, MethodType):
+        return [value.__self__]
+    if isinstance(value, FunctionType):
+        return closure_of(value)
+    return Attributes(getattr(value, "__dict__", {}).values())
+
+
+def closure_of(function: FunctionType) -> Iterator[Any]:
+    for cell in function.__closure__ or ():
+        try:
+            yield cell.cell_contents
+        except ValueError:  # not assigned yet
+            continue
+
+
+def seeded(generators: Sequence[Any], seed: int) -> AbstractContextManager[Any]:
+    """Seed generators until the result is closed. They then get their earlier state back, for their other users."""
+    if not generators:
+        return nullcontext()
+    undo = ExitStack()
+    for number, generator in enumerate(generators):
+        own = derive_seed(Stream.OWN_GENERATOR, seed, number)
+        if isinstance(generator, torch.Generator):
+            undo.callback(generator.set_state, generator.get_state())
+            generator.manual_seed(own)
+        elif isinstance(generator, random.Random):
+            undo.callback(generator.setstate, generator.getstate())
+            generator.seed(own)
+        elif isinstance(generator, np.random.RandomState):
+            undo.callback(generator.set_state, generator.get_state(legacy=False))
+            generator.set_state(np.random.RandomState(type(generator._bit_generator)(own)).get_state(legacy=False))
+        else:
+            bits = generator.bit_generator
+            undo.callback(setattr, bits, "state", bits.state)
+            bits.state = type(bits)(own).state
+    return undo
