@@ -14,7 +14,7 @@ field                                                  writer
 ``buffers_before``
 ``consensus_is_stale``                                 ``steps/joint_step.py`` sets it, ``rounds/consensus.py`` clears
 ``consensus_is_shown``                                 ``rounds/consensus.py`` sets it, ``rounds/written.py`` clears
-``joint_batch``                                        ``trainer/between_steps.py``, when a batch has come
+``joint_batch``                                        ``trainer/hooks.py``, when a batch has come
 ``looks_at_updates``                                   a callback sets it, before a round's last local step
 ``requests``                                           ``checkpoints/preemption.py``
 ``status``                                             ``rounds/status.py``

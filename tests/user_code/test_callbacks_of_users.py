@@ -64,6 +64,14 @@ class Clips(pl.Callback):
             parameter.data.clamp_(-0.1, 0.1)
 
 
+class Prunes(pl.Callback):
+    """Changes nothing in a consensus model that it has pruned before."""
+
+    @torch.no_grad()
+    def on_train_batch_start(self, trainer: pl.Trainer, module: Any, *_: Any) -> None:
+        module.net[0].weight[0] = 0
+
+
 class Averages(pl.Callback):
     """A moving average by hand, with which the fit ends."""
 
@@ -82,6 +90,10 @@ class Averages(pl.Callback):
 class Disturbs(pl.Callback):
     def on_train_batch_start(self, trainer: pl.Trainer, module: Any, batch: Any, batch_idx: int) -> None:
         batch[0] = batch[0] + 0.5
+
+
+class DisturbsOnce(Disturbs):
+    runs_per_client = False
 
 
 class Teaches(pl.Callback):
@@ -148,7 +160,14 @@ def test_a_batch_is_of_the_users_own_type_in_every_hook(collate: Any) -> None:
 
 @pytest.mark.parametrize(
     "callback",
-    [Clips("on_train_batch_start"), Clips("on_train_batch_end"), Disturbs(), Teaches(), ForgetsMomentum()],
+    [
+        Clips("on_train_batch_start"),
+        Clips("on_train_batch_end"),
+        Prunes(),
+        DisturbsOnce(),
+        Teaches(),
+        ForgetsMomentum(),
+    ],
     ids=lambda callback: type(callback).__name__,
 )
 def test_what_would_change_one_client_of_several_is_refused(callback: pl.Callback) -> None:
@@ -210,11 +229,14 @@ def test_an_average_of_weights_in_a_plain_object_is_per_client() -> None:
 
 
 def test_an_average_of_weights_that_clients_would_share_is_refused() -> None:
-    for callback in (Averages(), FollowsGradients()):
+    class AveragesClients(Averages):
+        runs_per_client = True
+
+    for callback in (AveragesClients(), FollowsGradients()):
         with pytest.raises(ValueError, match=rf"{type(callback).__name__}\.(average|slow) keeps per-weight state"):
             fit(FedAvgStrategy(num_clients=4), callback, clients(4))
     compares = Compares()
-    fit(FedAvgStrategy(num_clients=4), compares, clients(4))
+    fit(GossipStrategy(num_clients=4), compares, clients(4))
     assert min(compares.sizes) > 0
 
 

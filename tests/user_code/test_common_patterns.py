@@ -227,7 +227,7 @@ def test_a_probe_may_run_a_batch_norm_encoder_in_training_mode():
 
     probed = fitted(Normalized, callbacks=[probe := EncoderProbe()])
     assert_same(probed.net, fitted(Normalized).net)
-    assert probed.probe[0].num_batches_tracked == 6
+    assert probed.probe[0].num_batches_tracked == 12  # the minibatches of both clients
     assert "on_train_batch_end" not in vars(probe)
 
 

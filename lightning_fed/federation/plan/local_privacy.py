@@ -18,6 +18,9 @@ class LocalPrivacy(Protocol):
     def begin_step(self, joint: JointBatch) -> None:
         """Called on every rank before a joint step."""
 
+    def record_minibatches(self, joint: JointBatch) -> None:
+        """Called after the transfer hooks, which are the last that may change the minibatches."""
+
     def training_step(self, part: ClientBatch, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         """Run the user's ``step``, and return a loss whose gradient is private."""
 

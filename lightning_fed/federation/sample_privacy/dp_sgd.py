@@ -160,8 +160,11 @@ class DPSGD:
         check_rules(federation.rules)  # callbacks may have added some
         self.accountants.add(self._per_pass, self._planned[1] > joint.index)
         self._stepped.clear()
-        self._marks = {part.client: marks_of(part.batch) for part in joint.parts}
         self._buffers = [(rows, rows.matrix.clone()) for rows in federation.bank.matrices[1:] if rows.width]
+
+    def record_minibatches(self, joint: JointBatch) -> None:
+        """Remember the minibatches, to find out whether a later hook changes them."""
+        self._marks = {part.client: marks_of(part.batch) for part in joint.parts}
 
     def training_step(self, part: ClientBatch, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         """The output of the user's step, with a loss whose gradient is that of DP-SGD."""

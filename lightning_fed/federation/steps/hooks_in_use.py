@@ -7,7 +7,8 @@ from typing import Any
 from lightning_fed._lightning import Callback, LightningModule, MixedPrecision, Precision, is_overridden
 
 IN_A_STEP = ("on_before_zero_grad", "on_before_backward", "on_after_backward", "on_before_optimizer_step")
-OF_BATCHES = ("on_train_batch_start", "on_train_batch_end")
+START, END = OF_BATCHES = ("on_train_batch_start", "on_train_batch_end")
+TRANSFER = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
 
 
 def is_in_use(hook: str, owner: Any, parent: type | None = None) -> bool:
@@ -73,11 +74,9 @@ def entrywise_callbacks(module: LightningModule) -> list[EntrywiseCallback]:
     return [callback for callback in callbacks if isinstance(callback, EntrywiseCallback)]
 
 
-def has_transfer_hooks(module: LightningModule) -> bool:
-    """Whether minibatches must be transferred one client at a time."""
-    owners = [owner for owner in (module, module.trainer.datamodule) if owner is not None]  # type: ignore[attr-defined]
-    hooks = ("transfer_batch_to_device", "on_after_batch_transfer")
-    return any(is_in_use(hook, owner) for hook in hooks for owner in owners)
+def has_transfer_hooks(owner: Any) -> bool:
+    """Whether a module or a data module, which may be None, takes part in moving minibatches to the device."""
+    return owner is not None and any(is_in_use(hook, owner) for hook in TRANSFER)
 
 
 def precision_context_is_empty(plugin: Precision) -> bool:

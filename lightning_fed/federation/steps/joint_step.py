@@ -17,7 +17,6 @@ from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.rounds.ends import finish_joint_step
 from lightning_fed.federation.steps.direct_calls import backpropagate
-from lightning_fed.federation.steps.hooks_in_use import has_transfer_hooks
 from lightning_fed.federation.steps.local_step import LocalStep, Outcome
 from lightning_fed.federation.steps.manual_optimization import StepsTaken, followed
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
@@ -47,7 +46,6 @@ class JointStep:
         self.local = LocalStep(federation, module)
         self._phases = PhaseSettings(federation, module)
         self._result = ClosureResult(closure_loss=None)
-        self.transfers_plainly = not has_transfer_hooks(module)
         self._action = f"[Strategy]{type(self._trainer.strategy).__name__}.training_step"  # as Lightning calls it
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         is_profiled = type(self._profiler) is not PassThroughProfiler
@@ -57,7 +55,7 @@ class JointStep:
         self._step: Callable[..., Any] | None = None
         self._stepping: Optimizer | None = None
         self._outcome: Outcome | None = None
-        self.hooks = ModuleHooks(module, self.local.turn, self.local.settle)
+        self.hooks = ModuleHooks(self.local)
         setting = federation.policy.clients_per_step
         self.clients_per_step = ClientsPerStep(setting, self.local.device)
         self._vectorized = None if setting == 1 else VectorizedStep(self.local)
@@ -192,6 +190,7 @@ class JointStep:
         self._step = local.lean(step)
         for part in parts:
             with local.turn(part):
+                self.hooks.start(part)
                 steps = part.steps_optimizer and gradient_step is None
                 if take_step is not None:
                     # What Lightning's closure and precision plugin do, without the hooks that nobody uses.
@@ -274,6 +273,7 @@ class JointStep:
                 tracker.ready = tracker.completed = start
             optimizers, self.local.steps_taken = self._trainer.optimizers, StepsTaken()
             with state.on_compute_device(), self.local.turn(part), followed(optimizers, self.local.follow_step):
+                self.hooks.start(part)
                 with self._phases.applied(joint.phase):
                     output = self.local.training_step(step, *args, **kwargs)
                 if self.federation.reckons is not None:

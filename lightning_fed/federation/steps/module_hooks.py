@@ -1,4 +1,4 @@
-"""The module's own hooks around a batch, called for each client: with its minibatch, while the module is this client.
+"""The hooks around a minibatch, called for each client: with its minibatch, while the module is this client.
 
 Lightning calls them once a batch, which is a joint step here. Whatever they write into the module (clipped weights, a
 projection) then belongs to the client whose step it was.
@@ -7,37 +7,45 @@ projection) then belongs to the client whose step it was.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
-from lightning_fed.federation.steps.hooks_in_use import is_in_use
+from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
+from lightning_fed.federation.steps.callback_hooks import CallbackHooks
+from lightning_fed.federation.steps.hooks_in_use import END, START, is_in_use
+from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.transfer_hooks import TransferHooks
 from lightning_fed.patching import Patches
 
-HOOKS = "on_train_batch_start", "on_train_batch_end", "optimizer_step"
-Turn = Callable[[ClientBatch], AbstractContextManager[Any]]
+HOOKS = START, END, "optimizer_step"
 
 
 class ModuleHooks:
     """Stands between Lightning and the hooks that a module overrides, during one fit.
 
     Args:
-        module: the user's.
-        turn: makes the module the client whose minibatch it is, inside a context.
-        settle: called when a hook has run for all clients: rates that it has changed are everybody's.
+        local: runs the clients' turns.
 
     Attributes:
-        see_ends: the module wants to know when a client's minibatch is over.
+        transfer: the hooks that come first.
+        callbacks: their hooks precede the module's, as in Lightning.
         is_stepping: the module's own ``optimizer_step`` runs, for one client.
     """
 
-    def __init__(self, module: LightningModule, turn: Turn, settle: Callable[[], None]) -> None:
-        self.module, self._turn, self._settle = module, turn, settle
-        self._own = {hook: getattr(module, hook) for hook in HOOKS if is_in_use(hook, module)}
-        self.see_ends = "on_train_batch_end" in self._own
+    def __init__(self, local: LocalStep) -> None:
+        self.module, self._local = local.module, local
+        self._own = {hook: getattr(self.module, hook) for hook in HOOKS if is_in_use(hook, self.module)}
+        self.transfer, self.callbacks = TransferHooks(local), CallbackHooks(local)
+        self._pending: set[int] = set()  # clients whose `on_train_batch_start` runs just before their step
         self._arguments: tuple[Any, ...] = ()
         self.is_stepping = False
+
+    @property
+    def see_ends(self) -> bool:
+        """Whether a hook wants to know when a client's minibatch is over."""
+        return END in self._own or bool(self.callbacks.per_client[END])
 
     def install(self, begin: Callable[[int], JointBatch], patches: Patches) -> None:
         """Replace the module's hooks.
@@ -47,35 +55,71 @@ class ModuleHooks:
             patches: of the Trainer call.
         """
         module = self.module
-        patches.set(module, "on_train_batch_start", lambda batch, batch_idx: self._start(begin(batch_idx), batch_idx))
-        if "on_train_batch_end" in self._own:  # Lightning calls too late: clients have communicated. See `end`
-            patches.set(module, "on_train_batch_end", lambda *arguments: None)
+        if self.transfer.are_in_use:
+            patches.wrap(module, "_on_before_batch_transfer", unless_joint)
+        patches.set(module, START, lambda batch, batch_idx: self._start_all(begin(batch_idx)))
+        if END in self._own:  # Lightning calls too late: clients have communicated. See `end`
+            patches.set(module, END, lambda *arguments: None)
         if "optimizer_step" in self._own:
             patches.set(module, "optimizer_step", lambda *arguments: self._step(*arguments))
 
     # ------------------------------------------------------------------------------------------- around a minibatch
 
-    def _start(self, joint: JointBatch, batch_idx: int) -> int | None:
-        if "on_train_batch_start" not in self._own:
+    def _start_all(self, joint: JointBatch) -> int | None:
+        """Lightning's ``on_train_batch_start``.
+
+        A callback is common to all clients and may keep values from this hook until the end of the step, so with
+        callbacks, a client's hooks directly precede its step, unless clients are vectorized. The first client's run now
+        in any case, because their result may end the epoch.
+        """
+        local, has_callbacks = self._local, bool(self.callbacks.per_client[START])
+        if START not in self._own and not has_callbacks:
             return None
-        joint.unstack()
+        joint.separate()
         answers = []
         for part in joint.parts:
-            with self._turn(part):
-                answers.append(self._own["on_train_batch_start"](part.batch, batch_idx) == -1)
-        self._settle()
-        if any(answers) and not all(answers):
+            with local.turn(part):
+                answers.append(self._start(part))
+            if has_callbacks and not any(answers) and local.federation.policy.clients_per_step == 1:
+                self._pending = {later.client for later in joint.parts[1:]}
+                local._record_rates()
+                return None
+        local.settle()
+        self._check_answers(answers)
+        return -1 if any(answers) else None
+
+    def start(self, part: ClientBatch) -> None:
+        """A client's step follows in this turn."""
+        if part.client in self._pending:
+            self._pending.remove(part.client)
+            self._check_answers([False, self._start(part)])
+            seed_generators(self._local.seed_of(part), self._local.device)
+
+    def _start(self, part: ClientBatch) -> bool:
+        """Call a client's ``on_train_batch_start`` hooks, and tell whether the module's ends the epoch."""
+        local = self._local
+        with self.named(START):
+            if self.callbacks.per_client[START]:
+                seed_generators(derive_seed(Stream.BATCH_START, local.seed_of(part)), local.device)
+                self.callbacks.start(part)
+                seed_generators(local.seed_of(part), local.device)
+            return START in self._own and self._own[START](part.batch, local.batch_idx) == -1
+
+    def _check_answers(self, ends_epoch: list[bool]) -> None:
+        if any(ends_epoch) and not all(ends_epoch):
             raise ValueError(
                 f"{type(self.module).__name__}.on_train_batch_start returns -1 for some clients only, but an epoch "
                 "ends for all clients of a rank: return None from training_step to leave out a minibatch."
             )
-        return -1 if any(answers) else None
 
     def end(self, outputs: Any, part: ClientBatch, batch_idx: int) -> None:
         """A client has taken its step; before it communicates."""
         if self.see_ends:
-            with self.named("on_train_batch_end"), self._counted():
-                self._own["on_train_batch_end"](outputs, part.batch, batch_idx)
+            with self.named(END), self._counted():
+                if self.callbacks.per_client[END]:
+                    self.callbacks.end(outputs, part)
+                if END in self._own:
+                    self._own[END](outputs, part.batch, batch_idx)
 
     @contextmanager
     def named(self, hook: str) -> Iterator[None]:
@@ -113,3 +157,8 @@ class ModuleHooks:
             self._own["optimizer_step"](*self._arguments, closure)
         finally:
             self.is_stepping = False
+
+
+def unless_joint(before_transfer: Callable[..., Any], batch: Any, dataloader_idx: int = 0) -> Any:
+    """Keep the joint batch from the user's ``on_before_batch_transfer``, which runs in each client's turn."""
+    return batch if isinstance(batch, JointBatch) else before_transfer(batch, dataloader_idx)

@@ -1,25 +1,24 @@
 """What callbacks see between two joint steps, and what they must not change there.
 
-Lightning calls their ``on_train_batch_start`` and ``on_train_batch_end`` once a joint step. The module is then the
-client that came last, and the batch is the minibatch of the first one: a change of either would be one client's alone.
-With privacy the module is the server's model, as it was when the epoch began.
+Batch hooks that run once per joint step find the module as the client that came last, so a change would be that
+client's alone. If one of them reads weights, the module is the consensus model instead. With privacy it is the server's
+model, as it was when the epoch began.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning import Callback, LightningModule
 from lightning_fed.federation.clients.own_values import MOST
 from lightning_fed.federation.clients.seal import DeviceSeal, Seal, seal_of
-from lightning_fed.federation.clients.values import mark, marks_of
+from lightning_fed.federation.clients.values import mark
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.rounds.consensus import refresh_consensus
 from lightning_fed.federation.steps.hooks_in_use import shows_batches
 from lightning_fed.federation.trainer.probes import probe_tensors
 from lightning_fed.federation.trainer.weights_kept_aside import WeightsKeptAside
@@ -29,21 +28,45 @@ FIRST_STEPS = 3  # of an epoch, in which what callbacks keep of one step is comp
 
 
 class BetweenSteps:
-    """Shows callbacks a minibatch, and refuses what they write into one client of several.
+    """Shows callbacks a model, and refuses what they write into one client of several.
 
     Args:
-        federation: whose batches.
+        federation: whose clients.
         module: the user's, in a Trainer.
     """
 
     def __init__(self, federation: Federation, module: LightningModule) -> None:
         self.federation, self.module = federation, module
         self._is_seen = True  # there are callbacks that may look
+        self._has_readers = self._has_averages = self._shows_consensus = False
         self._sealed: tuple[int | None, Seal | DeviceSeal, list[tuple[int, ...]]] | None = None  # a client, as it was
         self._was_written: Tensor | bool = False  # a GPU's answer is read at the end of the epoch or before a save
         self._kept_aside = WeightsKeptAside(module)
-        self._minibatch: list[tuple[int, int]] = []
-        self._last: Any = ()
+
+    def keeps_weights(self, callback: Callback) -> bool:
+        """Whether a callback holds a value for each weight, such as their average."""
+        return self._kept_aside.are_in(callback)
+
+    def show_consensus(self, has_readers: bool, has_averages: bool) -> None:
+        """Decide whether the module is the consensus model after each joint step; a collective call.
+
+        Args:
+            has_readers: a hook of this rank reads weights once per joint step.
+            has_averages: one of them keeps their average.
+        """
+        federation, ranks = self.federation, self.federation.ranks
+        wanted = [*map(any, zip(*ranks.site.gather_plain([has_readers, has_averages])))]
+        if ranks.are_sites:  # computing it may send each site's model, so every site has to ask for it
+            wanted = [*map(all, zip(*ranks.gather_plain(wanted)))]
+        if federation.num_clients > 1 and not federation.bank.one_model:
+            self._has_readers, self._has_averages = wanted
+
+    def _needs_consensus(self) -> bool:
+        """A hook may write into a client that has a rank to itself, so only averages get the consensus model there."""
+        federation = self.federation
+        return self._has_averages or (
+            self._has_readers and len(federation.exchange.holders) > federation.layout.num_hosts
+        )
 
     def seal(self) -> None:
         """A joint step is over; callbacks' hooks follow.
@@ -65,6 +88,12 @@ class BetweenSteps:
                 )
             if not self.federation.consensus_is_shown:  # else what is written becomes every client's
                 self._sealed = None, seal_of(bank.consensus), []
+            return
+        self._shows_consensus = self._needs_consensus() and not self.federation.consensus_is_shown
+        if self._shows_consensus:
+            refresh_consensus(self.federation)
+            self.federation.consensus_is_shown = False  # it may only be read: clients are in the middle of an epoch
+            self._seal_client()
             return
         is_one_of_many = len(bank.present) > 1 and not bank.one_model and not self.federation.consensus_is_shown
         if self._is_seen and bank.own.looks and is_one_of_many:
@@ -92,8 +121,8 @@ class BetweenSteps:
         is_due = bank.own.looks and federation.joint_batch.index < FIRST_STEPS
         if not (shows_client and is_due and (federation.num_clients > 1 or is_private)):
             self._kept_aside.forget()
-        elif is_private and not is_within_step:
-            self._kept_aside.look(several_here=True)
+        elif (is_private or self._shows_consensus) and not is_within_step:
+            self._kept_aside.look(several_here=is_private or len(bank.clients) > 1)
         else:
             self._kept_aside.check(is_within_step, several_here=is_private or len(bank.clients) > 1)
 
@@ -106,7 +135,9 @@ class BetweenSteps:
         """Numbers that differ if what a client has outside of rows was written into, or replaced."""
         states = [optimizer.state for optimizer in self.federation.bank.training.optimizers]
         in_states = [value for state in states for value in tree_leaves([*state.values()]) if isinstance(value, Tensor)]
-        return [mark(value) for value in (*self._others(), *in_states)]
+        is_read_only = self._shows_consensus and not self._has_averages  # those may swap weights in and out
+        weights = self.federation.bank.parameters if is_read_only else ()
+        return [mark(value) for value in (*self._others(), *in_states, *weights)]
 
     def _others(self) -> list[Tensor]:
         """The module's tensors that are in no row and no probe."""
@@ -115,37 +146,17 @@ class BetweenSteps:
         tensors = (*self.module.parameters(), *self.module.buffers())
         return [value for value in tensors if id(value) not in known and not is_sharded(value)]
 
-    def show(self, joint: JointBatch) -> Any:
-        """A joint batch has come: what Lightning and callbacks get for it.
-
-        Returns:
-            the minibatch of the first client that has one; of a rank whose clients are done the last that there was.
-        """
-        self.federation.joint_batch = joint
-        if joint.index == 0:
-            self._is_seen = shows_batches(self.module)
-        if self._is_seen:
-            joint.replace(lambda minibatch: minibatch, one_by_one=True)
-            self._last = next((part.batch for part in joint.parts if part.batch is not None), self._last)
-            self._minibatch = marks_of(self._last)
-        return self._last
-
     def check(self) -> None:
         """All hooks of callbacks are over, and a joint step follows.
 
         Raises:
             ValueError: if they have changed what is one client's of several.
         """
-        batch = self.federation.joint_batch
+        if self.federation.joint_batch.index == 0:
+            self._is_seen = shows_batches(self.module)
         self._look_aside(is_within_step=False)
         self._check_client()
         self._sealed = None
-        if self._is_seen and len(batch.parts) > 1 and self._minibatch != marks_of(self._last):
-            raise ValueError(
-                "A callback has changed the batch in on_train_batch_start, which runs once per rank, so only one "
-                "client's minibatch was changed. Use the module's or the data module's on_after_batch_transfer, which "
-                "runs for each client."
-            )
 
     @contextmanager
     def engine_at_work(self) -> Iterator[None]:
@@ -177,6 +188,7 @@ class BetweenSteps:
         if was_written:
             raise ValueError(
                 "A callback has written weights, buffers or an optimizer's state in on_train_batch_start or "
-                "on_train_batch_end, which run once per rank, so only one client was changed. Use the module's own "
-                "on_train_batch_end, which runs for each client, or on_train_epoch_end, which applies to all clients."
+                "on_train_batch_end, which run once per Trainer step here, so only one client or the consensus model "
+                "was changed. Set `runs_per_client = True` on the callback's class, or write in on_train_epoch_end, "
+                "which applies to all clients."
             )

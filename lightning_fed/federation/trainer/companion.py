@@ -9,10 +9,9 @@ from torch.optim import Optimizer
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_warn
 from lightning_fed.federation.checkpoints.preemption import Preemption
-from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
-from lightning_fed.federation.steps.hooks_in_use import EngineCallback, is_in_use
+from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.checkpoint_folders import adapt_checkpointing, claim_folders
 from lightning_fed.federation.trainer.fit import Fit
@@ -60,22 +59,7 @@ class Companion(EngineCallback):
         self._wandb.setup()
         # What steps log is reduced over ranks already; what hooks log is compared if it is monitored.
         patches.ignore_warning(r"It is recommended to use `self\.log\(.*sync_dist=True")
-        before_transfer = type(pl_module)._on_before_batch_transfer
-        owners = [owner for owner in (pl_module, trainer.datamodule) if owner is not None]  # type: ignore[attr-defined]
-        has_hook = any(is_in_use("on_before_batch_transfer", owner) for owner in owners)
-
-        def of_each_client(batch: Any, dataloader_idx: int = 0) -> Any:
-            if not isinstance(batch, JointBatch):
-                return before_transfer(pl_module, batch, dataloader_idx)
-            if self.federation.sources is not None and self.federation.local_privacy is None:
-                self.federation.sources.load(batch, self.federation.sampler)
-                batch.replace(trainer.precision_plugin.convert_input, one_by_one=True)
-            if has_hook:
-                batch.replace(lambda minibatch: before_transfer(pl_module, minibatch, dataloader_idx), one_by_one=True)
-            return batch
-
         patches.hide_from_copies(pl_module)
-        patches.set(pl_module, "_on_before_batch_transfer", of_each_client)
         adapt_checkpointing(self.federation, trainer, patches)
         if self.federation.ranks.are_sites:
             self._site = SiteHooks(self.fit, pl_module)
@@ -122,11 +106,14 @@ class Companion(EngineCallback):
         self._wandb.on_train_start()
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs, patches)
         protect_batch_norm(self.federation, pl_module, patches)
-        patches.enter_context(guard_early_probes(self.federation, pl_module, lambda: self.fit.is_within_joint_step))
+        patches.enter_context(guard_early_probes(self.federation, pl_module, self._is_in_step))
         if self.fit.joint_step.local.has_context:  # each client's turn sets it
             patches.set(pl_module, "client_context", getattr(pl_module, "client_context", {}))
         # Lightning would look at the signature of `training_step` again for every batch.
         patches.set(trainer.fit_loop.epoch_loop, "_build_kwargs", self._arguments_of_step)
+
+    def _is_in_step(self) -> bool:
+        return self.fit.is_within_joint_step and not self.fit.joint_step.hooks.callbacks.is_calling
 
     def _arguments_of_step(self, kwargs: OrderedDict[str, Any], batch: Any, batch_idx: int) -> OrderedDict[str, Any]:
         kwargs["batch"] = batch

@@ -63,7 +63,9 @@ class Fit:
     def begin_joint_step(self, batch_idx: int) -> JointBatch:
         """After all that callbacks do before a batch, which may still have written weights."""
         federation, batch = self.federation, self.federation.joint_batch
+        hooks, privacy = self.joint_step.hooks, federation.local_privacy
         self.between_steps.check()
+        hooks.callbacks.check_unchanged(batch)
         take_over_written(federation, self.begin_algorithm)
         self._take_new_optimizers()
         federation.bank.clear_probe_gradients()
@@ -73,8 +75,14 @@ class Fit:
             start_round(federation)
         if batch.begins_phase and len(federation.algorithm.phases) > 1:
             start_phase(federation, batch.phase)
-        if federation.local_privacy is not None:
-            federation.local_privacy.begin_step(batch)
+        if privacy is not None:
+            privacy.begin_step(batch)
+        if hooks.transfer.are_in_use:
+            hooks.transfer.run(batch)
+        if privacy is not None:
+            privacy.record_minibatches(batch)
+        if hooks.transfer.are_in_use:
+            hooks.callbacks.after_transfer(batch)
         return batch
 
     def _take_new_optimizers(self) -> None:

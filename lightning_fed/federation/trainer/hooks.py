@@ -43,6 +43,7 @@ from lightning_fed.federation.rounds.evaluation_data import (
 )
 from lightning_fed.federation.rounds.leaders_model import end_as_leader, meet_peers
 from lightning_fed.federation.steps.replicas import weigh_loss
+from lightning_fed.federation.trainer.callback_roles import assign_roles
 from lightning_fed.federation.trainer.checkpoint_hooks import CheckpointHooks
 from lightning_fed.federation.trainer.data_checks import require_common_dataset, require_same_classes, require_same_plan
 from lightning_fed.federation.trainer.leaders_results import results_of, take_results
@@ -171,12 +172,14 @@ class FederationHooks(CheckpointHooks):
         transfer = super().batch_to_device
         if not isinstance(batch, JointBatch) or not self.fit.has_joint_step:
             return transfer(batch, device, dataloader_idx)
-        device = device or self.root_device
-        if not self.fit.joint_step.transfers_plainly:
-            batch.replace(lambda minibatch: transfer(minibatch, device, dataloader_idx), one_by_one=True)
-        elif device.type != "cpu":
+        federation, hooks, device = self.federation, self.fit.joint_step.hooks, device or self.root_device
+        if federation.sources is not None and federation.local_privacy is None:
+            federation.sources.load(batch, federation.sampler)
+            batch.replace(self.precision_plugin.convert_input, one_by_one=True)
+        if device.type != "cpu" and not hooks.transfer.are_in_use:  # else each client's turn moves its minibatch
             batch.replace(lambda data: move_data_to_device(data, device), one_by_one=False)
-        return self.fit.between_steps.show(batch)
+        federation.joint_batch = batch
+        return hooks.callbacks.show(batch)
 
     # -------------------------------------------------------------------------------------------------- local steps
 
@@ -268,6 +271,7 @@ class FederationHooks(CheckpointHooks):
 
     @override
     def on_train_start(self) -> None:
+        assign_roles(self.fit, self.fit.joint_step.module)
         finish_epoch(self.fit.running)
 
     @override

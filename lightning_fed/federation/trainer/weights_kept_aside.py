@@ -1,7 +1,7 @@
 """Whether user code keeps something for each weight that clients of a rank would share, such as a moving average.
 
-A callback that averages weights by hand sees one client of several at each step, and a model inside a plain object
-is the same for all of them. Nobody declares that: it is found by its shapes, and by its changing.
+A hook inside a step sees one client after another, and a model inside a plain object is the same for all of them.
+Nobody declares that: it is found by its shapes, and by its changing.
 """
 
 from __future__ import annotations
@@ -35,6 +35,10 @@ class WeightsKeptAside:
         self._shapes = Counter(parameter.shape for parameter in trained(module))
         self._before: Prints = {}
 
+    def are_in(self, owner: Any) -> bool:
+        """Whether an object keeps a value for each weight now."""
+        return bool(self._find([owner]))
+
     def forget(self) -> None:
         """What changes now changes while the module is the consensus model."""
         self._before = {}
@@ -65,8 +69,9 @@ class WeightsKeptAside:
         if changed:
             raise ValueError(
                 f"{changed[0]} keeps per-weight state, such as an average, and updates it at each step, which would "
-                "mix different clients. Update it in on_train_epoch_end, where the module is the consensus model, or "
-                "keep one copy per client in a submodule with requires_grad=False."
+                "mix different clients. Update it where the module is the consensus model: in on_train_epoch_end, or "
+                "in the on_train_batch_end of a callback with `runs_per_client = False`. Or keep one copy per client "
+                "in a submodule with requires_grad=False."
             )
 
     def _find(self, owners: Iterable[Any]) -> Prints:

@@ -1,0 +1,132 @@
+"""Decides which batch hooks of callbacks run for every client, and which of the others see the consensus model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cached_property
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torchmetrics import Metric
+
+from lightning_fed._lightning import (
+    Callback,
+    Checkpoint,
+    EarlyStopping,
+    LightningModule,
+    ProgressBar,
+    ThroughputMonitor,
+    WeightAveraging,
+)
+from lightning_fed.federation.steps.hooks_in_use import END, START, EngineCallback, is_in_use
+from lightning_fed.federation.trainer.fit import Fit
+from lightning_fed.federation.trainer.hook_analysis import (
+    UNKNOWN,
+    Argument,
+    names_in,
+    reads,
+    user_functions,
+    writes_in_place,
+)
+
+ONCE_PER_STEP = (ProgressBar, Checkpoint, EarlyStopping, ThroughputMonitor, WeightAveraging)
+# A hook that uses one of these serves all clients of its rank, or must be called equally often on all ranks.
+OF_ALL_CLIENTS = {
+    *("joint_batch", "save_checkpoint", "refresh_consensus", "consensus_distance"),
+    *("all_gather", "all_gather_object", "all_reduce", "barrier", "broadcast", "reduce_boolean_decision"),
+}
+WEIGHTS = {"parameters", "named_parameters", "get_parameter", "state_dict", "weight", "bias", "forward", "eval"}
+COPIES = {"clone", "deepcopy", "AveragedModel"}  # with which a hook may create an average in its first call
+
+
+class BatchHook:
+    """What the code of a callback's ``on_train_batch_start`` or ``on_train_batch_end`` does.
+
+    Attributes:
+        choice: the callback's ``runs_per_client``, or None.
+        may_write: the user's code in it changes some tensor in place.
+        names: the attributes and globals that the user's code in it uses.
+
+    Raises:
+        ValueError: if ``runs_per_client`` is not a bool.
+    """
+
+    def __init__(self, callback: Callback, name: str, module: LightningModule) -> None:
+        self.callback, self.name, self._module = callback, name, module
+        self._hook = getattr(callback, name)
+        self.choice = getattr(callback, "runs_per_client", None)
+        if not isinstance(self.choice, bool | None):
+            raise ValueError(
+                f"{type(callback).__name__}.runs_per_client is {self.choice!r}. Set it to True to run its batch hooks "
+                "for every client's minibatch, or to False to run them once per Trainer step."
+            )
+        functions = user_functions(self._hook, callback)
+        self._is_users = bool(functions)
+        self.may_write = any(writes_in_place(function.__code__) for function in functions)
+        self.names: set[str] = set().union(*(names_in(function.__code__) for function in functions))
+
+    def _reads(self, module: object, batch: object) -> bool:
+        outputs = [UNKNOWN] if self.name == END else []
+        return reads(self._hook, [UNKNOWN, module, *outputs, batch, UNKNOWN])
+
+    @cached_property
+    def reads_batch(self) -> bool:
+        is_of_libraries = isinstance(self.callback, ONCE_PER_STEP) and not self._is_users
+        return not is_of_libraries and self._reads(self._module, Argument())
+
+    @cached_property
+    def reads_weights(self) -> bool:
+        """Whether it uses parameters or layers, or hands the module to code that may."""
+
+        def has_weights(name: str) -> bool:
+            layer = self._module._modules.get(name)
+            return name in self._module._parameters or (isinstance(layer, nn.Module) and not isinstance(layer, Metric))
+
+        if isinstance(self.callback, ONCE_PER_STEP) or not self._is_users:
+            return False
+        return bool(self.names & WEIGHTS) or self._reads(
+            Argument(lambda name: name in WEIGHTS or has_weights(name)), UNKNOWN
+        )
+
+    def runs_per_client(self, keeps_weights: Callable[[Callback], bool], hides_clients: bool) -> bool:
+        if self.choice is not None:
+            return self.choice
+        if isinstance(self.callback, ONCE_PER_STEP) or self.names & OF_ALL_CLIENTS or not self.reads_batch:
+            return False
+        is_distributed = any(isinstance(value, DistributedDataParallel) for value in vars(self.callback).values())
+        is_average = self.name == END and keeps_weights(self.callback)
+        return not (is_distributed or is_average or (hides_clients and self.reads_weights))
+
+
+def assign_roles(fit: Fit, module: LightningModule) -> None:
+    """Arrange how the batch hooks of the Trainer's callbacks are called in this fit; a collective call."""
+    federation, hooks, between = fit.federation, fit.joint_step.hooks, fit.between_steps
+    callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
+    in_use = [
+        BatchHook(callback, name, module)
+        for callback in callbacks
+        for name in (START, END)
+        if not isinstance(callback, EngineCallback) and is_in_use(name, callback, Callback)
+        if callable(getattr(callback, name))
+    ]
+    has_readers = has_averages = has_writers = False
+    for hook in in_use:
+        callback, name = hook.callback, hook.name
+        # Lightning's own call at the end of a step is that of a single client, and follows the schedulers.
+        is_alone = name == END and federation.num_clients == 1
+        if not is_alone and hook.runs_per_client(between.keeps_weights, federation.algorithm.hides_clients):
+            fit.patches.hide_from_copies(callback)
+            hooks.callbacks.call_per_client(callback, name, fit.patches)
+            continue
+        may_wait = name == END or "save_checkpoint" not in hook.names
+        if hooks.transfer.are_in_use and may_wait and ("parts" in hook.names or hook.reads_batch):
+            fit.patches.hide_from_copies(callback)
+            hooks.callbacks.call_after_transfer(callback, name, fit.patches)
+        keeps_weights = bool(hook.names) and not isinstance(callback, ONCE_PER_STEP) and between.keeps_weights(callback)
+        reads_weights = hook.reads_weights and "grad" not in hook.names  # the consensus model has no gradients
+        is_average = keeps_weights or (reads_weights and (hook.choice is False or bool(hook.names & COPIES)))
+        has_readers |= reads_weights
+        has_averages |= is_average
+        has_writers |= hook.reads_weights and hook.may_write and not is_average
+    # A write such as clipping may change nothing in the consensus model, and would silently miss the clients.
+    between.show_consensus(has_readers and not has_writers, has_averages and not has_writers)
