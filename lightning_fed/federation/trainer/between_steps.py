@@ -122,9 +122,9 @@ class BetweenSteps:
         if not (shows_client and is_due and (federation.num_clients > 1 or is_private)):
             self._kept_aside.forget()
         elif (is_private or self._shows_consensus) and not is_within_step:
-            self._kept_aside.look(several_here=is_private or len(bank.clients) > 1)
+            self._kept_aside.look()
         else:
-            self._kept_aside.check(is_within_step, several_here=is_private or len(bank.clients) > 1)
+            self._kept_aside.check(is_within_step)
 
     def _frozen(self) -> list[Tensor]:
         """Frozen parameters that may be a client's own, such as a momentum teacher; not a large backbone."""

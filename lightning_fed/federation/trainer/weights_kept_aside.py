@@ -1,7 +1,7 @@
-"""Whether user code keeps something for each weight that clients of a rank would share, such as a moving average.
+"""Whether a callback keeps something for each weight that clients of a rank would share, such as a moving average.
 
-A hook inside a step sees one client after another, and a model inside a plain object is the same for all of them.
-Nobody declares that: it is found by its shapes, and by its changing.
+A hook inside a step sees one client after another, and the callback is common to all of them. Nobody declares such
+state: it is found by its shapes, and by its changing.
 """
 
 from __future__ import annotations
@@ -13,10 +13,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed.federation.clients.helper_objects import is_helper, is_storable
-from lightning_fed.federation.clients.own_values import NOT_OWN
 from lightning_fed.federation.clients.seal import fingerprint
-from lightning_fed.federation.clients.values import CONSTANTS, is_mutable
+from lightning_fed.federation.clients.values import CONSTANTS
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 
 Prints = dict[str, list[int | bytes]]  # fingerprints of what is kept, by ``Class.attribute``
@@ -43,25 +41,24 @@ class WeightsKeptAside:
         """What changes now changes while the module is the consensus model."""
         self._before = {}
 
-    def look(self, several_here: bool) -> None:
+    def look(self) -> None:
         """See what there is now, whatever it was; see :meth:`check`."""
         callbacks: list[Any] = self._module.trainer.callbacks  # type: ignore[attr-defined]
         owners = [callback for callback in callbacks if not isinstance(callback, EngineCallback)]
-        self._before = self._find([*owners, *(self._module.modules() if several_here else [])])
+        self._before = self._find(owners)
 
-    def check(self, is_within_step: bool, several_here: bool) -> None:
+    def check(self, is_within_step: bool) -> None:
         """Refuse what has changed since the last look.
 
         Args:
             is_within_step: clients have taken their steps since. Else callbacks alone have seen the module, and a plain
                 copy of it does no harm.
-            several_here: this rank has several clients, which share what is in the module's attributes.
 
         Raises:
             ValueError: naming the attribute.
         """
         before = self._before
-        self.look(several_here)
+        self.look()
         changed = [name for name, prints in self._before.items() if before.get(name, prints) != prints]
         if changed and not is_within_step:
             weights = {fingerprint(parameter) for parameter in trained(self._module)}
@@ -78,13 +75,7 @@ class WeightsKeptAside:
         found: Prints = {}
         for owner in owners:
             for name, value in vars(owner).items():
-                has_apart = isinstance(owner, nn.Module) and (name in NOT_OWN or is_mutable(value))
-                if type(value) in CONSTANTS or has_apart:
-                    continue
-                tensors = tensors_in(value)
-                if tensors and isinstance(owner, nn.Module) and is_helper(value):  # its other attributes are per client
-                    shared = [inner for inner in vars(value).values() if not is_storable(inner)]
-                    tensors = [tensor for inner in shared for tensor in tensors_in(inner, opens=False)]
+                tensors = [] if type(value) in CONSTANTS else tensors_in(value)
                 kept = [tensor for tensor in tensors if id(tensor) not in self._its_own]
                 if kept and not self._shapes - Counter(tensor.shape for tensor in kept):
                     found[f"{type(owner).__name__}.{name}"] = [*map(fingerprint, kept)]
