@@ -36,6 +36,8 @@ OF_ALL_CLIENTS = {
     *("all_gather", "all_gather_object", "all_reduce", "barrier", "broadcast", "reduce_boolean_decision"),
 }
 WEIGHTS = {"parameters", "named_parameters", "get_parameter", "state_dict", "weight", "bias", "forward", "eval"}
+# A hook that uses one of these needs a client's gradients, or asks for the consensus model itself when it is due.
+OF_A_CLIENT = {"grad", "undisturbed", "refresh_consensus"}
 COPIES = {"clone", "deepcopy", "AveragedModel"}  # with which a hook may create an average in its first call
 
 
@@ -123,7 +125,7 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
             fit.patches.hide_from_copies(callback)
             hooks.callbacks.call_after_transfer(callback, name, fit.patches)
         keeps_weights = bool(hook.names) and not isinstance(callback, ONCE_PER_STEP) and between.keeps_weights(callback)
-        reads_weights = hook.reads_weights and "grad" not in hook.names  # the consensus model has no gradients
+        reads_weights = hook.reads_weights and not hook.names & OF_A_CLIENT
         is_average = keeps_weights or (reads_weights and (hook.choice is False or bool(hook.names & COPIES)))
         has_readers |= reads_weights
         has_averages |= is_average
