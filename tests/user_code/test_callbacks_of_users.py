@@ -224,7 +224,7 @@ class HasAverage(Classifier):
 def test_an_average_of_weights_in_a_plain_object_is_per_client() -> None:
     strategy = FedAvgStrategy(num_clients=4)
     silent_trainer(strategy).fit(HasAverage(), DataLoader(clients(4), 4))
-    one, other = ([*strategy.bank.own.state_of(client).values()][0][0] for client in (0, 1))
+    one, other = (next(iter(strategy.bank.own.state_of(client).values()))[0] for client in (0, 1))
     assert not torch.equal(one, other)
 
 

@@ -172,7 +172,7 @@ def functions_in(source: str) -> dict[tuple[str, int], list[Sequence[ast.AST]]]:
     with suppress(SyntaxError):  # a notebook's cell, or a file that was edited since
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.FunctionDef):
-                found[node.name, (node.decorator_list or [node])[0].lineno] = [node.body]
+                found[node.name, min([node.lineno, *(each.lineno for each in node.decorator_list)])] = [node.body]
             elif isinstance(node, ast.Lambda):
                 found.setdefault(("<lambda>", node.lineno), []).append([node.body])
     return found
