@@ -42,6 +42,7 @@ from lightning_fed.federation.sample_privacy.poisson import (
 )
 from lightning_fed.federation.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.patching import patched
 from lightning_fed.second_pass import ignore_log, logging_by
 
 CHECKPOINT = "budget-exhausted.ckpt"
@@ -133,8 +134,6 @@ class DPSGD:
         groups = module.trainer.optimizers[0].param_groups
         parameters = [parameter for group in groups for parameter in group["params"] if parameter.requires_grad]
         self._local, self._gradients = local, PrivateGradients(module, parameters, privacy)
-        # The engine restores this hook with the others that it replaces.
-        vars(module)["on_train_epoch_end"] = partial(self._end_epoch, module, module.on_train_epoch_end)
         rank_zero_info(
             f"Sample-level differential privacy: fed/sample_epsilon is the largest epsilon of a client at delta="
             f"{privacy.delta}. Training metrics are not private, so they are not logged (docs/guides/privacy.md)."
@@ -145,7 +144,8 @@ class DPSGD:
             rank_zero_warn(
                 "Epsilon continues from the checkpoint. It omits any later rounds that other sites have already seen."
             )
-        with self._gradients.attached():
+        end_epoch = partial(self._end_epoch, module, module.on_train_epoch_end)
+        with patched(module, "on_train_epoch_end", end_epoch), self._gradients.attached():
             yield
 
     # --------------------------------------------------------------------------------------------------------- steps
@@ -160,8 +160,11 @@ class DPSGD:
         check_rules(federation.rules)  # callbacks may have added some
         self.accountants.add(self._per_pass, self._planned[1] > joint.index)
         self._stepped.clear()
-        self._marks = {part.client: marks_of(part.batch) for part in joint.parts}
         self._buffers = [(rows, rows.matrix.clone()) for rows in federation.bank.matrices[1:] if rows.width]
+
+    def record_minibatches(self, joint: JointBatch) -> None:
+        """Remember the minibatches, to find out whether a later hook changes them."""
+        self._marks = {part.client: marks_of(part.batch) for part in joint.parts}
 
     def training_step(self, part: ClientBatch, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         """The output of the user's step, with a loss whose gradient is that of DP-SGD."""

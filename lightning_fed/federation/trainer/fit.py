@@ -15,6 +15,7 @@ from lightning_fed.federation.steps.joint_step import JointStep
 from lightning_fed.federation.trainer.between_steps import BetweenSteps
 from lightning_fed.federation.trainer.epoch_limit import EpochLimit
 from lightning_fed.federation.trainer.settings import check_training
+from lightning_fed.patching import Patches
 
 
 class Fit:
@@ -27,12 +28,14 @@ class Fit:
     Attributes:
         epoch_limit: see there.
         folders: into which this run saves.
+        patches: those that last until the current Trainer call ends.
     """
 
     def __init__(self, federation: Federation, begin_algorithm: Callable[[], None]) -> None:
         self.federation, self.begin_algorithm = federation, begin_algorithm
         self.epoch_limit = EpochLimit()
         self.folders = OwnFolders()
+        self.patches = Patches()
         self._joint_step: JointStep | None = None
         self._running: RunningValues | None = None
         self._evaluation: Evaluation | None = None
@@ -49,7 +52,7 @@ class Fit:
         self._joint_step = joint_step
         self._running = RunningValues(joint_step.module, joint_step.local.logs)
         self._between_steps = BetweenSteps(self.federation, joint_step.module)
-        joint_step.hooks.begin = self.begin_joint_step
+        joint_step.hooks.install(self.begin_joint_step, self.patches)
 
     @property
     def between_steps(self) -> BetweenSteps:
@@ -60,7 +63,9 @@ class Fit:
     def begin_joint_step(self, batch_idx: int) -> JointBatch:
         """After all that callbacks do before a batch, which may still have written weights."""
         federation, batch = self.federation, self.federation.joint_batch
+        hooks, privacy = self.joint_step.hooks, federation.local_privacy
         self.between_steps.check()
+        hooks.callbacks.check_unchanged(batch)
         take_over_written(federation, self.begin_algorithm)
         self._take_new_optimizers()
         federation.bank.clear_probe_gradients()
@@ -70,8 +75,14 @@ class Fit:
             start_round(federation)
         if batch.begins_phase and len(federation.algorithm.phases) > 1:
             start_phase(federation, batch.phase)
-        if federation.local_privacy is not None:
-            federation.local_privacy.begin_step(batch)
+        if privacy is not None:
+            privacy.begin_step(batch)
+        if hooks.transfer.are_in_use:
+            hooks.transfer.run(batch)
+        if privacy is not None:
+            privacy.record_minibatches(batch)
+        if hooks.transfer.are_in_use:
+            hooks.callbacks.after_transfer(batch)
         return batch
 
     def _take_new_optimizers(self) -> None:
