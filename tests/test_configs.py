@@ -32,7 +32,9 @@ OTHER_SERVERS = [
     for strategy in STRATEGIES
     if issubclass(strategy, ServerStrategy) and not isabstract(strategy) and strategy.__name__ not in CONFIGURED
 ]
-SLOW_STARTERS = ("fedbuff", "pfedgate")  # after one round, their models are only as good as the untrained one
+EPOCHS = {"fedbuff": 3, "pfedgate": 3}  # instead of one, after which their models are no better than the untrained one
+# After one epoch only their clients have learned: grokking generalizes late, and the others' average is at chance.
+BY_TRAINING_DATA = ("grokking.yaml", "fedbn.yaml", "modest-elastic.yaml")
 
 
 class WithBaseline(FederatedCLI):
@@ -41,16 +43,18 @@ class WithBaseline(FederatedCLI):
     def before_fit(self) -> None:
         self.untrained = copy.deepcopy(self.model)
 
+    def after_fit(self) -> None:
+        self.metrics = dict(self.trainer.callback_metrics)  # testing clears them
+        super().after_fit()
+        self.metrics |= self.trainer.callback_metrics
+
     def assert_has_learned(self, split: str, untrained_split: str) -> None:
         """The run's loss or accuracy is better than the untrained model's in plain Lightning, by more than rounding."""
         trainer = silent_trainer("auto")
         evaluate = trainer.test if untrained_split == "test" else trainer.validate
-        before, after = evaluate(self.untrained, self.datamodule, verbose=False)[0], self.trainer.callback_metrics
+        before, after = evaluate(self.untrained, self.datamodule, verbose=False)[0], self.metrics
         loss, accuracy = (float(after[f"{split}/{name}"]) for name in ("loss", "acc"))
         assert math.isfinite(loss) and 0 < accuracy <= 1
-        if type(self.trainer.strategy).__name__.lower().removesuffix("strategy") in SLOW_STARTERS:
-            assert loss <= before[f"{untrained_split}/loss"] + 1e-4
-            return
         assert loss < before[f"{untrained_split}/loss"] - 1e-4 or accuracy > before[f"{untrained_split}/acc"] + 0.05
 
 
@@ -58,22 +62,25 @@ class WithBaseline(FederatedCLI):
 def test_a_configuration_trains(name: str, in_tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if name != "quickstart.yaml":  # figures are still built, but rendering them takes longer than the training
         monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda self, path, **_: Path(path).touch())
-    short = "--trainer.max_epochs 1 --trainer.devices 1 --trainer.enable_model_summary false"
+    epochs = EPOCHS.get(Path(name).stem, 1)
+    short = f"--trainer.max_epochs {epochs} --trainer.devices 1 --trainer.enable_model_summary false"
     logger = "--trainer.logger CSVLogger --trainer.logger.save_dir runs"
     cli = WithBaseline(["fit", "--config", str(CONFIGS / name), *short.split(), *logger.split()])
     if isinstance(cli.trainer.strategy, FederatedStrategy):
         assert cli.trainer.strategy.round >= 1
-    if cli.config.fit.test_after_fit:
-        cli.assert_has_learned("test", "test")
-    else:  # grokking fits its training data long before it generalizes
+    if name in BY_TRAINING_DATA:
         cli.assert_has_learned("train", "val")
+    else:
+        cli.assert_has_learned("test", "test")
+    assert not cli.config.fit.test_after_fit or math.isfinite(cli.metrics["test/loss"])
 
 
 @pytest.mark.parametrize("path", sorted(CONFIGS.glob("personalized/*.yaml")), ids=lambda path: path.stem)
 def test_a_personalized_configuration_trains(path: Path, in_tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda self, path, **_: Path(path).touch())
-    cli = WithBaseline(["fit", "--config", str(path), "--trainer.max_epochs", "1", "--trainer.accelerator", "cpu"])
-    assert cli.trainer.strategy.round == 1
+    epochs = EPOCHS.get(path.stem, 1)
+    cli = WithBaseline(["fit", f"--config={path}", f"--trainer.max_epochs={epochs}", "--trainer.accelerator=cpu"])
+    assert cli.trainer.strategy.round == epochs
     cli.assert_has_learned("val", "val")
 
 
