@@ -38,16 +38,18 @@ from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.exchange.mixing import full_precision_matmul
 from lightning_fed.federation.exchange.process_groups import client_mesh, destroy_groups, federation_groups, site_groups
 from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.exchange.single_rank_group import has_single_rank_group
 from lightning_fed.federation.exchange.site_exchange import SiteExchange
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.trainer.agreement import SAME_PROGRAM, agree_on_seed, program_facts, require_agreement
-from lightning_fed.federation.trainer.collectives import FederationCollectives
+from lightning_fed.federation.trainer.collectives import FederationCollectives, Value
 from lightning_fed.federation.trainer.ddp_arguments import check_components
 from lightning_fed.federation.trainer.elastic_launcher import ElasticScriptLauncher
 from lightning_fed.federation.trainer.parent_script import part_from_parent
 from lightning_fed.federation.trainer.ray_workers import join_ray, worker_context
 from lightning_fed.federation.trainer.settings import check_backend, check_transport
+from lightning_fed.federation.trainer.single_rank import SingleRankLauncher
 from lightning_fed.federation.trainer.site_groups import SITES_VARIABLE, SiteStart, devices_of_site
 
 
@@ -181,6 +183,11 @@ class FederationProcesses(FederationCollectives):
 
     @override
     def _configure_launcher(self) -> None:
+        self._choose_launcher()
+        if self.world_size == 1:
+            self._launcher = SingleRankLauncher()
+
+    def _choose_launcher(self) -> None:
         is_site = self.federation.policy.data == "own" or SITES_VARIABLE in os.environ
         if is_site and isinstance(self.cluster_environment, TorchElasticEnvironment) and self.parallel_devices:
             # The ranks are running, and Lightning's launcher would insist on as many at every site.
@@ -216,7 +223,7 @@ class FederationProcesses(FederationCollectives):
 
     @override
     def setup_distributed(self) -> None:
-        """Start the process group, or meet the peers; one rank alone needs neither."""
+        """Start the process group, or meet the peers; a single rank has its group from the launcher."""
         reset_seed()
         self.set_world_ranks()
         federation, layout = self.federation, self.layout
@@ -323,6 +330,19 @@ class FederationProcesses(FederationCollectives):
         if isinstance(self.federation.ranks, ElasticRanks):
             self.federation.ranks.part()
         super().teardown()
+
+    @override
+    def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
+        """With a single rank no dimension is added, as ``LightningModule.all_gather`` documents."""
+        return tensor if has_single_rank_group() else super().all_gather(tensor, group, sync_grads)
+
+    @override
+    def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        return tensor if has_single_rank_group() else super().reduce(tensor, group, reduce_op)
+
+    @override
+    def broadcast(self, obj: Value, src: int = 0) -> Value:
+        return obj if has_single_rank_group() else super().broadcast(obj, src)
 
     def gather_plain(self, value: Any) -> list[Any]:
         """See :meth:`~lightning_fed.federation.exchange.ranks.Ranks.gather_plain`."""
