@@ -130,6 +130,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
             default 60 with ``on_peer_loss="drop"``, else ``timeout``.
         save_client_models: whether checkpoints also hold client models that the next round overwrites, as a server
             strategy does. ``client_models`` reads them; resuming does not need them.
+        on_missing_state: if a checkpoint lacks client state that resuming needs, ``"raise"`` an error, or
+            ``"restart"`` all clients and the algorithm from the global model; not with differential privacy.
         schedule_by: what advances a per-step scheduler: ``"trainer_steps"``, in which all clients step together, or
             the ``"client_steps"`` of all clients, for a schedule of ``epochs * len(loader)`` steps.
         sample_privacy: sample-level differential privacy: every local step is one of DP-SGD (docs/guides/privacy.md).
@@ -154,6 +156,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         "shard_client",
         "log_clients",
         "save_client_models",
+        "on_missing_state",
         "rows_device",
         "on_nonfinite",
         "seed",
@@ -196,6 +199,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         *,
         schedule_by: Literal["trainer_steps", "client_steps"] = "trainer_steps",
         save_client_models: bool = True,
+        on_missing_state: Literal["raise", "restart"] = "raise",
         shard_client: bool = False,
         data: Literal["shared", "own"] = "shared",
         min_sites: int | None = None,
@@ -227,6 +231,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         check_choice("evaluate", evaluate, "consensus", "clients", "both", "personal")
         check_choice("rows_device", rows_device, "device", "cpu")
         check_choice("on_nonfinite", on_nonfinite, "raise", "drop")
+        check_choice("on_missing_state", on_missing_state, "raise", "restart")
         check_phases(type(self).__name__, self.phases, self.extra_models)
         self._arguments = running_constructors(self)[-1]
         free = declared(self, "free_settings")
@@ -277,7 +282,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         self._given_seed, self._given_own_parameters = seed, policy.own_parameters
         self._auxiliary = Auxiliary()
         self._until_teardown = ExitStack()
-        self.sample_privacy = sample_privacy
+        self.sample_privacy, self.on_missing_state = sample_privacy, on_missing_state
         self._dp_sgd = federation.local_privacy = None if sample_privacy is None else DPSGD(sample_privacy, self)
 
     @property

@@ -28,6 +28,7 @@ from lightning_fed.federation.checkpoints.durable_files import (
     path_of,
     read_mapped,
 )
+from lightning_fed.federation.checkpoints.resaved_files import WEIGHTS_CHECKSUM, is_resaved
 
 KEY = "lightning_fed"  # of the federation header in the ordinary file
 MANIFEST = "manifest.json"
@@ -215,7 +216,8 @@ def examine(path: Path) -> tuple[Path | None, list[str]]:
     """Find the clients' directory of an ordinary file, and what is wrong with the two.
 
     Returns:
-        the directory whose manifest tells of this very file, if there is one, and a few words for each damaged file.
+        the directory whose manifest lists this file, or the one that torch has loaded and saved as this file, if there
+        is one; and a few words for each damaged file.
 
     Raises:
         NewerFormatError: if a later release wrote the checkpoint.
@@ -228,8 +230,12 @@ def examine(path: Path) -> tuple[Path | None, list[str]]:
                 return directory, manifest.damage(directory)
     made_for_it = directories_for(path)
     known = [manifest for place in made_for_it if (manifest := manifests.get(place) or Manifest.read(place))]
-    if made_for_it:
-        peek(path)  # a newer file is not damaged
+    header = peek(path).get(KEY) if made_for_it or any(manifests.values()) else None  # a newer file is not damaged
+    if isinstance(header, dict) and WEIGHTS_CHECKSUM in header:
+        for directory, manifest in manifests.items():
+            is_its_own = manifest and str(header.get("directory")).endswith(DIRECTORY + manifest.token)
+            if manifest and is_its_own and is_resaved(path, manifest.ordinary.size):
+                return directory, manifest.damage(directory)
     if made_for_it and not known:
         return None, [f"{made_for_it[0].name}/{MANIFEST} is missing or damaged"]
     return None, [f"{path.name} {words}" for manifest in known[-1:] for words in difference(path, manifest.ordinary)]
@@ -299,8 +305,12 @@ def find_newest_complete(place: Path) -> Path | None:
             if not (wrong := manifests[directory].damage(directory)):
                 return files[0]
             warn_of_skipping(files[0], wrong)
-        elif filesystem.isfile(str(path := default_file(directory))) and (wrong := damage(path)):
-            warn_of_skipping(path, wrong)
+        elif filesystem.isfile(str(path := default_file(directory))):
+            found, wrong = examine(path)
+            if wrong:
+                warn_of_skipping(path, wrong)
+            elif found == directory:
+                return path
     return None
 
 

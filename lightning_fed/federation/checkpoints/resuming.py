@@ -16,36 +16,34 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed._lightning import CheckpointIO, Strategy, get_filesystem, rank_zero_warn
+from lightning_fed._lightning import CheckpointIO, Strategy, rank_zero_warn
 from lightning_fed.compat.storage import federation_migrations
 from lightning_fed.compression import Layer
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, read_mapped
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
 from lightning_fed.federation.checkpoints.manifest import DIRECTORY, MANIFEST, Manifest, has_manifest
 from lightning_fed.federation.checkpoints.references import resolved
+from lightning_fed.federation.checkpoints.resaved_files import WEIGHTS_CHECKSUM, has_intact_records, weights_checksum
 from lightning_fed.federation.checkpoints.saving import ALGORITHM, KEY, block_name, norm_layers
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.checkpoints.sharded_files import part_of_file, read_shards
+from lightning_fed.federation.checkpoints.single_file import (
+    STATELESS,
+    can_restart_clients,
+    is_missing,
+    require_directory,
+)
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.sharding import Sharding
 from lightning_fed.federation.clients.values import copied
+from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.phases import MAIN
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.rounds.consensus import exchanged_part, refresh_consensus
 from lightning_fed.federation.rounds.ends import hold_rows
-
-
-def require_directory(directory: Path, path: Path) -> None:
-    """Raise a ValueError if the clients' directory of an ordinary file is not there."""
-    if not get_filesystem(directory).exists(str(directory)):
-        raise ValueError(
-            f"the clients' directory {str(directory)!r} of the checkpoint {str(path)!r} is missing: keep it beside the "
-            "file, or load only the file's weights with `load_from_checkpoint`."
-        )
-
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -91,6 +89,8 @@ class FederationCheckpoint:
         weights_only: False if the user has allowed unpickling arbitrary objects.
         sharding: of the run that resumes.
         shared_layers: how many of its parameters are not personalized.
+        restarts_clients: their state is missing, so they and the algorithm start again from the consensus model.
+        has_edited_weights: the file's weights were changed after it was saved.
     """
 
     header: dict[str, Any]
@@ -105,6 +105,8 @@ class FederationCheckpoint:
     weights_only: bool = True
     sharding: Sharding | None = None
     shared_layers: int = 0
+    restarts_clients: bool = False
+    has_edited_weights: bool = False
 
     @classmethod
     def read(
@@ -127,15 +129,15 @@ class FederationCheckpoint:
             path = followed(path)
             if directory is None and "files" not in header:
                 directory = path.with_name(str(header.get("directory", f"{path.stem}{DIRECTORY}...")))
-                if required:  # before more is read of a file for which no manifest vouches
-                    require_directory(directory, path)
                 if isinstance(io, DurableCheckpointIO) and Manifest.read(directory) is not None:
                     raise ValueError(
                         f"The checkpoint {str(path)!r} is damaged: it does not match the checksum in "
                         f"{directory.name}/{MANIFEST}. Restore it from a backup, or resume from another checkpoint."
                     )
             weights = {name: copied(value) for name, value in checkpoint["state_dict"].items()} if required else {}
-            return cls(header, path, directory, weights)
+            checksum = header.get(WEIGHTS_CHECKSUM) if required else None
+            is_edited = checksum is not None and checksum != weights_checksum(weights)
+            return cls(header, path, directory, weights, has_edited_weights=is_edited)
         if required:
             raise ValueError(
                 f"ckpt_path={str(path)!r} was not saved by a federated strategy (or with save_weights_only=True), so "
@@ -145,6 +147,35 @@ class FederationCheckpoint:
         return None
 
     @refusing_by_name
+    def handle_missing_directory(self, ranks: Ranks, may_restart: bool) -> None:
+        """If any rank lacks the directory, let a fit resume from the ordinary file alone; a collective call.
+
+        Raises:
+            ValueError: if the directory is needed, or the file is damaged.
+        """
+        header = self.header
+        if not (STATELESS in header or (may_restart and can_restart_clients(header, self.path))):
+            require_directory(self.directory, self.path, header)
+        if not any(ranks.gather_plain(is_missing(self.directory))):
+            return
+        if not all(ranks.gather_plain(not ranks.site.is_global_zero or has_intact_records(self.path))):
+            raise ValueError(
+                f"The checkpoint {str(self.path)!r} is damaged: it does not match the checksums inside it. Restore it "
+                "from a backup, or resume from another checkpoint."
+            )
+        self.directory = None
+        header.pop("hosts", None)
+        if STATELESS in header:
+            header.update(header[STATELESS])
+            return
+        rank_zero_warn(
+            f"The clients' directory of {str(self.path)!r} is missing, so round {header['round']} starts with all "
+            "clients at the global model, and with new optimizer and algorithm state (on_missing_state='restart')."
+        )
+        self.restarts_clients = True
+        header.update(joint_index=0, applied_rates=None, cohorts=None, model=MAIN, written=[])
+
+    @refusing_by_name
     def open_files(self, checkpoint: dict[str, Any], strategy: Strategy, weights_only: bool) -> None:
         """Prepare to read the client files, before hooks can edit the checkpoint; migrates an earlier format."""
         self.weights_only = weights_only
@@ -152,8 +183,7 @@ class FederationCheckpoint:
         if not federation_migrations(self.header, self.path):
             return
         directory, io = self.directory, strategy.checkpoint_io
-        if directory is not None:
-            require_directory(directory, self.path)
+        require_directory(directory, self.path, self.header)
 
         def load(name: str) -> dict[str, Any]:
             if directory is None or has_manifest(directory):
@@ -176,8 +206,7 @@ class FederationCheckpoint:
         """
         implied = {name: value for name, value in defaults.items() if name not in self.header.get("unrecorded", ())}
         require_equal(implied | self.header["settings"], settings, str(self.path))
-        if self.directory is not None:
-            require_directory(self.directory, self.path)
+        require_directory(self.directory, self.path, self.header)
 
     @refusing_by_name
     def restore(self, federation: Federation) -> None:
@@ -202,7 +231,8 @@ class FederationCheckpoint:
             parameter.requires_grad_(parameter.requires_grad or not is_frozen)
         for name, norm in norm_layers(bank.module).items():  # fine-tuning callbacks freeze their statistics too
             norm.track_running_stats = self.header.get("track_running_stats", {}).get(name, norm.track_running_stats)
-        federation.state.load_of_all(copy.deepcopy(self._load(ALGORITHM)))  # first: a secret names the cohort
+        if not self.restarts_clients:
+            federation.state.load_of_all(copy.deepcopy(self._load(ALGORITHM)))  # first: a secret names the cohort
         federation.participation.load_state(self.header["participation"])
         if federation.local_privacy is not None:
             federation.local_privacy.load_state(self.header["accountants"])
@@ -300,6 +330,8 @@ class FederationCheckpoint:
         Args:
             loaded: what the module has.
         """
+        if self.has_edited_weights:
+            return [torch.ones_like(vector, dtype=torch.bool) for vector in loaded]
         masks = []
         for (kind, layers), vector in zip(self.header["layers"].items(), loaded):
             weights = self.weights
@@ -361,7 +393,7 @@ class FederationCheckpoint:
     def _blocks(self, federation: Federation) -> Iterator[tuple[int, int, dict[str, Any]]]:
         """Yields (start, stop, content) for each file that may tell of this rank's clients."""
         mine, exchange = federation.exchange.clients, federation.exchange
-        for start, stop in self.header["blocks"]:
+        for start, stop in () if self.restarts_clients else self.header["blocks"]:
             if exchange.deals_evenly or range(max(start, mine.start), min(stop, mine.stop)):
                 yield start, stop, self._load(block_name(start, stop))
 
@@ -376,7 +408,10 @@ class FederationCheckpoint:
         elif self.directory is None:
             content = resolved(self.header["files"][name], self.referenced)
         else:
-            content = resolved(read_mapped(self.directory / name, weights_only=self.weights_only), self.referenced)
+            content = read_mapped(self.directory / name, weights_only=self.weights_only)
+            if name == ALGORITHM and STATELESS in self.header:
+                content = self.header[STATELESS]["files"][name]
+            content = resolved(content, self.referenced)
             if self.header.get("sharded"):
                 return dict(read_shards(content, self.directory, self._shapes, self.sharding))
         if self.sharding is not None:

@@ -5,6 +5,8 @@ beside it holds one file a rank with its clients' rows and optimizer states, one
 manifest. The ordinary file names its directory, and appears after it: a crash at any moment leaves a pair that belongs
 together. Files are keyed by client, so a run can resume on another number of ranks.
 
+If clients keep no state, the ordinary file also resumes alone (``single_file.py``).
+
 If ranks do not share the folder, each disk gets all of this, with the files of its own ranks. A checkpoint that is
 replaced then stays, as ``<name>.<token>.previous``, until all disks have the new one.
 
@@ -51,7 +53,9 @@ from lightning_fed.federation.checkpoints.manifest import (
 )
 from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.references import with_references
+from lightning_fed.federation.checkpoints.resaved_files import WEIGHTS_CHECKSUM, weights_checksum
 from lightning_fed.federation.checkpoints.sharded_files import write_shards
+from lightning_fed.federation.checkpoints.single_file import STATELESS, stateless_client_files
 from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.stacked_states import on_host, stacked
 from lightning_fed.federation.exchange.ranks import Ranks
@@ -111,10 +115,13 @@ def write_checkpoint(
         if disk.is_writer and is_marked:
             begin_change(directory, replaced)
         contents = contents_of(federation, running, checkpoint.get("state_dict", {}), disk)
+        if disk.is_writer:
+            checkpoint[KEY][WEIGHTS_CHECKSUM] = weights_checksum(checkpoint.get("state_dict", {}))
+    make_self_contained(federation, checkpoint[KEY], contents)
+    with together():
         if federation.sharding is None:
             digests = {name: write_new(content, directory / name) for name, content in contents.items()}
-    if federation.sharding is not None:
-        with together():
+        else:
             shapes, shared = [layer.shape for layer in federation.bank.whole_layers], len(federation.layers)
             contents, digests = write_shards(contents, directory, federation.sharding, shapes, shared)
             for name, content in contents.items():
@@ -147,6 +154,14 @@ def write_checkpoint(
             remove_unused(replaced)
             if is_marked:
                 delete(directory / UNFINISHED)
+
+
+def make_self_contained(federation: Federation, header: dict[str, Any], contents: dict[str, dict[str, Any]]) -> None:
+    """If clients keep no state, move the algorithm's state from its file into the header; a collective call."""
+    clients = {name: content for name, content in contents.items() if name != ALGORITHM}
+    if (files := stateless_client_files(federation, header, clients)) is not None and ALGORITHM in contents:
+        files[ALGORITHM], contents[ALGORITHM] = contents[ALGORITHM], {}
+        header[STATELESS] = {"files": files, "blocks": blocks_of(federation, range(federation.layout.num_hosts))}
 
 
 def prepare_target(ranks: Ranks, path: Path, disk: Disk) -> None:

@@ -45,6 +45,7 @@ class CheckpointHooks(FederationFacts):
     _resumed: FederationCheckpoint | None = None  # until the training data are known
     _bank_of: tuple[LightningModule, Trainer] | None = None  # for which the clients were made
     _was_fitted_in_workers = False  # forked or spawned ranks had the clients, and have ended
+    on_missing_state: str
     _order: str  # of training samples, as the user's loader says
     _settings: dict[str, Any]  # that a run must share with the checkpoint from which it resumes
 
@@ -134,6 +135,8 @@ class CheckpointHooks(FederationFacts):
         assert self.lightning_module is not None
         fitting = self.lightning_module.trainer.state.fn == TrainerFn.FITTING
         self._resume = FederationCheckpoint.read(checkpoint, path, clients, self.checkpoint_io, required=fitting)
+        if self._resume is not None and fitting:
+            self._resume.handle_missing_directory(self.federation.ranks.lockstep, self.on_missing_state == "restart")
         if self._resume is not None and (fitting or self.evaluate != "consensus"):
             self._resume.open_files(checkpoint, self, weights_only)
         if self._resume is not None and self._resume.is_of_another_site(self.federation):
@@ -149,7 +152,7 @@ class CheckpointHooks(FederationFacts):
         """Replace the personalized parameters and local buffers of the site that wrote a file with this site's."""
         assert self.lightning_module is not None
         policy, client = self.federation.policy, self.exchange.clients.start
-        if not (policy.own_parameters or policy.float_buffers == "local"):
+        if resume.restarts_clients or not (policy.own_parameters or policy.float_buffers == "local"):
             return
         common = common_tensors(self.lightning_module, self.federation)
         models = ClientModels(resume.path, personal=False, weights_only=resume.weights_only)

@@ -72,7 +72,8 @@ class FedGMMStrategy(MixtureStrategy):
 
     def maximize(self, sums: Tensor) -> None:
         sums = sums.view(-1, self.d + 1, self.d + 1)
+        is_restarted = self.num_gaussians > 1 and bool((self.means == self.means[:1]).all())
         self.means, self.covariances = gaussians.fitted(sums, self.means, self.covariances, self.ridge)
-        if self.round == 0:  # all Gaussians are still equal, and now fit the pooled data
+        if self.round == 0 or is_restarted:  # all Gaussians are still equal, and now fit the pooled data
             directions = gaussians.noise(self.num_gaussians, self.d, self.seed, 1).to(sums)
             self.means = gaussians.separated(self.means, self.covariances, directions)

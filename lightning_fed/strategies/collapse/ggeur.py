@@ -43,7 +43,8 @@ class GGEURStrategy(MomentStrategy):
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         super().start_round(rows, buffers, exchange)
-        if self.round == 0 or (self.refresh_every and self.round % self.refresh_every == 0):
+        is_due = self.round == 0 or (self.refresh_every and self.round % self.refresh_every == 0)
+        if is_due or not self.roots.any():  # the algorithm may have been restarted in a later round
             everybody, d = np.arange(self.num_clients), self.head.linear.in_features
             sums, classes = self.collect_moments(np.setdiff1d(everybody, self.cohort))
             self.roots, values = sums.roots(unbiased=False).to(self.roots), classes * d * (d + 1) // 2

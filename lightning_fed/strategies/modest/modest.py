@@ -246,7 +246,9 @@ class MoDeSTStrategy(FederatedStrategy):
         """``x_i <- the aggregated model that reached it`` for this rank's clients that train in this round."""
         for client, model in self.plan(self.round).starts.items():
             if client in exchange.clients:
-                for matrix, vector in zip(matrices, self.models.vectors[model]):
+                # After a restart without the saved state, the seed model stands for the round's averages.
+                vectors = self.models.vectors.get(model) or self.models.vectors[SEED_MODEL]
+                for matrix, vector in zip(matrices, vectors):
                     matrix[client - exchange.clients.start] = vector
 
     def corrupt_rows(self, rows: Tensor, exchange: Exchange) -> None:

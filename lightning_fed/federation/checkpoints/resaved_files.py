@@ -1,0 +1,58 @@
+"""Checks a ``.ckpt`` file that no manifest lists, because it was moved alone or saved again with ``torch.save``."""
+
+from __future__ import annotations
+
+import zipfile
+import zlib
+from collections.abc import Mapping
+from io import BytesIO
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from lightning_fed._lightning import get_filesystem
+from lightning_fed.federation.clients.stacked_states import is_plain_tensor
+
+WEIGHTS_CHECKSUM = "weights_checksum"  # in the federation header
+CHUNK_BYTES = 2**24
+
+
+def weights_checksum(weights: Mapping[str, Any]) -> int:
+    """CRC-32 of the values of a ``state_dict``, which tells whether they were edited after saving."""
+    checksum = 0
+    for value in weights.values():
+        if is_plain_tensor(value) and value.numel() and not value.is_quantized and not value.is_meta:
+            flat = value.detach().cpu().resolve_conj().flatten()
+            dense = flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)
+            checksum = zlib.crc32(dense.view(torch.uint8).numpy().data, checksum)
+    return checksum
+
+
+def has_intact_records(path: Path) -> bool:
+    """Whether each record of torch's zip archive matches its CRC-32, which ``torch.load`` does not check."""
+    with get_filesystem(path).open(str(path), "rb") as file:
+        try:
+            with zipfile.ZipFile(file) as archive:
+                for record in archive.infolist():
+                    with archive.open(record) as content:
+                        while record.CRC and content.read(CHUNK_BYTES):  # 0 if torch was told to compute none
+                            pass
+        except (zipfile.BadZipFile, EOFError, NotImplementedError, RuntimeError, ValueError, zlib.error):
+            return False
+    return True
+
+
+def is_resaved(path: Path, original_size: int) -> bool:
+    """Whether a loadable file that differs from the original was written by ``torch.save``, and is not damaged."""
+    filesystem = get_filesystem(path)
+    if not has_intact_records(path):
+        return False
+    if filesystem.size(str(path)) != original_size:
+        return True
+    # It may be the original with damage between its records, in which case torch would write other bytes.
+    content, again = filesystem.cat_file(str(path)), BytesIO()
+    if not zipfile.ZipFile(BytesIO(content)).namelist()[0].startswith("archive/"):  # torch names it after a path
+        return True
+    torch.save(torch.load(BytesIO(content), map_location="cpu", weights_only=True), again)
+    return again.getvalue() == content
