@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed.patching import patched
 from lightning_fed.replay import Recording, Replay
 from lightning_fed.second_pass import random_state, restore_random_state
 
@@ -46,20 +47,6 @@ class StepsTaken:
 
 
 @contextmanager
-def stepping_by(stepper: Any, step: Callable[..., Any]) -> Iterator[None]:
-    """``step`` of an optimizer or a scheduler is another function inside."""
-    before = vars(stepper).get("step")  # schedulers put one there, to see whether it is called
-    vars(stepper)["step"] = step
-    try:
-        yield
-    finally:
-        if before is None:
-            del vars(stepper)["step"]
-        else:
-            vars(stepper)["step"] = before
-
-
-@contextmanager
 def followed(optimizers: Sequence[Optimizer], follow: Callable[..., Any]) -> Iterator[None]:
     """Inside, steps are followed that go past Lightning, as with ``self.optimizers(use_pl_optimizer=False)``, too.
 
@@ -70,7 +57,7 @@ def followed(optimizers: Sequence[Optimizer], follow: Callable[..., Any]) -> Ite
     with ExitStack() as stack:
         for optimizer in optimizers:
             stack.enter_context(
-                stepping_by(optimizer, update_wrapper(partial(follow, optimizer, optimizer.step), optimizer.step))
+                patched(optimizer, "step", update_wrapper(partial(follow, optimizer, optimizer.step), optimizer.step))
             )
         yield
 
@@ -122,11 +109,11 @@ class ManualReplay:
             for weight, flag in zip(self._replay.weights, self._flags):
                 weight.requires_grad_(flag)
             for optimizer in trainer.optimizers:
-                stack.enter_context(stepping_by(optimizer, partial(step, 0)))
+                stack.enter_context(patched(optimizer, "step", partial(step, 0)))
             for wrapper in trainer.strategy._lightning_optimizers:
-                stack.enter_context(stepping_by(wrapper, partial(step, 1)))
+                stack.enter_context(patched(wrapper, "step", partial(step, 1)))
             for config in trainer.lr_scheduler_configs:
-                stack.enter_context(stepping_by(config.scheduler, call_closure))
+                stack.enter_context(patched(config.scheduler, "step", call_closure))
             with suppress(Reached):
                 yield
 
