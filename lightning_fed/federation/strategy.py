@@ -81,6 +81,7 @@ from lightning_fed.federation.trainer.settings import (
     listed_rules,
 )
 from lightning_fed.federation.trainer.sharded_module import check_optimizers, check_shardable, sharded
+from lightning_fed.federation.trainer.sync_batchnorm import batch_norm_within_clients
 
 
 class FederatedStrategy(Algorithm, FederationHooks):
@@ -341,11 +342,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
     @override
     def setup(self, trainer: Trainer) -> None:
         assert self.accelerator is not None and self.model is not None and self.lightning_module is not None
-        if self._layer_sync is not None:
-            raise ValueError(
-                "sync_batchnorm=True would average the statistics of different clients at every step. Set it to "
-                "False; float_buffers='mix' averages them once per round."
-            )
+        self._until_teardown.enter_context(batch_norm_within_clients(self.fit, self._layer_sync is not None))
         self.accelerator.setup(trainer)
         self.model = self.precision_plugin.convert_module(self.model)
         fitting, sharding = trainer.state.fn == TrainerFn.FITTING, self.federation.sharding

@@ -98,10 +98,6 @@ def test_a_module_without_trainable_parameters() -> None:
     assert "nothing to federate" in refusal(GossipStrategy(num_clients=4), Classifier().requires_grad_(False))
 
 
-def test_sync_batchnorm() -> None:
-    assert "sync_batchnorm=True" in refusal(GossipStrategy(num_clients=4), sync_batchnorm=True)
-
-
 class Accumulates(pl.Callback):
     def on_train_epoch_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
         trainer.accumulate_grad_batches = 2

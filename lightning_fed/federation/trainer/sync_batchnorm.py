@@ -1,0 +1,74 @@
+"""Synchronized batch normalization over the ranks of one client, and never across clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from lightning_fed.federation.steps.replicas import MeanOverReplicas
+from lightning_fed.federation.trainer.fit import Fit
+from lightning_fed.patching import patched
+
+
+@contextmanager
+def batch_norm_within_clients(fit: Fit, all_layers: bool) -> Iterator[None]:
+    """Inside, ``nn.SyncBatchNorm`` uses the client's ranks instead of the default process group.
+
+    Args:
+        fit: whose clients.
+        all_layers: whether other batch normalization layers are synchronized too, as with ``sync_batchnorm=True``.
+    """
+    plain, group, is_sharded = _BatchNorm.forward, fit.federation.ranks.replicas, fit.federation.sharding is not None
+
+    def forward(layer: _BatchNorm, input: Tensor) -> Tensor:
+        part = fit.joint_step.local.part if layer.training and fit.has_joint_step else None
+        if part is None or group is None:
+            return plain(layer, input)
+        # The gradients of a sharded client are weighted before the backward pass, and all others after it.
+        return synchronized(layer, input, float(part.weight > 0) if is_sharded else part.weight, group)
+
+    replacement = plain if group is None else forward
+    with (
+        patched(nn.SyncBatchNorm, "forward", replacement),
+        patched(_BatchNorm, "forward", replacement if all_layers else plain),
+    ):
+        yield
+
+
+def synchronized(layer: _BatchNorm, input: Tensor, weight: float, group: dist.ProcessGroup) -> Tensor:
+    """Normalize ``[batch, channels, ...]`` with the statistics of the whole group, and update the running ones.
+
+    Args:
+        layer: in training mode.
+        input: this rank's part of the minibatch.
+        weight: by which this rank's gradients will be multiplied; 0 if its samples are padding.
+        group: the ranks of the client.
+    """
+    layer._check_input_dim(input)
+    x, shape = input.to(torch.promote_types(input.dtype, torch.float32)), (-1, *[1] * (input.dim() - 2))
+    variance, mean = (each.double() for each in torch.var_mean(x, [0, *range(2, x.dim())], correction=0))
+    sums = torch.stack([torch.ones_like(mean), mean, variance + mean.square()]) * (x.numel() // x.shape[1])
+    count, total, squares = MeanOverReplicas.apply(sums * (1 / weight if weight else 0), weight, group)
+    count = count.detach().round()
+    mean = total / count
+    variance = (squares / count - mean.square()).clamp(min=0)
+    if layer.track_running_stats:
+        update_running_statistics(layer, mean, variance * count / (count - 1).clamp(min=1))
+    y = (x - mean.to(x).view(shape)) * torch.rsqrt(variance + layer.eps).to(x).view(shape)
+    y = y if layer.weight is None else y * layer.weight.view(shape)
+    return (y if layer.bias is None else y + layer.bias.view(shape)).to(input.dtype)
+
+
+@torch.no_grad()
+def update_running_statistics(layer: _BatchNorm, mean: Tensor, variance: Tensor) -> None:
+    assert layer.num_batches_tracked is not None
+    layer.num_batches_tracked.add_(1)
+    momentum = 1 / float(layer.num_batches_tracked) if layer.momentum is None else layer.momentum
+    for running, new in ((layer.running_mean, mean), (layer.running_var, variance)):
+        if running is not None:
+            running.lerp_(new.to(running), momentum)
