@@ -68,7 +68,6 @@ from lightning_fed.federation.trainer.hooks import FederationHooks
 from lightning_fed.federation.trainer.initial_model import common_tensors, start_alike
 from lightning_fed.federation.trainer.lazy_layers import initialize_lazy_layers
 from lightning_fed.federation.trainer.leaders_results import saving_callbacks
-from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.trainer.memory_format import kept_memory_format
 from lightning_fed.federation.trainer.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
 from lightning_fed.federation.trainer.probes import early_probes, probe_tensors
@@ -79,6 +78,7 @@ from lightning_fed.federation.trainer.settings import (
     check_work,
     listed_patterns,
     listed_rules,
+    rows_include_frozen,
 )
 from lightning_fed.federation.trainer.sharded_module import check_optimizers, check_shardable, sharded
 from lightning_fed.federation.trainer.sync_batchnorm import batch_norm_within_clients
@@ -508,7 +508,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             self.keeps_rows,
             in_host_memory=policy.rows_device == "cpu",
             own_parameters=policy.own_parameters,
-            with_frozen=may_unfreeze(module.trainer),
+            with_frozen=rows_include_frozen(module),
             probes=early_probes(federation, module),
             sharding=federation.sharding,
         )

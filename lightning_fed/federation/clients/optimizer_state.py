@@ -67,7 +67,7 @@ def numbered(optimizer: Optimizer, state: OptimizerState) -> dict[Any, Any]:
 
 def plain_optimizer(optimizer: Optimizer) -> Optimizer:
     """One with the same parameter groups and an empty state, which it saves and loads in torch's own form."""
-    return Optimizer([{**group} for group in optimizer.param_groups], {})
+    return Optimizer([{**group} for group in optimizer.param_groups] or [{"params": []}], {})
 
 
 def hidden_state(optimizer: Optimizer) -> dict[str, list[tuple[int, ...]]]:

@@ -25,6 +25,7 @@ class LocalWork:
         phases: how often a client does this work in a round.
         most: minibatches after which a phase is over in any case; by default there is no such limit.
         turns: that a phase takes if it is not cut short; ``local_epochs``, ``local_steps`` and ``most`` are per turn.
+        pass_limit: minibatches after which a pass over a shard ends, as with ``overfit_batches``; by default all.
     """
 
     batch_size: int
@@ -38,6 +39,7 @@ class LocalWork:
     phases: int = 1
     most: int | None = None
     turns: int = 1
+    pass_limit: int | None = None
 
     @property
     def client_batch_size(self) -> int:
@@ -45,7 +47,8 @@ class LocalWork:
 
     def batches_per_pass(self, samples: int) -> int:
         whole, rest = divmod(samples, self.client_batch_size)
-        return whole if self.drop_last or rest == 0 else whole + 1
+        batches = whole if self.drop_last or rest == 0 else whole + 1
+        return batches if self.pass_limit is None else min(batches, self.pass_limit)
 
     def batches_per_phase(self, samples: int, turns: int = 1) -> int:
         wanted = self._unlimited(samples)

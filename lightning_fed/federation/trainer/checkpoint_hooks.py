@@ -27,8 +27,8 @@ from lightning_fed.federation.plan.numbering import require_unplanned
 from lightning_fed.federation.trainer.checkpoint_lookup import with_lookup
 from lightning_fed.federation.trainer.facts import FederationFacts
 from lightning_fed.federation.trainer.initial_model import common_tensors
-from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.trainer.probes import probe_tensors
+from lightning_fed.federation.trainer.settings import rows_include_frozen
 from lightning_fed.federation.trainer.worker_results import with_worker_results
 
 # A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
@@ -61,7 +61,7 @@ class CheckpointHooks(FederationFacts):
             parameters = sum(layer.size for layer in self.bank.whole_layers)
         else:
             probes = probe_tensors(self.federation, module)
-            in_rows = trainable_parameters(module, may_unfreeze(module.trainer)).values()
+            in_rows = trainable_parameters(module, rows_include_frozen(module)).values()
             parameters = sum(parameter.numel() for parameter in in_rows if id(parameter) not in probes)
         identity = {"algorithm": type(self).__name__, "num_clients": self.num_clients, "parameters": parameters}
         return {**identity, **self._settings}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed.federation.plan.local_work import LocalWork
 
@@ -35,6 +37,8 @@ class EpochLimit:
         """
         _, limit = self._taken = self._taken or (trainer, trainer.limit_train_batches)
         trainer.limit_train_batches = 1.0
+        overfits = trainer.overfit_batches > 0  # type: ignore[attr-defined]
+        work = replace(work, shuffle=False) if overfits else work
         if isinstance(limit, float) and limit == 1:
             return work, rounds
         minibatches = rounds * work.batches_per_round(samples)
@@ -44,6 +48,8 @@ class EpochLimit:
                 f"limit_train_batches={limit} of a client's {minibatches} minibatches per epoch is less than one "
                 "minibatch. Increase it, or pass an integer."
             )
+        if overfits and work.local_steps is not None:  # local steps would go on through the whole shard
+            work = replace(work, pass_limit=most)
         return work.in_epochs_of(most, rounds, samples)
 
     def cap_validation_interval(self, trainer: Trainer, steps: int) -> None:

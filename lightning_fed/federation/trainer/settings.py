@@ -22,6 +22,7 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.participation import Participation
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.steps.rules import LocalRule
+from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 
 # What gloo's links are made of; by default plain TCP.
 TRANSPORT = "GLOO_DEVICE_TRANSPORT"
@@ -157,19 +158,11 @@ def check_training(federation: Federation, module: LightningModule, schedulers: 
             "federation each client has its own minibatches: take (batch, batch_idx)."
         )
     name, trainer = type(module).__name__, module.trainer
-    if any(isinstance(optimizer, _MockOptimizer) for optimizer in trainer.optimizers):
-        raise ValueError(
-            f"{name}.configure_optimizers returns None, but clients need an optimizer. Return at least one."
-        )
+    check_trainable(federation, module)
     for optimizer in filter(has_evaluation_point, with_inner(trainer.optimizers)):
         raise ValueError(
             f"{type(optimizer).__name__} uses different weights for training and evaluation, but clients would only "
             "exchange the training weights. Use an optimizer without train() and eval(), such as AdamW."
-        )
-    if (batches := trainer.overfit_batches) > 0 and federation.num_clients > 1:  # type: ignore[attr-defined]
-        raise ValueError(
-            f"overfit_batches={batches} validates on the training batches, which differ between "
-            "clients. Use num_clients=1, or a smaller dataset."
         )
     if federation.algorithm.changes_loss and not module.automatic_optimization:
         raise ValueError(
@@ -182,6 +175,27 @@ def check_training(federation: Federation, module: LightningModule, schedulers: 
         check_gathering(federation, module)
     else:
         check_schedulers(schedulers, federation.ranks.is_elastic)
+
+
+def rows_include_frozen(module: LightningModule) -> bool:
+    """Whether rows hold frozen parameters: those that a callback may unfreeze, or all of a module without others."""
+    return may_unfreeze(module.trainer) or not any(parameter.requires_grad for parameter in module.parameters())
+
+
+def check_trainable(federation: Federation, module: LightningModule) -> None:
+    """Raise a ValueError for an optimizer that has nothing to train, or an algorithm that needs a missing optimizer."""
+    name, algorithm = type(module).__name__, federation.algorithm
+    if any(isinstance(optimizer, _MockOptimizer) for optimizer in module.trainer.optimizers):
+        if algorithm.gathers_gradients or algorithm.corrects:
+            raise ValueError(
+                f"{name}.configure_optimizers returns None, but {type(algorithm).__name__} works on the optimizer's "
+                "steps. Return an optimizer, or use FedAvg or gossip."
+            )
+    elif rows_include_frozen(module) and not may_unfreeze(module.trainer):
+        raise ValueError(
+            f"{name} has no parameter with requires_grad=True, so there is nothing to federate: unfreeze the parts "
+            "that clients should train."
+        )
 
 
 def check_stepped(federation: Federation, module: LightningModule) -> None:

@@ -113,6 +113,11 @@ class SourceSetup:
             per_epoch=limit if isinstance(limit, int) else None,
             per_fit=trainer.max_steps * work.accumulate if trainer.max_steps > 0 else None,
         )
+        if trainer.overfit_batches > 0 and federation.sources is None:  # type: ignore[attr-defined]
+            rank_zero_warn(
+                "This training data is iterated as given, so overfit_batches repeats the same minibatches only if it "
+                "does not shuffle and local_steps is not set."
+            )
         self.saved: dict[str, Any] | None = None  # kind and sizes, if the same loaders continue
         self.positions: dict[int, dict[str, Any]] = {}
         if resumed is not None:
