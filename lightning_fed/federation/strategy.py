@@ -51,7 +51,7 @@ from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.rounds.written import take_over_loaded
 from lightning_fed.federation.sample_privacy.dp_sgd import DPSGD
 from lightning_fed.federation.sample_privacy.setting import SampleLevelPrivacy
-from lightning_fed.federation.steps.joint_step import JointStep
+from lightning_fed.federation.steps.deferred_steps import joint_step_for
 from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.federation.trainer.agreement import (
     SAME_MODEL,
@@ -549,6 +549,6 @@ class FederatedStrategy(Algorithm, FederationHooks):
         check_training(self.federation, module, self.lr_scheduler_configs)
         keep_gradients = not module.automatic_optimization or trainer.accumulate_grad_batches > 1
         self.bank.training.use(self.optimizers, getattr(self.precision_plugin, "scaler", None), keep_gradients)
-        self.fit.joint_step = JointStep(self.federation, module)
+        self.fit.joint_step = joint_step_for(self.federation, module)
         if self._dp_sgd is not None:
             self._until_teardown.enter_context(self._dp_sgd.attached(self.fit.joint_step.local))

@@ -337,9 +337,9 @@ def test_compression_on_a_topology_that_changes() -> None:
     assert "Use a static topology" in message
 
 
-def test_manual_optimization() -> None:
+def test_manual_optimization_that_never_steps() -> None:
     message = refusal(DSGTStrategy(num_clients=4), ByHand())
-    assert "ByHand has automatic_optimization=False" in message
+    assert "ByHand.training_step has taken 0" in message
 
 
 @pytest.fixture(scope="module")

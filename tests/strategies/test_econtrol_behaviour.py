@@ -409,9 +409,9 @@ def refusal(strategy: EControlStrategy, module: Any = None, **fit: Any) -> str:
     return str(error.value)
 
 
-def test_manual_optimization() -> None:
+def test_manual_optimization_that_never_steps() -> None:
     message = refusal(EControlStrategy(num_clients=4), OwnSteps())
-    assert "OwnSteps has automatic_optimization=False" in message and "use automatic optimization" in message
+    assert "OwnSteps.training_step has taken 0" in message and "Use automatic optimization" in message
 
 
 @pytest.fixture(scope="module")

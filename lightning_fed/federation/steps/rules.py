@@ -57,14 +57,14 @@ class LocalRule(ABC):
     supports_sharding: bool = False
 
     def after_backward(self, gradient: LocalGradient) -> None:
-        """Replace a minibatch's gradient; called once a minibatch, before accumulation. Automatic optimization only."""
+        """Replace a minibatch's gradient; called once a minibatch, before accumulation."""
 
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
         """Change gradients in place; see :meth:`~lightning_fed.federation.algorithm.Algorithm.correct`."""
 
     @property
     def takes_second_pass(self) -> bool:
-        """Whether it evaluates a minibatch again, which needs automatic optimization."""
+        """Whether it evaluates a minibatch again."""
         return type(self).after_backward is not LocalRule.after_backward
 
     @property

@@ -172,7 +172,7 @@ def check_training(federation: Federation, module: LightningModule, schedulers: 
     check_stepped(federation, module)
     check_participation(federation)
     if federation.algorithm.gathers_gradients:
-        check_gathering(federation, module)
+        check_gathering(federation)
     else:
         check_schedulers(schedulers, federation.ranks.is_elastic)
 
@@ -259,18 +259,13 @@ def check_schedulers(configs: Sequence[LRSchedulerConfig], is_elastic: bool) -> 
         )
 
 
-def check_gathering(federation: Federation, module: LightningModule) -> None:
+def check_gathering(federation: Federation) -> None:
     """Refuse settings under which the clients' gradients cannot meet at every step.
 
     Raises:
         ValueError: naming the setting.
     """
     name, local_steps = type(federation.algorithm).__name__, federation.policy.local_steps
-    if not module.automatic_optimization:
-        raise ValueError(
-            f"{name} exchanges gradients before the optimizer steps, but {type(module).__name__} has "
-            "automatic_optimization=False and steps by itself: use automatic optimization."
-        )
     if local_steps != 1:
         raise ValueError(
             f"{name} exchanges gradients at every step, but local_steps={local_steps}: set local_steps=1 (and "

@@ -1,0 +1,147 @@
+"""Manual optimization under algorithms that exchange gradients before any optimizer steps.
+
+``optimizer.step()`` only records the client's gradients. The optimizers step once all clients have done so, which
+gives the same result unless the rest of ``training_step`` uses the new weights. That raises an error.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial, update_wrapper
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from lightning_fed._lightning import LightningModule
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.steps.joint_step import JointStep
+from lightning_fed.federation.steps.manual_optimization import StepsTaken, call_closure
+from lightning_fed.patching import patched
+
+SCHEDULED = ("lr", "betas", "momentum", "weight_decay")  # a scheduler may change them before the deferred step
+
+
+def joint_step_for(federation: Federation, module: LightningModule) -> JointStep:
+    """The joint step that suits the algorithm and the module's kind of optimization."""
+    defers = federation.algorithm.gathers_gradients and not module.automatic_optimization
+    return (DeferringJointStep if defers else JointStep)(federation, module)
+
+
+class DeferringJointStep(JointStep):
+    """Runs manual optimization with the optimizer steps deferred until the clients' gradients have been exchanged."""
+
+    def __init__(self, federation: Federation, module: LightningModule) -> None:
+        super().__init__(federation, module)
+        self._name = type(federation.algorithm).__name__
+        self._real_steps: dict[Optimizer, Callable[..., Any]] = {}
+        self._hyperparameters: dict[Optimizer, list[dict[str, Any]]] = {}  # when `step` was called
+        self._gradients: dict[nn.Parameter, Tensor | None] = {}  # likewise, of the current client
+        self._taken, self._guards = StepsTaken(), ExitStack()
+
+    def run_manual(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self.local.takes_second_pass or self.bank.training.scaler is not None:
+            raise ValueError(
+                f"{self._name} supports manual optimization neither with a second pass (SAM) nor with "
+                "precision='16-mixed'. Use automatic optimization, or remove the rule and use 'bf16-mixed'."
+            )
+        self._real_steps = {optimizer: optimizer.step for optimizer in self.module.trainer.optimizers}
+        with ExitStack() as stack:
+            for optimizer, real in self._real_steps.items():
+                stack.enter_context(patched(optimizer, "step", update_wrapper(partial(self._defer, optimizer), real)))
+            return super().run_manual(partial(self._gather, step), *args, **kwargs)
+
+    def _gather(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run one client's ``training_step``, and hand over the gradients with which it called ``step``."""
+        self._taken, self._gradients = StepsTaken(), {}
+        with self._guards:
+            output = step(*args, **kwargs)
+        self._taken.check([*self._real_steps], self._name, self.module)
+        assert self.local.gradient_step is not None and self.bank.bound is not None
+        for parameter in self.bank.parameters:
+            parameter.grad = self._gradients.pop(parameter, None)
+        self.local.gradient_step.gather([self.bank.bound])
+        return output
+
+    def _defer(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
+        with torch.enable_grad():
+            loss = call_closure(closure)
+        held = {parameter for group in optimizer.param_groups for parameter in group["params"]}
+        parameters = [parameter for parameter in self.bank.parameters if parameter in held]
+        if any(parameter in self._gradients for parameter in parameters):
+            raise ValueError(
+                f"{self._name} updates each parameter once per minibatch, but {type(self.module).__name__}"
+                ".training_step has stepped one twice. Step it once, or use FedAvg or gossip."
+            )
+        self._taken.add(optimizer)
+        self._gradients |= {each: None if each.grad is None else each.grad.detach().clone() for each in parameters}
+        self._hyperparameters[optimizer] = [*map(scheduled_values, optimizer.param_groups)]
+        optimizer._opt_called = True  # type: ignore[attr-defined]  # or a scheduler would warn of the order
+        torch.clear_autocast_cache()  # which would hide a use of the weights
+        self._guards.enter_context(UseGuard(parameters, self._refuse_use))
+        return loss
+
+    def _refuse_use(self, parameter: Tensor) -> None:
+        name = next((name for name, each in self.module.named_parameters() if each is parameter), "a parameter")
+        raise ValueError(
+            f"{type(self.module).__name__}.training_step uses {name} after optimizer.step(), but {self._name} "
+            "updates the weights only after all clients have exchanged their gradients. Call step() after the last "
+            "use of the weights, or use FedAvg or gossip."
+        )
+
+    def _finish(self, joint: JointBatch) -> None:
+        assert self.local.gradient_step is not None
+        self.local.part = None
+        if joint.is_last_of_round:
+            with self._earlier_hyperparameters():
+                self.local.gradient_step.step(None, self._step_optimizers)
+        super()._finish(joint)
+
+    def _step_optimizers(self, closure: Callable[[], Any]) -> None:
+        for optimizer, step in self._real_steps.items():
+            with self.bank.training.entries.watch(optimizer):
+                step(closure=closure)
+
+    @contextmanager
+    def _earlier_hyperparameters(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for optimizer in self._real_steps:
+                for group, earlier in zip(optimizer.param_groups, self._hyperparameters.get(optimizer, ())):
+                    stack.callback(group.update, {key: group[key] for key in earlier})
+                    group.update(earlier)
+            yield
+
+
+def scheduled_values(group: dict[str, Any]) -> dict[str, Any]:
+    return {key: copy.deepcopy(group[key]) for key in SCHEDULED if key in group}
+
+
+class UseGuard(TorchDispatchMode):
+    """Inside, an operation on the values of one of these parameters, or of a view of it, calls ``refuse`` with it."""
+
+    def __init__(self, parameters: Sequence[Tensor], refuse: Callable[[Tensor], None]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._spans = [(each, each.data_ptr(), each.data_ptr() + each.nbytes) for each in parameters]
+        self._refuse = refuse
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = func.overloadpacket.__name__
+        if not (func.is_view or name.endswith("_like") or name.startswith("new_")):
+            for tensor in tree_leaves((args, kwargs)):
+                if type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided:
+                    self._check(tensor)
+        return func(*args, **(kwargs or {}))
+
+    def _check(self, tensor: Tensor) -> None:
+        """The engine's own views of a whole row reach beyond any one parameter, and so pass."""
+        first = tensor.data_ptr()
+        last = first + tensor.element_size() * sum((size - 1) * by for size, by in zip(tensor.shape, tensor.stride()))
+        for parameter, start, stop in self._spans if tensor.numel() else ():
+            if start <= first and last < stop and tensor.device == parameter.device:
+                self._refuse(parameter)
