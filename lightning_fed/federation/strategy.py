@@ -550,5 +550,6 @@ class FederatedStrategy(Algorithm, FederationHooks):
         keep_gradients = not module.automatic_optimization or trainer.accumulate_grad_batches > 1
         self.bank.training.use(self.optimizers, getattr(self.precision_plugin, "scaler", None), keep_gradients)
         self.fit.joint_step = joint_step_for(self.federation, module)
+        self._until_teardown.enter_context(self._keeping_last_step(trainer))
         if self._dp_sgd is not None:
             self._until_teardown.enter_context(self._dp_sgd.attached(self.fit.joint_step.local))

@@ -94,7 +94,7 @@ def test_a_limit_that_leaves_nothing_is_refused() -> None:
 
 
 def test_a_run_goes_on_behind_its_last_step(tmp_path: Path) -> None:
-    """With the next epoch, as Lightning does, and with whole rounds."""
+    """Within the round and the epoch that max_steps has ended."""
     strategy = FedAvgStrategy(num_clients=3, local_steps=2, rounds_per_epoch=3)
     trainer = silent_trainer(strategy, max_steps=3, max_epochs=-1)
     trainer.fit(Classifier(), *loaders(clients(3)))
@@ -105,4 +105,4 @@ def test_a_run_goes_on_behind_its_last_step(tmp_path: Path) -> None:
     watch = LambdaCallback(on_validation_end=lambda t, _: seen.append((t.current_epoch, t.global_step, again.round)))
     trainer = silent_trainer(again, max_epochs=3, callbacks=[watch])
     trainer.fit(Classifier(), *loaders(clients(3)), ckpt_path=tmp_path / "it.ckpt")
-    assert seen == [(1, 9, 5), (2, 15, 8)]  # epoch, steps, rounds
+    assert seen == [(0, 6, 3), (1, 12, 6), (2, 18, 9)]  # epoch, steps, rounds

@@ -24,7 +24,14 @@ from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
 from lightning_fed.federation.checkpoints.manifest import DIRECTORY, MANIFEST, Manifest, has_manifest
 from lightning_fed.federation.checkpoints.references import resolved
 from lightning_fed.federation.checkpoints.resaved_files import WEIGHTS_CHECKSUM, has_intact_records, weights_checksum
-from lightning_fed.federation.checkpoints.saving import ALGORITHM, KEY, block_name, norm_layers
+from lightning_fed.federation.checkpoints.saving import (
+    ALGORITHM,
+    KEY,
+    LAST_STEP,
+    block_name,
+    last_step_name,
+    norm_layers,
+)
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.checkpoints.sharded_files import part_of_file, read_shards
 from lightning_fed.federation.checkpoints.single_file import (
@@ -91,6 +98,7 @@ class FederationCheckpoint:
         shared_layers: how many of its parameters are not personalized.
         restarts_clients: their state is missing, so they and the algorithm start again from the consensus model.
         has_edited_weights: the file's weights were changed after it was saved.
+        reads_last_step: the files are read as they were after the last step of a stopped fit.
     """
 
     header: dict[str, Any]
@@ -107,6 +115,7 @@ class FederationCheckpoint:
     shared_layers: int = 0
     restarts_clients: bool = False
     has_edited_weights: bool = False
+    reads_last_step: bool = False
 
     @classmethod
     def read(
@@ -174,6 +183,22 @@ class FederationCheckpoint:
         )
         self.restarts_clients = True
         header.update(joint_index=0, applied_rates=None, cohorts=None, model=MAIN, written=[])
+
+    def return_to_last_step(self, checkpoint: dict[str, Any]) -> None:
+        """Resume a stopped fit from before it ended its round and epoch early (``stopped_fits.py``)."""
+        last_step = self.header[LAST_STEP]
+        has_files = self.directory is not None or last_step_name(ALGORITHM) in self.header.get("files", ())
+        if self.restarts_clients or self.has_edited_weights:
+            return
+        if last_step["was_aggregated"] and not has_files:
+            rank_zero_warn(
+                f"{str(self.path)!r} was saved after a fit had stopped within a round. Without its directory, training "
+                "goes on after that round's early aggregation, and differs from an uninterrupted fit."
+            )
+            return
+        checkpoint.update(last_step["entries"])
+        self.header.update(last_step["header"])
+        self.reads_last_step = has_files
 
     @refusing_by_name
     def open_files(self, checkpoint: dict[str, Any], strategy: Strategy, weights_only: bool) -> None:
@@ -403,6 +428,10 @@ class FederationCheckpoint:
 
     def _load(self, name: str) -> dict[str, Any]:
         """What is kept of it must be copied: the run goes on to delete the file."""
+        content = self._read(name)
+        return content | self._read(last_step_name(name)) if self.reads_last_step else content
+
+    def _read(self, name: str) -> dict[str, Any]:
         if self.migrated:
             content = self.migrated[name]
         elif self.directory is None:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import copy
 import uuid
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -64,6 +64,8 @@ from lightning_fed.tensor_subclasses import whole_of
 
 PREVIOUS = ".previous"
 ALGORITHM = "algorithm.pt"
+LAST_STEP = "last_step"  # in the header, and in the names of files; see ``stopped_fits.py``
+Files = dict[str, dict[str, Any]]
 
 
 def write_checkpoint(
@@ -76,6 +78,7 @@ def write_checkpoint(
     disk: Disk,
     depth: int = 0,
     storage_options: Any = None,
+    add_last_step: Callable[[dict[str, Any], Disk], Files] | None = None,
 ) -> None:
     """Write the clients of all ranks, the algorithm's state, a manifest and the ordinary file; a collective call.
 
@@ -89,6 +92,7 @@ def write_checkpoint(
         disk: this rank's part in saving there.
         depth: see :class:`Manifest`.
         storage_options: for ``io``.
+        add_last_step: if the fit was stopped within an epoch, adds its last step to the checkpoint.
 
     Raises:
         OSError: on all ranks, if one of them cannot write. The checkpoint that was there before is unchanged, unless
@@ -100,8 +104,11 @@ def write_checkpoint(
     federation.state.check_complete()
     prepare_target(ranks, path, disk)
     checkpoint[KEY] = versioned(header_of(federation, settings, disk))
+    # Weights that were written since the fit has ended are newer than its last step.
+    has_last_step = all(ranks.gather_plain(add_last_step is not None and not checkpoint[KEY]["written"]))
+    further = add_last_step(checkpoint, disk) if add_last_step is not None and has_last_step else {}
     if not isinstance(io, DurableCheckpointIO):
-        write_by_plugin(federation, running, io, checkpoint, path, disk, storage_options)
+        write_by_plugin(federation, running, io, checkpoint, path, disk, storage_options, further)
         return
     io.check_options(storage_options)
     token = ranks.gather_plain(random_word())[0]
@@ -120,7 +127,7 @@ def write_checkpoint(
     make_self_contained(federation, checkpoint[KEY], contents)
     with together():
         if federation.sharding is None:
-            digests = {name: write_new(content, directory / name) for name, content in contents.items()}
+            digests = {name: write_new(content, directory / name) for name, content in (contents | further).items()}
         else:
             shapes, shared = [layer.shape for layer in federation.bank.whole_layers], len(federation.layers)
             contents, digests = write_shards(contents, directory, federation.sharding, shapes, shared)
@@ -129,7 +136,8 @@ def write_checkpoint(
                     digests[name] = write_new(content, directory / name)
     of_disk = [found for writer, found in ranks.gather_plain((disk.writer, digests)) if writer == disk.writer]
     files = {name: digest for of_rank in of_disk for name, digest in of_rank.items()}
-    progress = federation.round, federation.joint_index
+    position = checkpoint[KEY] | checkpoint[KEY].get(LAST_STEP, {}).get("header", {})
+    progress = position["round"], position["joint_index"]
     with ExitStack() as undo:
         with together():
             if disk.is_writer:
@@ -156,7 +164,7 @@ def write_checkpoint(
                 delete(directory / UNFINISHED)
 
 
-def make_self_contained(federation: Federation, header: dict[str, Any], contents: dict[str, dict[str, Any]]) -> None:
+def make_self_contained(federation: Federation, header: dict[str, Any], contents: Files) -> None:
     """If clients keep no state, move the algorithm's state from its file into the header; a collective call."""
     clients = {name: content for name, content in contents.items() if name != ALGORITHM}
     if (files := stateless_client_files(federation, header, clients)) is not None and ALGORITHM in contents:
@@ -195,6 +203,7 @@ def write_by_plugin(
     path: Path,
     disk: Disk,
     storage_options: Any,
+    further: Files,
 ) -> None:
     """Give a plugin of the user's one file with all clients, or a site's own; see :func:`write_checkpoint`."""
     ranks = federation.ranks
@@ -205,7 +214,7 @@ def write_by_plugin(
         )
     with failing_together(ranks, path, disk):
         contents = contents_of(federation, running, checkpoint.get("state_dict", {}), disk)
-        contents = copy.deepcopy(contents)  # a plugin may write later, while clients train on
+        contents = copy.deepcopy(contents) | further  # a plugin may write later, while clients train on
     if ranks.are_sites and len(disk.hosts) == 1:
         checkpoint[KEY]["files"] = contents
     else:
@@ -407,6 +416,11 @@ def failing_together(ranks: Ranks, path: Path, disk: Disk, directory: Path | Non
 def random_word() -> str:
     """Tells directories apart. Of letters alone: Lightning takes digits behind ``hpc_ckpt_`` for a version."""
     return "".join(chr(ord("a") + byte % 26) for byte in uuid.uuid4().bytes[:8])
+
+
+def last_step_name(name: str) -> str:
+    """The file with the entries of another file as they were after the last step of a stopped fit."""
+    return f"{LAST_STEP}-{name}"
 
 
 def block_name(start: int, stop: int) -> str:

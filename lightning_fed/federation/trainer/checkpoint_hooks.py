@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,12 @@ from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.saving import remove_checkpoint, remove_replaced, write_checkpoint
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
+from lightning_fed.federation.checkpoints.stopped_fits import (
+    LastStep,
+    copy_last_step,
+    goes_on_after,
+    stops_within_epoch,
+)
 from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
 from lightning_fed.federation.clients.rows import trainable_parameters
@@ -30,6 +37,7 @@ from lightning_fed.federation.trainer.initial_model import common_tensors
 from lightning_fed.federation.trainer.probes import probe_tensors
 from lightning_fed.federation.trainer.settings import rows_include_frozen
 from lightning_fed.federation.trainer.worker_results import with_worker_results
+from lightning_fed.patching import patched
 
 # A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
 LEFT_OUT = (
@@ -45,6 +53,7 @@ class CheckpointHooks(FederationFacts):
     _resumed: FederationCheckpoint | None = None  # until the training data are known
     _bank_of: tuple[LightningModule, Trainer] | None = None  # for which the clients were made
     _was_fitted_in_workers = False  # forked or spawned ranks had the clients, and have ended
+    _last_step: LastStep | None = None  # of a fit that was stopped within an epoch
     on_missing_state: str
     _order: str  # of training samples, as the user's loader says
     _settings: dict[str, Any]  # that a run must share with the checkpoint from which it resumes
@@ -70,6 +79,21 @@ class CheckpointHooks(FederationFacts):
     def _configure_launcher(self) -> None:
         super()._configure_launcher()
         self._launcher = with_worker_results(with_lookup(self._launcher))
+
+    def _keeping_last_step(self, trainer: Trainer) -> AbstractContextManager[Any]:
+        """Inside, the state is copied before a stopped fit validates and ends its epoch (``stopped_fits.py``)."""
+        loop, fit = trainer.fit_loop.epoch_loop, self.fit
+        on_advance_end, self._last_step = loop.on_advance_end, None
+
+        def after_batch(*args: Any) -> None:
+            self._last_step = None
+            if stops_within_epoch(trainer, self.federation, self._settings):
+                self._last_step = copy_last_step(
+                    trainer, self.federation, fit.running, fit.between_steps.engine_at_work
+                )
+            on_advance_end(*args)
+
+        return patched(loop, "on_advance_end", after_batch)
 
     @override
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
@@ -120,7 +144,10 @@ class CheckpointHooks(FederationFacts):
         if self.peers is not None:
             self.fit.folders.take_over()
         depth = self.fit.folders.depth_of(path)
-        write_checkpoint(self.federation, settings, running, io, checkpoint, path, disk, depth, storage_options)
+        add_last_step = None if self._last_step is None else self._last_step.add_to
+        write_checkpoint(
+            self.federation, settings, running, io, checkpoint, path, disk, depth, storage_options, add_last_step
+        )
 
     def _optimizer_names(self) -> dict[str, str]:
         return {"optimizer": ", ".join(type(optimizer).__name__ for optimizer in self.optimizers)}
@@ -137,6 +164,8 @@ class CheckpointHooks(FederationFacts):
         self._resume = FederationCheckpoint.read(checkpoint, path, clients, self.checkpoint_io, required=fitting)
         if self._resume is not None and fitting:
             self._resume.handle_missing_directory(self.federation.ranks.lockstep, self.on_missing_state == "restart")
+            if goes_on_after(checkpoint, self.lightning_module.trainer):
+                self._resume.return_to_last_step(checkpoint)
         if self._resume is not None and (fitting or self.evaluate != "consensus"):
             self._resume.open_files(checkpoint, self, weights_only)
         if self._resume is not None and self._resume.is_of_another_site(self.federation):

@@ -1,0 +1,116 @@
+"""Exact resuming of a fit that ``max_steps`` or ``should_stop`` has ended within an epoch.
+
+Such a fit aggregates its unfinished round, so that it ends with a trained model, and Lightning ends the epoch. An
+uninterrupted fit does neither. So the state after the last Trainer step is copied, and later checkpoints hold it in
+addition to the final state. A fit that goes on training resumes from the copy; all other readers ignore it.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+from lightning_fed._lightning import Trainer, apply_to_collection
+from lightning_fed.federation.checkpoints.disks import Disk
+from lightning_fed.federation.checkpoints.running_values import RunningValues
+from lightning_fed.federation.checkpoints.saving import (
+    ALGORITHM,
+    KEY,
+    LAST_STEP,
+    block_name,
+    contents_of,
+    header_of,
+    last_step_name,
+)
+from lightning_fed.federation.checkpoints.single_file import is_private
+from lightning_fed.federation.federation import Federation
+
+OF_FINAL_HEADER = ("settings", "blocks", "hosts")  # depend on where the checkpoint is saved
+
+
+@dataclass
+class LastStep:
+    """What a checkpoint that was saved at the end of a fit's last batch would have, where the final one differs.
+
+    Attributes:
+        entries: of Lightning's checkpoint.
+        header: entries of the federation header.
+        files: entries of this rank's files, by name.
+        was_aggregated: whether the round was aggregated afterwards; otherwise the clients' state is the final one.
+    """
+
+    entries: dict[str, Any]
+    header: dict[str, Any]
+    files: dict[str, dict[str, Any]]
+    was_aggregated: bool
+
+    def add_to(self, checkpoint: dict[str, Any], disk: Disk) -> dict[str, dict[str, Any]]:
+        """Put the entries into a checkpoint, and return the further files that this rank writes."""
+        entries = {key: value for key, value in self.entries.items() if key == "epoch" or checkpoint.get(key)}
+        checkpoint[KEY][LAST_STEP] = {"entries": entries, "header": self.header, "was_aggregated": self.was_aggregated}
+        names = [name for name in self.files if (disk.is_writer if name == ALGORITHM else disk.writes_clients)]
+        return {last_step_name(name): self.files[name] for name in names}
+
+
+def stops_within_epoch(trainer: Trainer, federation: Federation, settings: dict[str, Any]) -> bool:
+    """Whether the batch that has just ended is the fit's last but not its epoch's, in a mode that can go back to it.
+
+    With privacy the early aggregate has been released, and the budget must count it.
+    """
+    loop, ranks = trainer.fit_loop.epoch_loop, federation.ranks
+    if not (0 < trainer.max_steps <= trainer.global_step or (trainer.should_stop and trainer.fit_loop._can_stop_early)):
+        return False
+    if ranks.is_elastic or ranks.are_sites or federation.sharding is not None or is_private({"settings": settings}):
+        return False
+    is_within = bool(federation.joint_index) or federation.round != federation.epoch_start
+    return is_within and not loop.batch_progress.is_last_batch
+
+
+def copy_last_step(
+    trainer: Trainer, federation: Federation, running: RunningValues, at_work: Callable[[], AbstractContextManager[Any]]
+) -> LastStep | None:
+    """Copy the state after a batch; None if that fails, which must not end a fit that may never be saved."""
+    bank, clients = federation.bank, federation.exchange.clients
+    will_aggregate = bool(federation.joint_index) and len(federation.algorithm.phases) == 1
+    disk, bound, last_step = Disk(True, True, [federation.exchange.host]), bank.bound, None
+    with at_work():
+        bank.put_away()
+        with suppress(Exception):
+            header: dict[str, Any] = {"epoch_start": federation.epoch_start}
+            files = {block_name(clients.start, clients.stop): {"running": running.saved()}, ALGORITHM: {}}
+            if will_aggregate:
+                header = header_of(federation, {}, disk)
+                header = {key: value for key, value in header.items() if key not in OF_FINAL_HEADER}
+                files = contents_of(federation, running.saved(), {}, disk)
+            last_step = LastStep(trainer_state(trainer), *copy.deepcopy((header, files)), will_aggregate)
+        if bound is not None:
+            bank.bind_client(bound)
+    return last_step
+
+
+def trainer_state(trainer: Trainer) -> dict[str, Any]:
+    """The entries of Lightning's checkpoint that the end of an epoch changes, as in ``on_train_batch_end``."""
+    state = {
+        "epoch": trainer.current_epoch,
+        "loops": trainer._checkpoint_connector._get_loops_state_dict(),
+        "optimizer_states": [trainer.strategy.optimizer_state(optimizer) for optimizer in trainer.optimizers],
+        "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
+    }
+    copied: dict[str, Any] = apply_to_collection(state, Tensor, lambda tensor: tensor.detach().clone())
+    progress = copy.deepcopy(copied["loops"]["fit_loop"]["epoch_loop.batch_progress"])
+    for counts in (progress["total"], progress["current"]):
+        counts["completed"] -= 1
+    copied["loops"]["fit_loop"]["epoch_loop.batch_progress"] = progress
+    return copied
+
+
+def goes_on_after(checkpoint: dict[str, Any], trainer: Trainer) -> bool:
+    """Whether a checkpoint has a last step, and the Trainer's limits allow another."""
+    if (last_step := checkpoint[KEY].get(LAST_STEP)) is None or 0 <= trainer.max_steps <= checkpoint["global_step"]:
+        return False
+    return trainer.max_epochs is None or not 0 <= trainer.max_epochs <= last_step["entries"]["epoch"]
