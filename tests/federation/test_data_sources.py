@@ -370,3 +370,9 @@ def test_reading_client_data_on_the_side_does_not_change_training(tmp_path):
         trainer.fit(module := Classifier(norm=False), ClientLoaders(datasets.__getitem__, batch_size=3, shuffle=True))
         results.append(torch.nn.utils.parameters_to_vector(module.parameters()))
     assert torch.equal(*results)
+
+
+def test_a_loader_that_is_dealt_to_clients_says_so_once():
+    with pytest.warns(UserWarning, match="go in turn to the clients.*own samples.*ClientLoaders") as caught:
+        fit(fedavg(), stream(), reload_dataloaders_every_n_epochs=1)
+    assert sum("go in turn" in str(each.message) for each in caught) == 1

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import numpy as np
 from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler
 
-from lightning_fed._lightning import CombinedLoader, Trainer, isolate_rng, rank_zero_info, rank_zero_warn
+from lightning_fed._lightning import CombinedLoader, Trainer, isolate_rng, rank_zero_warn
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.federated_dataset import FederatedDataset
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
@@ -206,11 +206,12 @@ class SourceSetup:
             )
         kind = "sharded" if is_sharded else "shared"
         self._check_kind(kind, federation.layout.num_hosts if is_sharded else 1)
-        if federation.num_clients > 1 and not self.positions:
+        if federation.num_clients > 1 and federation.sources is None:  # once, also if the loader is reloaded
             whom = "each rank's own clients, because it differs between ranks" if is_sharded else "the clients"
-            rank_zero_info(
-                f"The minibatches of the training loader go in turn to {whom}. For one loader per client, use "
-                "lightning_fed.data.ClientLoaders."
+            rank_zero_warn(
+                f"The minibatches of the training loader go in turn to {whom}, so a sample can reach several clients. "
+                "To give each client its own samples, pass one loader per client with lightning_fed.data.ClientLoaders"
+                ", or a partitioned dataset (docs/guides/loaders.md)."
             )
         feed = Feed(source, federation.exchange.clients if is_sharded else range(federation.num_clients), self.work)
         sizes = self._of_hosts(partial(self._measure, feed, federation.exchange.host if is_sharded else 0, 1))
