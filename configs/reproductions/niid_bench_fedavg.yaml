@@ -8,7 +8,7 @@ trainer:
   num_sanity_val_steps: 0
   strategy:
     class_path: lightning_fed.FedAvgStrategy
-    init_args: {num_clients: 10, local_epochs: 10}
+    init_args: {num_clients: 10, local_epochs: 10, save_client_models: false}
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: niid_bench_fedavg, flush_logs_every_n_steps: 1}

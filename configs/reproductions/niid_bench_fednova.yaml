@@ -13,6 +13,7 @@ trainer:
       local_epochs: 10
       weighting:
         class_path: lightning_fed.FedNova
+      save_client_models: false
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: niid_bench_fednova, flush_logs_every_n_steps: 1}

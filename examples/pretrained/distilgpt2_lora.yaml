@@ -7,7 +7,7 @@ trainer:
   log_every_n_steps: 10
   strategy:
     class_path: lightning_fed.FedAvgStrategy
-    init_args: {num_clients: 4, local_steps: 10, rounds_per_epoch: 10, weighting: uniform}
+    init_args: {num_clients: 4, local_steps: 10, rounds_per_epoch: 10, weighting: uniform, save_client_models: false}
 model:
   name: distilbert/distilgpt2
   warmup_steps: 20
