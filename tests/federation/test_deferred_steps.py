@@ -51,7 +51,13 @@ def fit(make, strategy=EControlStrategy, **settings):
 
 @pytest.mark.filterwarnings("error:Detected call of", "ignore:The lr scheduler dict")
 @pytest.mark.parametrize(
-    "strategy", [EControlStrategy, DSGTStrategy, BEERStrategy, partial(EControlStrategy, local_rule=Proximal(0.1, lambda: torch.tensor(0.0)))]
+    "strategy",
+    [
+        EControlStrategy,
+        DSGTStrategy,
+        BEERStrategy,
+        partial(EControlStrategy, local_rule=Proximal(0.1, lambda: torch.tensor(0.0))),
+    ],
 )
 def test_it_equals_automatic_optimization(strategy):
     torch.testing.assert_close(fit(Manual, strategy), fit(Automatic, strategy), rtol=0, atol=1e-6)
