@@ -27,17 +27,21 @@ def leaves(tensors: Any) -> list[Tensor]:
     return [tensors] if isinstance(tensors, Tensor) else [leaf for part in tensors for leaf in leaves(part)]
 
 
-def keep(group: dist.ProcessGroup, tensors: Any = (), *options: Any, **named_options: Any) -> dist.Work:
+def _keep(group: dist.ProcessGroup, tensors: Any = (), *options: Any, **named_options: Any) -> dist.Work:
     """A collective that works in place."""
     return completed(leaves(tensors) if isinstance(tensors, (list, Tensor)) else [])
 
 
 @torch.no_grad()
-def copy(group: dist.ProcessGroup, outputs: Any, inputs: Any, *options: Any, **named_options: Any) -> dist.Work:
+def _copy(group: dist.ProcessGroup, outputs: Any, inputs: Any, *options: Any, **named_options: Any) -> dist.Work:
     """A collective with separate outputs."""
     for output, tensor in zip(leaves(outputs), leaves(inputs), strict=True):
         output.copy_(tensor.reshape(output.shape))
     return completed(leaves(outputs))
+
+
+keep: Any = _keep  # they stand for methods of many signatures
+copy: Any = _copy
 
 
 class SingleRankGroup(dist.ProcessGroup):
@@ -60,7 +64,8 @@ class SingleRankGroup(dist.ProcessGroup):
 def init_single_rank_group() -> None:
     """Create the default process group."""
     if BACKEND not in dist.Backend.backend_list:
-        dist.Backend.register_backend(BACKEND, lambda *_: SingleRankGroup(0, 1), devices=["cpu", "cuda"])
+        create: Any = SingleRankGroup  # torch's stubs lack the constructor for subclasses
+        dist.Backend.register_backend(BACKEND, lambda *_: create(0, 1), devices=["cpu", "cuda"])
     excepthook = sys.excepthook
     dist.init_process_group(BACKEND, store=dist.HashStore(), rank=0, world_size=1)
     sys.excepthook = excepthook  # torch wraps it for good, to prefix tracebacks with the rank

@@ -126,7 +126,7 @@ class UseGuard(TorchDispatchMode):
     """Inside, an operation on the values of one of these parameters, or of a view of it, calls ``refuse`` with it."""
 
     def __init__(self, parameters: Sequence[Tensor], refuse: Callable[[Tensor], None]) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._spans = [(each, each.data_ptr(), each.data_ptr() + each.nbytes) for each in parameters]
         self._refuse = refuse
 
