@@ -51,7 +51,7 @@ from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.rounds.written import take_over_loaded
 from lightning_fed.federation.sample_privacy.dp_sgd import DPSGD
 from lightning_fed.federation.sample_privacy.setting import SampleLevelPrivacy
-from lightning_fed.federation.steps.joint_step import JointStep
+from lightning_fed.federation.steps.deferred_steps import joint_step_for
 from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.federation.trainer.agreement import (
     SAME_MODEL,
@@ -68,7 +68,6 @@ from lightning_fed.federation.trainer.hooks import FederationHooks
 from lightning_fed.federation.trainer.initial_model import common_tensors, start_alike
 from lightning_fed.federation.trainer.lazy_layers import initialize_lazy_layers
 from lightning_fed.federation.trainer.leaders_results import saving_callbacks
-from lightning_fed.federation.trainer.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.trainer.memory_format import kept_memory_format
 from lightning_fed.federation.trainer.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
 from lightning_fed.federation.trainer.probes import early_probes, probe_tensors
@@ -79,8 +78,10 @@ from lightning_fed.federation.trainer.settings import (
     check_work,
     listed_patterns,
     listed_rules,
+    rows_include_frozen,
 )
 from lightning_fed.federation.trainer.sharded_module import check_optimizers, check_shardable, sharded
+from lightning_fed.federation.trainer.sync_batchnorm import batch_norm_within_clients
 
 
 class FederatedStrategy(Algorithm, FederationHooks):
@@ -130,6 +131,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
             default 60 with ``on_peer_loss="drop"``, else ``timeout``.
         save_client_models: whether checkpoints also hold client models that the next round overwrites, as a server
             strategy does. ``client_models`` reads them; resuming does not need them.
+        on_missing_state: if a checkpoint lacks client state that resuming needs, ``"raise"`` an error, or
+            ``"restart"`` all clients and the algorithm from the global model; not with differential privacy.
         schedule_by: what advances a per-step scheduler: ``"trainer_steps"``, in which all clients step together, or
             the ``"client_steps"`` of all clients, for a schedule of ``epochs * len(loader)`` steps.
         sample_privacy: sample-level differential privacy: every local step is one of DP-SGD (docs/guides/privacy.md).
@@ -154,6 +157,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         "shard_client",
         "log_clients",
         "save_client_models",
+        "on_missing_state",
         "rows_device",
         "on_nonfinite",
         "seed",
@@ -196,6 +200,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         *,
         schedule_by: Literal["trainer_steps", "client_steps"] = "trainer_steps",
         save_client_models: bool = True,
+        on_missing_state: Literal["raise", "restart"] = "raise",
         shard_client: bool = False,
         data: Literal["shared", "own"] = "shared",
         min_sites: int | None = None,
@@ -227,6 +232,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         check_choice("evaluate", evaluate, "consensus", "clients", "both", "personal")
         check_choice("rows_device", rows_device, "device", "cpu")
         check_choice("on_nonfinite", on_nonfinite, "raise", "drop")
+        check_choice("on_missing_state", on_missing_state, "raise", "restart")
         check_phases(type(self).__name__, self.phases, self.extra_models)
         self._arguments = running_constructors(self)[-1]
         free = declared(self, "free_settings")
@@ -277,7 +283,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         self._given_seed, self._given_own_parameters = seed, policy.own_parameters
         self._auxiliary = Auxiliary()
         self._until_teardown = ExitStack()
-        self.sample_privacy = sample_privacy
+        self.sample_privacy, self.on_missing_state = sample_privacy, on_missing_state
         self._dp_sgd = federation.local_privacy = None if sample_privacy is None else DPSGD(sample_privacy, self)
 
     @property
@@ -336,11 +342,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
     @override
     def setup(self, trainer: Trainer) -> None:
         assert self.accelerator is not None and self.model is not None and self.lightning_module is not None
-        if self._layer_sync is not None:
-            raise ValueError(
-                "sync_batchnorm=True would average the statistics of different clients at every step. Set it to "
-                "False; float_buffers='mix' averages them once per round."
-            )
+        self._until_teardown.enter_context(batch_norm_within_clients(self.fit, self._layer_sync is not None))
         self.accelerator.setup(trainer)
         self.model = self.precision_plugin.convert_module(self.model)
         fitting, sharding = trainer.state.fn == TrainerFn.FITTING, self.federation.sharding
@@ -506,7 +508,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             self.keeps_rows,
             in_host_memory=policy.rows_device == "cpu",
             own_parameters=policy.own_parameters,
-            with_frozen=may_unfreeze(module.trainer),
+            with_frozen=rows_include_frozen(module),
             probes=early_probes(federation, module),
             sharding=federation.sharding,
         )
@@ -547,6 +549,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
         check_training(self.federation, module, self.lr_scheduler_configs)
         keep_gradients = not module.automatic_optimization or trainer.accumulate_grad_batches > 1
         self.bank.training.use(self.optimizers, getattr(self.precision_plugin, "scaler", None), keep_gradients)
-        self.fit.joint_step = JointStep(self.federation, module)
+        self.fit.joint_step = joint_step_for(self.federation, module)
+        self._until_teardown.enter_context(self._keeping_last_step(trainer))
         if self._dp_sgd is not None:
             self._until_teardown.enter_context(self._dp_sgd.attached(self.fit.joint_step.local))
