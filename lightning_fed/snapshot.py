@@ -6,13 +6,15 @@ import io
 import random
 import sys
 import threading
+from argparse import Namespace
 from collections import deque
-from collections.abc import Callable, Collection, Hashable, Iterable
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, MutableMapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import chain
 from operator import is_
-from types import SimpleNamespace
+from types import MemberDescriptorType, MethodType, SimpleNamespace
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -37,15 +39,65 @@ MAX_DEPTH = 12
 
 
 @lru_cache(maxsize=1024)
+def slots_of(kind: Any) -> dict[str, MemberDescriptorType]:
+    """The descriptors of the ``__slots__`` of a class and its bases."""
+    members = [item for base in kind.__mro__ if "__slots__" in vars(base) for item in vars(base).items()]
+    return {name: member for name, member in members if isinstance(member, MemberDescriptorType)}
+
+
+class Slots(MutableMapping[str, Any]):
+    """A live view of the attributes of an object with ``__slots__``, like ``vars`` of other objects."""
+
+    def __init__(self, owner: Any) -> None:
+        kind: Any = type(owner)
+        self._owner, self._slots, self._others = owner, slots_of(kind), vars(owner) if kind.__dictoffset__ else {}
+
+    def __getitem__(self, key: str) -> Any:
+        with suppress(AttributeError):
+            return self._slots[key].__get__(self._owner) if key in self._slots else self._others[key]
+        raise KeyError(key)
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        if key in self._slots:
+            self._slots[key].__set__(self._owner, value)
+        else:
+            self._others[key] = value
+
+    def __delitem__(self, key: str) -> None:
+        if key in self._slots:
+            self._slots[key].__delete__(self._owner)
+        else:
+            del self._others[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter([key for key in (*self._slots, *self._others) if key in self])
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+def attributes_of(owner: Any) -> MutableMapping[str, Any]:
+    """A live view of an object's attributes, which bypasses ``__setattr__``."""
+    kind: Any = type(owner)
+    return Slots(owner) if slots_of(kind) else vars(owner)
+
+
+@lru_cache(maxsize=1024)
 def is_plain_class(kind: Any) -> bool:
-    packages = {str(base.__module__).partition(".")[0] for base in kind.__mro__[:-1] if base is not SimpleNamespace}
-    return bool(kind.__dictoffset__) and not packages & INFRASTRUCTURE
+    bases = [base for base in kind.__mro__[:-1] if base not in (SimpleNamespace, *Namespace.__mro__)]
+    packages = {str(base.__module__).partition(".")[0] for base in bases}
+    return bool(kind.__dictoffset__ or slots_of(kind)) and not packages & INFRASTRUCTURE
 
 
 def is_plain_object(value: Any) -> bool:
     """Whether an object's state is its attributes. Loggers, datasets and owners of files or threads are not plain."""
     kind: Any = type(value)
-    return is_plain_class(kind) and not any(isinstance(inner, RESOURCES) for inner in [*vars(value).values()])
+    return is_plain_class(kind) and not any(isinstance(inner, RESOURCES) for inner in [*attributes_of(value).values()])
+
+
+def is_ours(kind: type) -> bool:
+    """Whether it is a class of this package, whose objects may lead to the engine."""
+    return str(kind.__module__).startswith("lightning_fed.")
 
 
 def untracked(tensor: Tensor) -> Tensor:
@@ -91,7 +143,7 @@ class Snapshot:
     def __init__(self, skip: Collection[int] = (), usage: Usage | None = None, *, copies: bool = True) -> None:
         self._copies_leaves = copies
         self._seen, self._usage = set(skip), usage or Usage()
-        self._stores: list[dict[Any, Any]] = []
+        self._stores: list[MutableMapping[Any, Any]] = []
         self._copies: list[dict[Any, Any]] = []
         self._collections: list[tuple[Any, list[Any], Hashable]] = []
         self._tensors: list[tuple[Tensor, Tensor, Tensor | None, bool]] = []
@@ -124,6 +176,8 @@ class Snapshot:
             self.parameters.append(value)
         elif isinstance(value, LEAVES) or type(value) is random.Random:
             self._add_leaf(value, name)
+        elif isinstance(value, MethodType) and is_plain_object(value.__self__) and not is_ours(type(value.__self__)):
+            self.add(value.__self__, name, depth)
         elif is_plain_object(value):
             self.add_attributes(value, depth)
 
@@ -188,14 +242,14 @@ class Snapshot:
 
     def add_attributes(self, owner: Any, depth: int = 0) -> None:
         """Save the attributes of any object."""
-        attributes = vars(owner)
+        attributes = attributes_of(owner)
         self.add_dict(attributes)
         kind: type = type(owner)
         for key in attributes.keys() - INTERNAL:
             if type(attributes[key]) not in IMMUTABLE:
                 self.add(attributes[key], (kind, key), depth + 1)
 
-    def add_dict(self, store: dict[Any, Any]) -> None:
+    def add_dict(self, store: MutableMapping[Any, Any]) -> None:
         """Save which objects a dictionary holds, but not their state."""
         self._stores.append(store)
         self._copies.append(dict(store))
@@ -246,9 +300,9 @@ def is_constant(value: Any) -> bool:
     return type(value) in IMMUTABLE or (isinstance(value, tuple) and all(map(is_constant, value)))
 
 
-def contents(stores: list[dict[Any, Any]]) -> Iterable[Any]:
+def contents(stores: Collection[Mapping[Any, Any]]) -> Iterable[Any]:
     """All values and keys of some dictionaries."""
-    return chain(*map(dict.values, stores), *stores)
+    return chain(*[store.values() for store in stores], *stores)
 
 
 def is_same(collection: Collection[Any], entries: list[Any]) -> bool:

@@ -27,7 +27,7 @@ from lightning_fed.federation.clients.own_values import OwnValues
 from lightning_fed.federation.trainer.weights_kept_aside import WeightsKeptAside
 
 GUARDS = {
-    OwnValues: ("_remember", "_has_changed", "_find"),
+    OwnValues: ("_remember", "_find"),
     ClientBank: ("absorb",),
     WeightsKeptAside: ("check",),
 }

@@ -8,7 +8,8 @@ from module_zoo import FEATURES, Net
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy
-from lightning_fed.federation.clients.values import KIND, from_plain, is_data_object
+from lightning_fed.federation.clients.plain_form import KIND, from_plain
+from lightning_fed.federation.clients.values import is_data_object
 
 
 class Average:
@@ -88,7 +89,7 @@ def test_resuming_is_exact(make, tmp_path):
 def test_the_second_pass_of_sam_does_not_update_the_object():
     with_sam, without = (fitted(CreatesOnce, DFedSAMStrategy(num_clients=2, rho=rho)) for rho in (1e-12, 0))
     torch.testing.assert_close(with_sam.state_dict(), without.state_dict())
-    assert len(with_sam.average.history) == 6
+    assert len(with_sam.average.history) == 12  # of both clients
 
 
 def test_an_object_with_a_cycle_or_a_layer_is_not_copied():
@@ -104,7 +105,7 @@ class Finalized:
         self.closed = True
 
 
-@pytest.mark.parametrize("name", ["argparse.Namespace", f"{__name__}.Finalized", "not_imported.Average"])
+@pytest.mark.parametrize("name", ["argparse.ArgumentParser", f"{__name__}.Finalized", "not_imported.Average"])
 def test_a_checkpoint_can_only_name_plain_classes_of_the_program(name):
     with pytest.raises(ValueError, match=name):
         from_plain({KIND: "object", "of": {}, "class": name})

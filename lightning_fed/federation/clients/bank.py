@@ -43,6 +43,7 @@ class ClientBank:
         with_frozen: rows hold frozen parameters too, for they may be unfrozen during the fit.
         probes: submodules that the clients share, because a callback trains them.
         sharding: of each client, if the module's parameters are DTensors. Rows then hold this rank's shards.
+        buffer_shapes: of the fit that is resumed; see :class:`ModuleBuffers`.
 
     Attributes:
         placement: the devices that hold the clients' state.
@@ -68,6 +69,7 @@ class ClientBank:
         *,
         probes: Sequence[nn.Module] = (),
         sharding: Sharding | None = None,
+        buffer_shapes: Mapping[str, Sequence[int]] | None = None,
     ) -> None:
         self.module = module
         self.clients = clients
@@ -76,7 +78,7 @@ class ClientBank:
         self.present: Sequence[int] = clients if keeps_rows else []
         self._slots: dict[int, int] = {}
         shared = [part for probe in probes for part in probe.modules()]
-        kinds = [ModuleBuffers(module, floating, left_out=shared) for floating in (True, False)]
+        kinds = [ModuleBuffers(module, floating, left_out=shared, shapes=buffer_shapes) for floating in (True, False)]
         self._module_buffers = [kind for kind in kinds if kind.tensors]
         num_rows = len(self.present)
         self._of_probes = {id(parameter) for probe in probes for parameter in probe.parameters()}
@@ -93,9 +95,8 @@ class ClientBank:
         self._is_accelerated = device != HOST  # also after a fit, when the module is back on the host
         make_rows = rows_for if sharding is None else partial(ShardedRows, sharding)
         self.rows = make_rows([parameters[name] for name in names], num_rows, one_model, in_host_memory, names=names)
-        names_of_buffers = {id(buffer): name for name, buffer in module.named_buffers()}
         self.buffer_layers, self.counter_layers = (
-            [Layer(names_of_buffers[id(buffer)], buffer.shape) for buffer in kind.tensors] for kind in kinds
+            [Layer(path, buffer.shape) for path, buffer in zip(kind.paths, kind.tensors)] for kind in kinds
         )
         self.buffers, self.counters = (
             rows_for(kind.tensors, num_rows, in_host_memory=in_host_memory, names=kind.names, device=device)
@@ -338,13 +339,19 @@ class ClientBank:
         client, self.bound = self.bound, None
         if client is None:
             return
-        self.own.put_away(client)
+        self.own.put_away()
         self.training.put_away(client)
+
+    def end_step(self) -> None:
+        """A joint step is over. Its last client stays bound, but what callbacks change next is not that client's."""
+        if self.bound is not None:
+            self.own.adopt_copies()
+        self.own.end_step()
 
     def absorb(self) -> None:
         """Take over what has been put in the place of the module's tensors: new buffers, other ``.data``."""
         for buffers in self._module_buffers:
-            buffers.absorb()
+            buffers.absorb(may_resize=self.bound is None and self.buffers.bound.dim() == 1)
         for rows in self._bindable:
             rows.take_over()
 
@@ -397,8 +404,6 @@ class ClientBank:
     def state_of(self, client: int) -> dict[str, Any]:
         """What one client keeps between steps beside its rows, as tensors and plain values."""
         is_bound = client == self.bound
-        if is_bound:
-            self.own.keep(client)
         state = {"own": self.own.state_of(client), **self.training.saved(client, is_bound)}
         return {**state, "own_on_host": self.own.host_masks(client)} if self._is_accelerated else state
 

@@ -9,14 +9,22 @@ from typing import Any
 import numpy as np
 import torch
 
-GENERATORS = (torch.Generator, np.random.Generator, random.Random)
+GENERATORS = (torch.Generator, np.random.Generator, random.Random, np.random.RandomState)  # checkpoints hold the index
 CUDA_STATE_BYTES = 16  # a seed and an offset
+
+
+def is_generator(value: Any) -> bool:
+    """Not NumPy's global generator, which the engine seeds for each step, nor one without a state."""
+    is_global = value is np.random.random.__self__  # type: ignore[attr-defined]
+    return isinstance(value, GENERATORS) and not is_global and not isinstance(value, random.SystemRandom)
 
 
 def position_of(generator: Any) -> Any:
     """How far a generator has come: tensors, arrays, numbers and text."""
     if isinstance(generator, torch.Generator):
         return generator.get_state()
+    if isinstance(generator, np.random.RandomState):
+        return generator.get_state(legacy=False)
     return generator.bit_generator.state if isinstance(generator, np.random.Generator) else generator.getstate()
 
 
@@ -29,6 +37,10 @@ def generator_at(kind: type, position: Any, device: torch.device) -> Any:
         made.setstate(position)
         return made
     numbers = getattr(np.random, position["bit_generator"])()
+    if kind is np.random.RandomState:
+        legacy = np.random.RandomState(numbers)
+        legacy.set_state(position)
+        return legacy
     numbers.state = position
     return np.random.Generator(numbers)
 

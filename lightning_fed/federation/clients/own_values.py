@@ -1,104 +1,48 @@
-"""What training changes in a module beside its rows: each client's own, from the first change on.
+"""The state of a module outside its rows: whatever a client's step changes is that client's from then on.
 
-A momentum teacher is made of frozen parameters, a memory bank may be a buffer that is not saved, or that grows; a
-recurrent network may keep its state in an attribute, a schedule may count steps there. Nobody declares them. So the
-module is compared with itself before and after clients' turns: what has changed is kept with the client, and others go
-on from what was there before.
+Nobody declares a momentum teacher, a recurrent state or a schedule's counter. So everything that can be reached from
+the module is compared before and after each turn. What has changed is kept with the client, and the other clients go on
+from what was there before.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections import defaultdict, deque
+from collections.abc import Container, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
-from torchmetrics import Metric
 
-from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.frozen_copies import adopt_copy, frozen_children
-from lightning_fed.federation.clients.helper_objects import (
-    Helper,
-    find_helpers,
-    holds_tensors,
-    is_storable,
-    is_watched,
-    may_hold_tensors,
-)
+from lightning_fed.federation.clients.leaf_watcher import MOST as MOST
+from lightning_fed.federation.clients.leaf_watcher import LeafWatcher
+from lightning_fed.federation.clients.object_graph import LARGE, ObjectGraph, is_searched
 from lightning_fed.federation.clients.placement import host_mask, moved, placed
-from lightning_fed.federation.clients.seal import INTEGERS
+from lightning_fed.federation.clients.places import CONTENTS, Place, detached_places
+from lightning_fed.federation.clients.plain_form import from_plain, to_plain
+from lightning_fed.federation.clients.results import Results
+from lightning_fed.federation.clients.united_values import Union, as_numbers, counters_in
 from lightning_fed.federation.clients.values import (
     ABSENT,
+    atoms_of,
     copied,
     detached,
+    entries_of,
     equal,
-    from_plain,
-    is_data_object,
-    is_mutable,
-    is_number,
-    is_object_with_arrays,
-    is_state,
-    is_unchanged,
-    mark,
-    mean_like,
-    number_of,
-    to_plain,
+    inner_of,
+    is_buffer,
+    is_constant,
+    is_leaf,
 )
-from lightning_fed.federation.clients.write_tracker import WriteTracker, summary_of
-from lightning_fed.tensor_subclasses import is_sharded
-
-# Attributes of torch and Lightning, and what an algorithm tells the client whose turn it is.
-NOT_OWN = {*vars(LightningModule()), "client_context"}
-FEW = 8  # numbers of a tensor by which a change in it is noticed
-MOST = 4  # times the numbers of a row: so many frozen ones are copied to find, and undo, a change in them
+from lightning_fed.snapshot import LARGE_BYTES
 
 
-@dataclass(eq=False, slots=True)
-class Place:
-    """Where a module keeps a value.
-
-    Attributes:
-        name: for messages and checkpoints.
-        store: ``_parameters``, ``_buffers`` or ``__dict__`` of a part of the module.
-        key: in it.
-        is_frozen: a parameter, which stays the same object: only its ``data`` are a client's.
-        is_registered: a parameter or a buffer, which ``Module.to`` moves.
-    """
-
-    name: str
-    store: dict[str, Any]
-    key: str
-    is_frozen: bool = False
-    is_registered: bool = False
-
-    @property
-    def owner(self) -> str:
-        """The path of the submodule or plain object that has the value."""
-        return self.name.rpartition(".")[0]
-
-    def get(self) -> Any:
-        value = self.store.get(self.key, ABSENT)
-        return value.detach() if self.is_frozen else value
-
-    @property
-    def stored(self) -> Any:
-        """The object itself, also of a parameter."""
-        return self.store.get(self.key)
-
-    def mark(self) -> tuple[int, ...]:
-        """Differs if the tensor there was replaced or written into."""
-        return mark(self.store.get(self.key))
-
-    def put(self, value: Any) -> None:
-        if self.is_frozen:
-            self.store[self.key].data = value
-        elif value is ABSENT:
-            self.store.pop(self.key, None)
-        else:
-            self.store[self.key] = value
+class MissingObject(Exception):
+    """A saved value refers to an object that the module does not have yet."""
 
 
 class OwnValues:
@@ -113,122 +57,73 @@ class OwnValues:
         shared: submodules whose state is common to all clients.
 
     Attributes:
-        looks: compare all of the module before and after the turns of this joint step. Else what is cheap to see: which
-            attributes are other objects now, and whether a tensor was written into; by way of ``.data``, which torch
-            does not count, if it shows in a few numbers of it.
+        places: those that are per client, by name.
+        may_change: whether the module had tensors in no row, or room for them in a plain object, from the start.
+        looks: in this joint step, also compare the very large arrays and collections.
         keeps: turns may change clients. Else the module is looked at, and nothing remains of it.
     """
 
     def __init__(
         self, module: nn.Module, in_rows: Iterable[Tensor], width: int, *, shared: Iterable[nn.Module] = ()
     ) -> None:
-        metrics = [part for part in module.modules() if isinstance(part, Metric)]  # which sum over clients
-        left_out = {id(part) for metric in metrics for part in metric.modules()} | {*map(id, shared)}
-        self._parts = {name: part for name, part in module.named_modules() if id(part) not in left_out}
         self._module, self._modules = module, {id(part) for part in module.modules()}
+        self._parts, self._in_rows = self._modules - {*map(id, shared)}, {*map(id, in_rows)}
         self._frozen_children = [*frozen_children(module)]
-        self._in_rows = {id(tensor) for tensor in in_rows}
-        frozen = [parameter.numel() for parameter in module.parameters() if id(parameter) not in self._in_rows]
-        self._copies_frozen = sum(frozen) <= MOST * width
+        self._leaves = LeafWatcher([each for each in module.parameters() if id(each) not in self._in_rows], width)
         self.places: dict[str, Place] = {}
         self._begin: dict[str, Any] = {}
         self._of: dict[int, dict[str, Any]] = {}
         self._of_all: dict[str, Any] = {}  # what stands for the values of all clients
-        self._numbers: dict[str, list[float]] = {}  # those of all ranks, when that was found out
-        self._is_shown = False  # by the module, now
-        # The module as it is before anybody's turn in a joint step:
-        self._helpers: dict[str, Helper] = {}
-        self._aliases: set[str] = set()  # attributes that steps point at one of those objects
-        self._awaited: set[str] = set()  # restored attributes of objects that a hook has yet to create
-        self._find_spaces()
-        self._before: list[dict[str, Any]] = []  # what they were
-        self._tensors: list[Place] = []  # frozen parameters and buffers
-        self._marks: list[Any] = []
-        self._few: list[Tensor] = []  # numbers of each, as views
-        self._few_before = torch.empty(0)
-        self._copies: dict[str, tuple[Place, Any]] = {}  # of all that can change in place
-        self._gathered: set[str] = set()  # lists to which steps add results
-        self._tracker = WriteTracker()  # its baselines are the copies
-        self._trusts_tracker = False  # the first turn compares values, which also finds writes by custom kernels
-        self.looks = self._is_due = False
+        self._numbers: dict[str, list[float]] = {}  # those of all ranks by path, when that was found out
+        self._results = Results()
+        self._shown: dict[str, Any] = {}  # a copy of what hooks see in each place, to find what they write
+        self._counters: set[str] = set()  # paths of dictionary entries that steps have created and counted in
+        self._pending: dict[int, tuple[dict[str, Any], dict[str, Any], torch.device]] = {}  # restored, without a place
+        self._client: int | None = None
+        self._is_training = self._is_in_step = self._has_turn = self._is_due = self.looks = False
         self.keeps = True
+        self._scan()
+        self.may_change = self._graph.has_room_for_tensors()
 
-    def begin_epoch(self) -> None:
-        """Give restored values to the objects that exist by now; those that epoch hooks create start fresh."""
-        if self._awaited:
-            self._find_spaces()
-            self._awaited.clear()
+    def _scan(self) -> None:
+        """Search the module, which must hold what all clients begin with."""
+        self._graph = ObjectGraph(self._module, self._parts, self._in_rows, {each.id for each in self.places.values()})
+        self._modules = {id(part) for part in self._module.modules()}
+        self._results.common = self._graph.paths
+        self._union = Union(self._graph.paths, self._results)
+        self._leaves.follow(self._graph.leaves)
+        self._is_stale = False
+
+    def _copied(self, value: Any, memo: dict[int, Any] | None = None) -> Any:
+        return copied(value, memo, self._graph.paths)
 
     def begin_step(self, looks: bool) -> None:
         """A joint step begins; see :attr:`looks`."""
-        self.looks, self._is_due = looks, True
-
-    @property
-    def may_change(self) -> bool:
-        """Whether there are tensors in no row, or places for them, other than in the module's own attributes."""
-        return any(True for _ in self._find_tensors()) or any(map(may_hold_tensors, self._helpers.values()))
-
-    def _find_spaces(self) -> None:
-        """Find the attribute dictionaries to compare. Hooks may have added or replaced plain objects."""
-        spaces = {prefix: part.__dict__ for prefix, part in self._parts.items()}
-        attributes = [
-            (name_in(prefix, key), space[key])
-            for prefix, space in spaces.items()
-            for key in sorted(space.keys() - NOT_OWN)
-        ]
-        self._helpers = find_helpers(attributes, skip=self.places.keys() | self._aliases)
-        if self._aliases:  # an object is named by an alias only if nothing else leads to it
-            found = {id(one.attributes) for one in self._helpers.values()}
-            others = find_helpers(attributes, skip=self.places)
-            self._helpers |= {path: one for path, one in others.items() if id(one.attributes) not in found}
-        self._spaces = spaces | {path: helper.attributes for path, helper in self._helpers.items()}
-        self._compared = [*self._spaces.values(), *(part._modules for part in self._parts.values() if part._modules)]
-        for name, place in [*self.places.items()]:
-            space = self._spaces.get(place.owner)
-            if place.owner in self._parts or space is place.store:
-                continue
-            if name not in self._awaited:  # all clients start again from the new object
-                for values in (self.places, self._begin, self._of_all, *self._of.values()):
-                    values.pop(name, None)
-            elif space is not None:
-                self._awaited.remove(name)
-                place.store = space
-                self._begin[name] = copied(place.get())
-
-    def _is_state(self, place: Place, old: Any, new: Any, is_assigned: bool) -> bool:
-        """Whether a changed value is per client. In a plain object that holds tensors, growing lists are too."""
-        if is_assigned and is_object_with_arrays(new) and (is_storable(old) or is_data_object(old)):
-            return True
-        if place.owner not in self._helpers:
-            return is_state(old, new, is_assigned)
-        root = self._helpers[place.owner].root
-        related = {path: helper.attributes for path, helper in self._helpers.items() if helper.root == root}
-        is_known = any(other.owner in related for other in self.places.values())
-        return (is_known or any(map(holds_tensors, related.values()))) and is_storable(old) and is_storable(new)
-
-    def _find_tensors(self) -> Iterator[Place]:
-        for prefix, part in self._parts.items():
-            for store, is_frozen in ((part._parameters, True), (part._buffers, False)):
-                for key, value in store.items():
-                    is_missing = value is None and (is_frozen or isinstance(part, _NormBase))  # for good
-                    if id(value) not in self._in_rows and not is_missing and not is_sharded(value):
-                        yield Place(name_in(prefix, key), store, key, is_frozen, is_registered=True)
+        self.begin_epoch()  # Lightning skips that hook when it resumes within an epoch
+        self.looks, self._is_training, self._is_in_step, self._is_due = looks, True, True, True
 
     # ------------------------------------------------------------------------------------------------ a client's turn
 
+    def begin_turn(self, client: int) -> None:
+        """A client's code is about to run. Call it before :meth:`bind`, and also if the client is bound already."""
+        if not self._is_in_step:
+            self._is_training = self._is_in_step = self._is_due = True
+        if client == self._client and self._is_due:
+            self.put_away()
+            self.bind(client)
+
     def bind(self, client: int) -> None:
         """Let the module have what this client has made of it."""
-        if self._is_shown:
-            self.take_written()
-            self._is_shown = False
-            self._put_begin()
-        if self._is_due:
+        self._hide()
+        if self._is_due and self._is_in_step:
             self._remember()
-        if self.places:
-            own = self._of.get(client, {})
-            for name, place in self.places.items():
-                is_own = name in own and self.keeps
-                place.put(own[name] if is_own else copied(own.get(name, self._begin[name])))
+        self._client, self._has_turn = client, self._is_in_step and self.keeps
+        own, memo = self._of.get(client, {}), dict[int, Any]()
+        for name, place in self.places.items():
+            is_usable = name in own and (self.keeps or (place.key is None and name in self._results))
+            place.put(own[name] if is_usable else self._copied(own.get(name, self._begin[name]), memo))
+            if self._has_turn and not place.is_registered:
+                self._results.begin_turn(name, place.stored)
 
     def adopt_copies(self) -> None:
         """Turn the bound client's replacements of frozen submodules into writes to the originals."""
@@ -236,23 +131,49 @@ class OwnValues:
             if parent._modules.get(name) is not original:
                 adopt_copy(parent, name, original, self._modules)
 
-    def put_away(self, client: int) -> None:
-        """Keep what is this client's own, and find out whether there is more of it than was known."""
-        if self.places:
-            self.keep(client)
-            self._put_begin()
-        if self.keeps and (self._has_changed() or (self.looks and self._copies)):
-            self._find(client)
-        self._trusts_tracker |= self.keeps and bool(self._copies)
+    def put_away(self) -> None:
+        """Keep what is the bound client's own, and find out whether there is more of it than was known."""
+        self._hide()
+        client, had_turn = self._client, self._has_turn
+        self._keep()
+        self._client, self._has_turn = None, False
+        self._put(self._begin)
+        self._is_due |= not self.keeps
+        if self.keeps and self._is_training and client is not None:
+            self._find(client, had_turn)
 
-    def keep(self, client: int) -> None:
-        """Keep what is known to be this client's own; it stays bound."""
-        if self.keeps and self.places:
-            self._of[client] = {name: detached(place.get()) for name, place in self.places.items()}
-
-    def _put_begin(self) -> None:
+    def end_step(self) -> None:
+        """From now until the next turn, callbacks see the gathered results, and what they change is everybody's."""
+        self._is_in_step = False
+        if (client := self._client) is not None and self._has_turn:
+            self.put_away()
+            self._client = client
+            self._put(self._of.get(client, {}))
         for name, place in self.places.items():
-            place.put(self._begin[name])
+            if place.key is None and name not in self._shown:
+                if name in self._results:
+                    self._results.fill(name, place.store)
+                self._shown[name] = place.get()
+
+    def _keep(self) -> None:
+        if self.keeps and self.places and self._client is not None:
+            own = self._of.setdefault(self._client, {})
+            for name, place in self.places.items():
+                own[name] = self._take(place, own.get(name))
+
+    def _take(self, place: Place, earlier: Any) -> Any:
+        """The bound client's value, whose new results are gathered."""
+        value, is_contents = place.get(), place.key is None
+        if self._has_turn and not place.is_registered:
+            initial = self._begin[place.name] if is_contents and not place.in_plain_object else None
+            self._results.end_turn(place.name, place.stored, initial)
+        if is_contents and type(value) is dict:
+            self._counters.update(counters_in(place.name, place.store, earlier or {}))
+        return value if is_contents else detached(value)
+
+    def _put(self, values: dict[str, Any]) -> None:
+        for name, value in values.items():
+            self.places[name].put(value)
 
     @property
     def clients(self) -> list[int]:
@@ -262,224 +183,246 @@ class OwnValues:
     def forget(self, client: int) -> None:
         """A restarted client begins with what all have begun with."""
         self._of.pop(client, None)
+        self._pending.pop(client, None)
 
     # ------------------------------------------------------------------------------------------------------ comparing
 
     def _remember(self) -> None:
-        """Keep what the module is before anybody's turn."""
+        """Take the module as it is before anybody's turn for the baseline."""
         self._is_due = False
-        were_clean = self._tensors_are_clean()
-        if not is_unchanged(self._compared, self._before):  # a hook may have added a submodule, such as a probe
-            self._modules = {id(part) for part in self._module.modules()}
-        if self.looks or self._awaited:
-            self._find_spaces()
-            self._tensors = [place for place in self._find_tensors() if place.name not in self.places]
-            mutable = [
-                Place(name_in(prefix, key), space, key)
-                for prefix, space in self._spaces.items()
-                for key in space.keys() - NOT_OWN
-                if name_in(prefix, key) not in self.places.keys() | self._gathered
-                and (is_watched if prefix in self._helpers else is_mutable)(space[key])
-            ]
-            self._copies = {place.name: (place, self._copy(place)) for place in [*self._tensors, *mutable]}
-        self._note(were_clean)
+        if self._is_stale or not self._graph.is_unchanged(self.looks):
+            self._follow([*self._graph.changes(self.looks)])
+        self._leaves.refresh(self.looks)
 
-    def _copy(self, place: Place) -> Any:
-        if place.name in self._copies and self._is_clean(place):
-            return self._copies[place.name][1]
-        is_base_model = place.is_frozen and not self._copies_frozen
-        summary = self._tracker.track(place.name, place.stored, on_host=is_base_model)
-        if is_base_model:
-            return summary_of(place.get()) if summary is None else summary
-        return copied(place.get())
+    def _follow(self, changes: list[tuple[Place, Any]]) -> None:
+        """Accept changed references, and search the module again unless they are all constants or opaque."""
+        values = [value for place, old in changes for value in (old, place.stored)]
+        if self._is_stale or self._graph.has_other_submodules() or any(map(is_searched, values)):
+            self._drop_replaced()
+            self._scan()
+        else:
+            self._graph.remember()
 
-    def _is_clean(self, place: Place) -> bool:
-        """Whether a value is known to equal its copy without a comparison; see :class:`WriteTracker`."""
-        is_trusted = self._trusts_tracker or (place.is_frozen and not self._copies_frozen)
-        return is_trusted and self._tracker.is_clean(place.name, place.stored)
-
-    def _tensors_are_clean(self) -> bool:
-        return all(place.stored is None or self._is_clean(place) for place in self._tensors)
-
-    def verify_tracking(self) -> None:
-        """At the end of an epoch, check the values that were assumed to be unchanged.
-
-        Raises:
-            ValueError: if one has changed, because clients have then shared it.
-        """
-        shared = {name: place.stored for name, (place, _) in self._copies.items() if name not in self.places}
-        missed = self._tracker.missed_writes(shared) if self._trusts_tracker else []
-        self._tracker.close()
-        if missed:
-            raise ValueError(
-                f"{missed[0]!r} was modified by an operation that torch does not record, such as a custom "
-                "kernel, so clients have shared it. Call torch.autograd.graph.increment_version(tensor) after the "
-                "write, or register the tensor as a persistent buffer."
-            )
-
-    def stop_tracking(self) -> None:
-        """The fit has ended, possibly with an exception."""
-        self._is_due = False
-        self._tracker.close()
-
-    def _note(self, were_clean: bool) -> None:
-        """What is cheap to compare."""
-        if not is_unchanged(self._compared, self._before):  # to compare takes less than to copy
-            self._before = [*map(dict, self._compared)]
-        if self._marks != (marks := [place.mark() for place in self._tensors]):
-            self._marks = marks
-            self._few = [few_of(place.get()) for place in self._tensors if place.get() is not None]
-        elif were_clean:
-            return
-        self._few_before = self._few_now()
-
-    def _few_now(self) -> Tensor:
-        return torch.cat(self._few) if self._few else torch.empty(0)
-
-    def _few_differ(self) -> bool:
-        return not self._tensors_are_clean() and not equal(self._few_now(), self._few_before)
-
-    def _has_changed(self) -> bool:
-        """Whether an attribute is another object than before, or a tensor was written into."""
-        if not is_unchanged(self._compared, self._before):
-            return True
-        return bool(self._tensors) and (self._marks != [place.mark() for place in self._tensors] or self._few_differ())
-
-    def _find(self, client: int) -> None:
-        """Find what has changed in this client's turn.
+    def _find(self, client: int, had_turn: bool) -> None:
+        """Make what has changed the client's own. After its turn, that holds only for parameters and buffers.
 
         Raises:
             ValueError: if frozen parameters have changed that are too many to keep for each client, or a whole module
                 was put in the place of another.
         """
-        for (prefix, space), before in zip(self._spaces.items(), self._before):
-            for key in () if is_unchanged(space, before) else {**before, **space}.keys() - NOT_OWN:
-                if space.get(key, ABSENT) is not (old := before.get(key, ABSENT)):
-                    self._compare(Place(name_in(prefix, key), space, key), old, client, is_assigned=True)
-        written = [place.name for place, before in zip(self._tensors, self._marks) if place.mark() != before]
-        looks = self.looks or self._few_differ()
-        for name in [*self._copies] if looks else written:
-            if not self._is_clean(self._copies[name][0]):
-                self._compare(*self._copies[name], client)
-        if {id(part) for part in self._module.modules()} != self._modules:
+        if not had_turn and not self._leaves.watches:
+            return
+        written = self._leaves.changed(self.looks)
+        if not written and self._graph.is_unchanged(self.looks):
+            return
+        if had_turn and self._graph.has_other_submodules() and {*map(id, self._module.modules())} != self._modules:
             raise ValueError(
                 f"A training step of {type(self._module).__name__} replaced a submodule, so the clients of a rank "
                 "would share the new one. Copy its weights into the existing submodule with load_state_dict."
             )
-        self._tensors = [place for place in self._tensors if place.name not in self.places]
-        self._note(self._tensors_are_clean())
-
-    def _compare(self, place: Place, old: Any, client: int, is_assigned: bool = False) -> None:
-        """Let a value be each client's own, if it is no longer what it was; see :func:`is_state`."""
-        name, new = place.name, place.get()
-        if name in self.places:
-            return
-        _, old = self._copies.get(name, (place, old))
-        if place.is_frozen and not self._copies_frozen:
-            if old != summary_of(new):
+        changes = [*self._graph.changes(self.looks)]
+        olds = {place.id: old for place, old in changes}
+        found = [place for place, old in changes if self._is_state(place, old)]
+        baselines = {key: watch.baseline for key, watch in self._leaves.watches.items() if watch.has_copy}
+        for place in (*found, *(place for watch in written for place in watch.places)):
+            old = olds.get(place.id, place.get() if place.key is None else place.stored)
+            olds[place.id] = old  # its id must stay taken while it is in the memo
+            if place.is_frozen and id(old) not in baselines:
                 raise ValueError(
-                    f"{name!r} has requires_grad=False, but a training step has changed it, and there are too many "
-                    "frozen parameters to keep a copy per client. Register it as a buffer, or make it trainable."
+                    f"{place.name!r} has requires_grad=False, but a training step has changed it, and there are too "
+                    "many frozen parameters to keep a copy per client. Register it as a buffer, or make it trainable."
                 )
-        elif equal(old, new):
-            return
-        elif any(helper.attributes is getattr(new, "__dict__", None) for helper in self._helpers.values()):
-            self._aliases.add(name)
-        elif self._is_state(place, old, new, is_assigned):
-            self.places[name], self._begin[name] = place, old
-            self._of.setdefault(client, {})[name] = detached(new)
-            place.put(old)
-        elif type(new) is list:
-            self._gathered.add(name)
+            if (had_turn or place.is_registered) and place.name not in self.places:
+                self._add(place, self._copied(old, baselines))
+                self._results.begin_turn(place.name, old, place.stored if place.key is None else old)
+                self._has_turn = had_turn
+                self._of.setdefault(client, {})[place.name] = self._take(place, None)
+                self._has_turn = False
+                place.put(self._begin[place.name])
+        self._follow(changes)
+        self._leaves.refresh(self.looks)
+
+    def _add(self, place: Place, begin: Any) -> None:
+        self.places[place.name], self._begin[place.name], self._is_stale = place, begin, True
+
+    def _is_state(self, place: Place, old: Any) -> bool:
+        """Whether a place that holds other objects than before becomes per client."""
+        new, common = place.stored, self._graph.paths
+        if place.is_frozen:
+            return id(old) in self._leaves.watches and isinstance(new, Tensor) and not equal(old.detach(), new.detach())
+        if place.key is None:
+            known = {*map(id, inner_of(old))}
+            return is_data([inner for inner in inner_of(place.get()) if id(inner) not in known], common)
+        is_same = (is_constant(new) or is_leaf(new) or isinstance(new, tuple)) and equal(old, new)
+        return not is_same and is_data(old, common) and is_data(new, common)
+
+    def _drop_replaced(self) -> None:
+        """Forget the places in objects that hooks have replaced: all clients start again from the new ones."""
+        begin = {place.id: self._begin[name] for name, place in self.places.items()}
+        for name in detached_places(self.places.values(), begin):
+            self._results.take(name, None)
+            for values in (self.places, self._begin, self._of_all, self._shown, *self._of.values()):
+                values.pop(name, None)
+            self._is_stale = True
+
+    def verify_tracking(self) -> None:
+        """At the end of an epoch, check the values that were assumed to be unchanged; see :class:`LeafWatcher`."""
+        self._leaves.verify()
+
+    def stop_tracking(self) -> None:
+        """The fit has ended, possibly with an exception."""
+        self._is_training = self._is_in_step = False
+        self._leaves.close()
 
     # -------------------------------------------------------------------------------------- the model of all clients
 
     def frozen(self) -> dict[str, tuple[Tensor, int]]:
         """Of each frozen parameter that changes: the sum over the clients of this rank, and how many they are."""
-        found = {}
-        for name, place in self.places.items():
-            own = self._all_of(name)
-            if place.is_frozen and own:
-                found[name] = torch.stack(own).sum(dim=0), len(own)
-        return found
+        own = {name: self._all_of(name) for name, place in self.places.items() if place.is_frozen}
+        return {name: (torch.stack(values).sum(dim=0), len(values)) for name, values in own.items() if values}
 
     def _all_of(self, name: str) -> list[Any]:
         return [self._of[client][name] for client in sorted(self._of) if name in self._of[client]]
 
+    def _combined(self) -> list[str]:
+        """The places whose values are combined over clients: not those of an object like a replay buffer."""
+        values = defaultdict[int, list[Any]](list)
+        for name, place in self.places.items():
+            if place.in_plain_object:
+                values[id(place.owner)] += [*self._all_of(name)[:1], *entries_of(place.owner).values()]
+        buffers = {key for key, attributes in values.items() if is_buffer(attributes)}
+        for name in (name for name, place in self.places.items() if id(place.owner) in buffers):
+            self._results.exclude(name)
+        return [name for name, place in self.places.items() if not place.is_frozen and id(place.owner) not in buffers]
+
+    def _numbers_in(self, name: str, value: Any) -> Iterator[tuple[str, Any, Any]]:
+        place, begin = self.places[name], self._begin[name]
+        begin = getattr(type(place.owner), place.key or "", ABSENT) if begin is ABSENT else begin
+        return self._union.numbers_in(name, value, begin)
+
+    def _all_numbers_in(self, name: str) -> Iterator[tuple[str, Any, Any]]:
+        return (each for own in self._all_of(name) for each in self._numbers_in(name, own))
+
     def numbers(self) -> dict[str, list[float]]:
-        """Of each attribute that is a number: what the clients of this rank have."""
-        own = {
-            name: self._all_of(name)
-            for name, place in self.places.items()
-            if not place.is_frozen and place.owner in self._parts
-        }
-        return {
-            name: [*map(number_of, values)] for name, values in own.items() if values and all(map(is_number, values))
-        }
+        """By path, the numbers that the clients of this rank have."""
+        found = [each for name in self._combined() for each in self._all_numbers_in(name)]
+        numbers = defaultdict[str, list[float]](list)
+        for (path, _, _), number in zip(found, as_numbers([value for _, value, _ in found])):
+            numbers[path].append(number)
+        return dict(numbers)
 
     def unite(self, means: dict[str, Tensor], numbers: dict[str, list[float]]) -> None:
-        """Find what stands for all clients, which is what the first one has, but for means.
+        """Find what stands for all clients, which is what the first one has, but for means and results.
 
         Args:
             means: of frozen parameters.
-            numbers: what the clients of all ranks have in attributes.
+            numbers: the :meth:`numbers` of all ranks.
         """
-        self._is_shown = False  # what did so before
-        self._numbers = numbers
+        self._shown, self._numbers = {}, numbers
+        combined = {*self._combined()}
         for name, place in self.places.items():
-            first = next(iter(self._all_of(name)), self._begin[name])
+            values = self._all_of(name) or [self._begin[name]]
             if name in means:
                 self._of_all[name] = means[name].to(place.get())
             else:
-                self._of_all[name] = mean_like(first, numbers[name]) if name in numbers else copied(first)
+                self._of_all[name] = self._union.of(name, values if name in combined else values[:1], numbers)
 
     def show(self) -> None:
         """Let the module have what stands for all clients."""
         self.take_written()
-        for name, value in self._of_all.items():
-            self.places[name].put(copied(value))
-        self._is_shown = True
+        for name, place in self.places.items():
+            if name in self._of_all or place.key is None:
+                value = self._of_all.get(name, self._begin[name])
+                place.put(self._with_results(name, value))
+                self._shown[name] = self._with_results(name, value)
+
+    def _with_results(self, name: str, value: Any) -> Any:
+        return self._results.fill(name, self._union.of(name, [value], {}))
+
+    def _hide(self) -> None:
+        """Take what hooks have written, and give the module back the bound client's values, or the initial ones."""
+        if self._shown:
+            self.take_written()
+            own = {} if self._client is None else self._of.get(self._client, {})
+            self._put({name: own.get(name, self._begin[name]) for name in self._shown})
+            self._shown = {}
+
+    def _written(self) -> Iterator[tuple[str, Any, Any]]:
+        """The shown places that have changed, each with its earlier and its present value."""
+        for name, before in [*self._shown.items()]:
+            if not equal(before, now := self.places[name].get()):
+                with torch.inference_mode(False):  # else what clients train with could not be trained
+                    yield name, before, now
+                    self._results.take(name, now)
+                    self._shown[name] = self._with_results(name, now)
 
     def take_written(self) -> None:
-        """Let all clients have what hooks have written since the module stands for all."""
-        for name, value in [*self._of_all.items()] if self._is_shown else ():
-            if not equal(value, now := self.places[name].get()):
-                with torch.inference_mode(False):  # else what clients train with could not be trained
-                    self._of_all[name] = self._begin[name] = copied(now)
-                    self._numbers.pop(name, None)
-                    for own in self._of.values():
-                        own[name] = copied(now)
+        """Let all clients have what hooks have written into the values that they were shown."""
+        if not self._shown:
+            return
+        self._drop_replaced()
+        for name, before, now in self._written():
+            for values in (*self._of.values(), self._of_all, self._begin):
+                if name in values or values is not self._of_all:
+                    values[name] = self._union.rebased(values.get(name, self._begin[name]), before, now)
+            after = {path: number for path, number, _ in self._numbers_in(name, now)}
+            for path, number, _ in self._numbers_in(name, before):
+                if not equal(number, after.get(path)):
+                    self._numbers.pop(path, None)
 
     def add_up(self) -> None:
-        """The fit is over: let whole numbers be totals, for what counts in a module has counted for all clients."""
+        """The fit is over: let integers be totals, for what counts in a module has counted for all clients."""
         self.take_written()
-        for name, begin in self._begin.items():
-            prefix, _, key = name.rpartition(".")
-            begin = getattr(type(self._parts.get(prefix)), key, ABSENT) if begin is ABSENT else begin
-            own = self._numbers.get(name) or self._all_of(name)
-            if prefix in self._parts and {type(begin), *map(type, own)} == {int}:
-                self._of_all[name] = begin + sum(value - begin for value in own)
-                self.places[name].put(self._of_all[name])
+        numbers = self.numbers() | self._numbers
+        for name in self._combined():
+            totals = {}
+            for path, _, begin in self._all_numbers_in(name):
+                begin = 0 if begin is ABSENT and path in self._counters else begin
+                if path not in totals and {type(begin), *map(type, numbers[path])} == {int}:
+                    totals[path] = [begin + sum(number - begin for number in numbers[path])]
+            if totals:
+                self._of_all[name] = self._union.of(name, [self._of_all.get(name, self._all_of(name)[0])], totals)
+                self.places[name].put(self._with_results(name, self._of_all[name]))
+                self._shown[name] = self._with_results(name, self._of_all[name])
 
     @contextmanager
     def unnoticed(self) -> Iterator[None]:
         """Inside, the model of all clients is evaluated, and what that writes is no client's."""
         self.take_written()
         yield
-        for name, value in self._of_all.items():
-            if not equal(value, now := self.places[name].get()):
-                self._of_all[name] = copied(now)
+        for name, _, now in self._written():
+            self._of_all[name] = now if self.places[name].key is None else self._copied(now)
 
     # --------------------------------------------------------------------------------------------------- checkpoints
 
     def state_of(self, client: int) -> dict[str, Any]:
-        """What a client has of its own, by name, as plain values."""
+        """What a client has of its own, by name, as plain values. Long lists of results are left out."""
         self.take_written()
-        return {name: to_plain(value) for name, value in self._of.get(client, {}).items() if value is not ABSENT}
+        state = dict(self._pending[client][0]) if client in self._pending else {}
+        for name, value in self._values_of(client).items():
+            place, is_results = self.places[name], name in self._results
+            if is_results and type(value) is not deque and not place.in_plain_object and not is_short_data(value):
+                continue
+            try:
+                state[name] = to_plain(value, self._graph.references)
+            except TypeError as error:
+                if not is_results:
+                    rank_zero_warn(
+                        f"{name.removesuffix(CONTENTS)!r} is per-client state, but checkpoints cannot hold it "
+                        f"({error}), so a resumed fit starts it anew. Keep only numbers, text, tensors, arrays and "
+                        "generators in it, or create the rest in __init__."
+                    )
+        return state
+
+    def _values_of(self, client: int) -> dict[str, Any]:
+        own = self._of.get(client, {})
+        if client == self._client and self.keeps:
+            own = own | {name: place.get() for name, place in self.places.items() if name not in self._shown}
+        return {name: value for name, value in own.items() if value is not ABSENT}
 
     def host_masks(self, client: int) -> dict[str, Any]:
         """Which parts of a client's attributes are on the host. Buffers and parameters always follow the module."""
-        own = self._of.get(client, {})
+        own = self._values_of(client)
         return {name: host_mask(value) for name, value in own.items() if not self.places[name].is_registered}
 
     def load_state_of(self, client: int, state: dict[str, Any], on_host: dict[str, Any], device: torch.device) -> None:
@@ -494,39 +437,81 @@ class OwnValues:
         if not state:
             return
         if state.keys() - self.places.keys():
-            self._find_spaces()
-        known = {place.name: place for place in self._find_tensors()}
-        for name in state.keys() - self.places.keys():
-            prefix, _, key = name.rpartition(".")
-            place = known.get(name) or Place(name, self._spaces.get(prefix, {}), key)
-            if prefix not in self._spaces:
-                self._awaited.add(name)
-            self.places[name], self._begin[name] = place, copied(place.get())
-        self._of[client] = {
-            name: placed(from_plain(value, device), on_host.get(name, host_mask(self._begin[name])), device)
-            for name, value in state.items()
-        }
+            self._add_named(state)
+        own = self._of.setdefault(client, {})
+        aliases: dict[int, Any] = {}
+        for name in (name for name in state if name in self.places):
+            with suppress(MissingObject):
+                own[name] = self._decoded(state[name], on_host.get(name, host_mask(self._begin[name])), device)
+                first = aliases.setdefault(id(self._begin[name]), own[name])
+                own[name] = first if is_leaf(self._begin[name]) and equal(first, own[name]) else own[name]
+        waiting = {name: value for name, value in state.items() if name not in own}
+        if not self._is_training:
+            self._pending[client] = waiting, on_host, device
+
+    def _add_named(self, names: Iterable[str]) -> None:
+        """Make the places with these names per client, as far as they exist."""
+        was_shown = bool(self._shown)
+        self._hide()
+        self._drop_replaced()
+        self._scan()
+        memo: dict[int, Any] = {}
+        for name in names:
+            if name not in self.places and (place := self._graph.locate(name)) is not None:
+                is_temporary = place.is_frozen or place.key is None  # so its id must not get into the memo
+                self._add(place, self._copied(place.get(), None if is_temporary else memo))
+        if was_shown:
+            self.show()
+
+    def _decoded(self, plain: Any, on_host: Any, device: torch.device) -> Any:
+        targets: dict[int, Any] = {}
+        stand_ins: list[object] = []  # so that the module's own objects are not copied when tensors are moved
+
+        def referenced(path: str) -> object:
+            if path not in self._graph.nodes:
+                raise MissingObject
+            stand_ins.append(object())
+            targets[id(stand_ins[-1])] = self._graph.nodes[path]
+            return stand_ins[-1]
+
+        value = placed(from_plain(plain, device, referenced=referenced), on_host, device)
+        return copied(value, targets) if targets else value
+
+    def begin_epoch(self) -> None:
+        """After resuming, give restored values to the objects that exist by now; epoch hooks create theirs anew."""
+        if not self._pending:
+            return
+        pending, self._pending = self._pending, {}
+        for name, place in self.places.items():  # on_train_start may have set it
+            if name not in self._shown and self._client is None and place.key and not place.is_registered:
+                self._begin[name] = place.get()
+        for client, restored in pending.items():
+            self.load_state_of(client, *restored)
+        self._pending = {}
+        numbers = self.numbers()  # for epoch hooks, whose writes must reach the clients
+        for name in self.places.keys() - self._of_all.keys() if self._client is None else ():
+            if not self.places[name].is_registered:
+                self._of_all[name] = self._union.of(name, self._all_of(name) or [self._begin[name]], numbers)
+                self._shown.pop(name, None)
+        if self._client is None:
+            self.show()
 
     def to(self, device: torch.device) -> None:
         """Move all clients' buffers and frozen parameters. Like ``Module.to``, this leaves plain attributes alone."""
         registered = {name for name, place in self.places.items() if place.is_registered}
-        for values in (self._begin, self._of_all, *self._of.values()):
+        for values in (self._begin, self._of_all, self._shown, *self._of.values()):
             values.update({name: moved(values[name], device) for name in registered & values.keys()})
 
 
-def few_of(tensor: Tensor) -> Tensor:
-    """A view of some numbers of a tensor, from all over its memory; of none if that has gaps.
-
-    As integers, since NaN differs from itself.
-    """
-    is_dense = tensor.layout == torch.strided and (
-        tensor.is_contiguous() or tensor.is_contiguous(memory_format=torch.channels_last)
-    )
-    if not is_dense or tensor.element_size() not in INTEGERS:
-        return torch.empty(0, dtype=torch.int8, device=tensor.device)
-    size, distance = min(tensor.numel(), FEW), max(tensor.numel() // FEW, 1)
-    return tensor.detach().as_strided((size,), (distance,)).view(INTEGERS[tensor.element_size()])
+def is_data(value: Any, common: Container[int]) -> bool:
+    """Whether clients can each have their own. A new layer stays shared, and so do opaque objects without any data."""
+    atoms = [*atoms_of(value, common)]
+    has_data = not atoms or any(is_constant(atom) or is_leaf(atom) for atom in atoms)
+    return has_data and not any(isinstance(atom, (nn.Module, nn.Parameter)) for atom in atoms)
 
 
-def name_in(prefix: str, key: str) -> str:
-    return f"{prefix}.{key}" if prefix else key
+def is_short_data(results: Any) -> bool:
+    """Whether a list may as well be a window that is still filling, and is cheap to save."""
+    atoms = [*atoms_of(results)] if len(results) <= LARGE // 16 else [object]
+    is_plain = all(is_constant(atom) or type(atom) in (Tensor, np.ndarray) for atom in atoms)
+    return is_plain and sum(getattr(atom, "nbytes", 0) for atom in atoms) <= LARGE_BYTES

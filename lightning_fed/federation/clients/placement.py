@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.federation.clients.generators import generator_on
-from lightning_fed.federation.clients.values import HOST, has_parts, parts_of, with_parts
+from lightning_fed.federation.clients.values import HOST, entries_of, is_container, is_data_object, rebuilt
 
 
 @dataclass
@@ -44,26 +44,32 @@ class Placement:
         return self.storage != self.compute
 
 
+def has_parts(value: Any) -> bool:
+    return is_container(value) or is_data_object(value)
+
+
 def moved(value: Any, device: torch.device) -> Any:
     """``value`` with every tensor and torch generator in it on ``device``."""
     if isinstance(value, Tensor):
         return value.to(device)
     if isinstance(value, torch.Generator):
         return generator_on(value, device)
-    return with_parts(value, [moved(inner, device) for inner in parts_of(value)]) if has_parts(value) else value
+    if not has_parts(value):
+        return value
+    return rebuilt(value, {key: moved(inner, device) for key, inner in entries_of(value).items()})
 
 
 def host_mask(value: Any) -> Any:
     """Nested lists shaped like ``value``: True for each tensor or generator on the host."""
     if isinstance(value, (Tensor, torch.Generator)):
         return value.device == HOST
-    return [host_mask(inner) for inner in parts_of(value)] if has_parts(value) else []
+    return [host_mask(inner) for inner in entries_of(value).values()] if has_parts(value) else []
 
 
 def placed(value: Any, on_host: Any, device: torch.device) -> Any:
     """``value`` on ``device``, except for the parts that the :func:`host_mask` ``on_host`` marks."""
-    if has_parts(value) and isinstance(on_host, list) and len(on_host) == len(parts := [*parts_of(value)]):
-        return with_parts(value, [placed(part, mask, device) for part, mask in zip(parts, on_host)])
+    if has_parts(value) and isinstance(on_host, list) and len(on_host) == len(parts := entries_of(value)):
+        return rebuilt(value, {key: placed(parts[key], mask, device) for key, mask in zip(parts, on_host)})
     return moved(value, HOST if on_host is True else device)
 
 

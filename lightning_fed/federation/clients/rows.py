@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import difflib
 import fnmatch
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 
@@ -17,7 +17,7 @@ from torch._utils import _unflatten_dense_tensors
 from torch.nn.parameter import is_lazy
 
 from lightning_fed.federation.clients.host_memory import host_memory
-from lightning_fed.federation.clients.values import HOST
+from lightning_fed.federation.clients.values import HOST, mark
 from lightning_fed.tensor_subclasses import is_sharded
 
 
@@ -349,19 +349,38 @@ def names_like(patterns: Sequence[str], names: Sequence[str], setting: str) -> s
 
 
 class ModuleBuffers:
-    """The persistent buffers of one kind, which stay the same tensor objects even if the module replaces them."""
+    """The persistent buffers of one kind, which stay the same tensor objects even if the module replaces them.
 
-    def __init__(self, module: nn.Module, floating: bool, *, left_out: Sequence[nn.Module] = ()) -> None:
-        self._slots = [
-            (owner, name, buffer)
-            for owner in module.modules()
-            if owner not in left_out
-            for name, buffer in owner.named_buffers(recurse=False)
-            if name not in owner._non_persistent_buffers_set
-            and buffer.layout == torch.strided  # no graph's adjacency
-            and buffer.is_floating_point() == floating
-            and (floating or buffer.dtype == torch.int64)
-        ]
+    A buffer that a hook has resized is common to all clients. Its columns stay in the rows, unused.
+
+    Args:
+        module: the user's.
+        floating: the float buffers, or else the int64 ones.
+        left_out: submodules whose buffers are not wanted.
+        shapes: by name, the shapes of buffers at the start of the fit that is resumed.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        floating: bool,
+        *,
+        left_out: Sequence[nn.Module] = (),
+        shapes: Mapping[str, Sequence[int]] | None = None,
+    ) -> None:
+        self._slots: list[tuple[nn.Module, str, Tensor]] = []
+        self._resized: dict[int, tuple[int, ...]] = {}  # by slot: the mark of the module's buffer
+        self.paths: list[str] = []
+        first_paths = {id(buffer): path for path, buffer in module.named_buffers()}
+        for owner in (owner for owner in module.modules() if owner not in left_out):
+            for name, buffer in owner.named_buffers(recurse=False):
+                is_of_kind = buffer.is_floating_point() if floating else buffer.dtype == torch.int64
+                is_dense = buffer.layout == torch.strided  # no graph's adjacency
+                if is_of_kind and is_dense and name not in owner._non_persistent_buffers_set:
+                    self.paths.append(first_paths[id(buffer)])
+                    if shapes and (shape := torch.Size(shapes.get(self.paths[-1], buffer.shape))) != buffer.shape:
+                        self._resized[len(self._slots)], buffer = mark(buffer), buffer.new_zeros(shape)
+                    self._slots.append((owner, name, buffer))
 
     @property
     def names(self) -> list[str]:
@@ -371,16 +390,28 @@ class ModuleBuffers:
     def tensors(self) -> list[Tensor]:
         return [buffer for _, _, buffer in self._slots]
 
-    def absorb(self) -> None:
-        """Copy values of buffers that the module re-assigned (``self.center = ...``) into the bound row."""
-        for owner, name, buffer in self._slots:
+    def absorb(self, may_resize: bool = False) -> None:
+        """Copy values of buffers that the module re-assigned (``self.center = ...``) into the bound row.
+
+        Args:
+            may_resize: the change is a hook's, for all clients.
+
+        Raises:
+            ValueError: if a client has changed a buffer's shape, or a buffer whose shape a hook has changed.
+        """
+        for number, (owner, name, buffer) in enumerate(self._slots):
             current = owner._buffers[name]
-            if current is not buffer and current is not None:
-                if current.shape != buffer.shape:
-                    raise ValueError(
-                        f"The buffer {name!r} of {type(owner).__name__} had the shape {list(buffer.shape)} at the "
-                        f"start of the fit, and was replaced by one of shape {list(current.shape)}. Buffer shapes "
-                        "must be fixed, so allocate the final shape and track how much of it is filled."
-                    )
+            if current is buffer or current is None:
+                continue
+            if current.shape == buffer.shape and number not in self._resized:
                 buffer.data.copy_(current)
                 owner._buffers[name] = buffer
+            elif may_resize:
+                self._resized[number] = mark(current)
+            elif self._resized.get(number) != mark(current):
+                raise ValueError(
+                    f"A training step has changed the buffer {name!r} of {type(owner).__name__}, whose shape was "
+                    f"{list(buffer.shape)} at the start of the fit and is {list(current.shape)} now. Only buffers of "
+                    "a fixed shape can be averaged. Allocate the final shape, change the buffer only in epoch hooks, "
+                    "or register it with persistent=False to give each client its own."
+                )

@@ -145,6 +145,7 @@ class LocalStep:
 
     def enter(self, part: ClientBatch) -> None:
         """It is this client's turn: the module, the optimizers and the generators become its own."""
+        self.bank.own.begin_turn(part.client)
         if part.client != self.bank.bound:
             self.bank.training.entries.begin_turn()
             self.bank.bind_client(part.client)

@@ -19,10 +19,14 @@ from torch.optim import Optimizer
 from lightning_fed import checks
 from lightning_fed._lightning import DoublePrecision, HalfPrecision, LightningModule, lightning
 from lightning_fed.checks import first_line
+from lightning_fed.federation.clients.object_graph import ObjectGraph, name_in
+from lightning_fed.federation.clients.places import CONTENTS
+from lightning_fed.federation.clients.values import inner_of
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.optimizer_trials import copy_for
 from lightning_fed.federation.steps.vectorized.below_vmap import leaked
+from lightning_fed.snapshot import Snapshot
 
 PACKAGE = Path(checks.__file__).parent
 LIBRARIES = [str(Path(library.__file__).parent) for library in (torch, lightning) if library.__file__] + [str(PACKAGE)]
@@ -151,9 +155,9 @@ class Trial:
         self.local_step, self.parts = local_step, parts
         self.bank, self.module = local_step.bank, local_step.module
         joint.unstack()
-        self._attributes = [(part, dict(part.__dict__)) for part in self.module.modules()]
-        held = [value for _, attributes in self._attributes for value in attributes.values()]
-        self._contents = [(value, copy.copy(value)) for value in held if type(value) in COLLECTIONS]
+        self._in_rows = {id(tensor) for rows in self.bank.matrices for tensor in rows.tensors}
+        self._before = Snapshot(self._in_rows)
+        self._before.add(self.module)
         self._slots = [self.bank.slot(part.client) for part in parts]
         self._rows = [rows.matrix[self._slots] for rows in self.bank.matrices]
         local_step.logs.of_wave = True
@@ -243,23 +247,23 @@ class Trial:
 
     def _marks_of_module(self) -> dict[str, Any]:
         """Of what clients share in the module, marks that differ if a step has changed it."""
-        of_clients = {id(tensor) for rows in self.bank.matrices for tensor in rows.tensors}
         marks: dict[str, Any] = {}
         for name, part in self.module.named_modules():
             for key, value in (part.__dict__ | part._parameters | part._buffers).items():
-                if id(value) not in of_clients:
-                    marks[f"{name}.{key}" if name else key] = mark(value)
+                if id(value) not in self._in_rows:
+                    marks[name_in(name, key)] = mark(value)
+        graph = ObjectGraph(self.module, {*map(id, self.module.modules())}, self._in_rows, ())
+        for place in graph.stores:
+            if place.key is None:
+                marks[place.name.removesuffix(CONTENTS)] = [*map(mark, inner_of(place.get()))]
+            elif place.in_plain_object:
+                marks |= {name_in(place.name, key): [mark(value)] for key, value in place.store.items()}
         return marks
 
     def restore(self) -> None:
         """Put back what a wave that failed may have changed."""
         self._restore_rows()
-        for part, attributes in self._attributes:
-            part.__dict__.clear()
-            part.__dict__.update(attributes)
-        for collection, contents in self._contents:
-            collection.clear()
-            (collection.extend if isinstance(collection, (list, deque)) else collection.update)(contents)
+        self._before.restore()
 
     def _restore_rows(self) -> None:
         self.bank.put_away()  # else copies of rows would be written back afterwards

@@ -1,0 +1,118 @@
+"""Lists, sets and unbounded deques that steps only add to: they gather the results of all clients of a rank.
+
+That a list only grows is never certain, since a sliding window begins the same way. So a client's step always sees its
+own entries, and everybody else sees those of all clients until some step removes or replaces one.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Container, Iterator
+from typing import Any
+
+from lightning_fed.federation.clients.object_graph import LARGE
+from lightning_fed.federation.clients.places import CONTENTS
+from lightning_fed.federation.clients.values import (
+    CONSTANTS,
+    contents_of,
+    entries_of,
+    is_buffer,
+    is_object,
+    is_unchanged,
+    paths_in,
+    refill,
+)
+from lightning_fed.snapshot import MAX_DEPTH
+
+
+class Results:
+    """The entries that all clients have added, in that order, by the path of the collection.
+
+    Attributes:
+        common: the ids of the module's own objects, which values only refer to.
+    """
+
+    def __init__(self) -> None:
+        self.common: Container[int] = ()
+        self._gathered: dict[str, list[Any]] = {}
+        self._tentative: set[str] = set()  # created by a step, and not yet seen to grow
+        self._excluded: set[str] = set()
+        self._before: dict[str, tuple[Any, Any]] = {}  # each collection at the start of the turn, and a copy
+
+    def __contains__(self, path: str) -> bool:
+        return path in self._gathered and path not in self._tentative
+
+    def begin_turn(self, name: str, value: Any, original: Any = None) -> None:
+        """Remember the collections in the value of a place; ``original`` is the value itself if this is a copy."""
+        for path, collection, _ in self._collections_in(name, value, is_root=original is not None):
+            if path not in self._excluded:
+                identity = collection if original is None or path != name else original
+                self._before[path] = identity, contents_of(collection)
+
+    def end_turn(self, name: str, value: Any, initial: Any = None) -> None:
+        """Gather what the client has added to them. ``initial`` is what a collection holds before any results."""
+        for path, collection, is_entry in self._collections_in(name, value):
+            if path in self._excluded:
+                continue
+            earlier, before = self._before.pop(path, (None, ()))
+            new = added(before, collection)
+            if new is None:
+                self.exclude(path)
+            elif new:
+                if before or earlier is collection or initial is not None or (is_entry and len(new) == 1):
+                    self._tentative.discard(path)
+                elif path not in self._gathered:
+                    self._tentative.add(path)
+                if path not in self._gathered:
+                    self._gathered[path] = [*(before if initial is None or path != name else initial)]
+                self._gathered[path] += new
+
+    def exclude(self, path: str) -> None:
+        """A collection is a client's state, and gathers nothing."""
+        self._excluded.add(path)
+        self._gathered.pop(path, None)
+
+    def fill(self, name: str, value: Any) -> Any:
+        """Put the gathered entries into the collections of a value, and return it."""
+        for path, collection, _ in self._collections_in(name, value) if self._gathered else ():
+            if path in self:
+                refill(collection, self._gathered[path])
+        return value
+
+    def take(self, name: str, value: Any) -> None:
+        """Go on from what a hook has left in the collections of a value."""
+        now = {path: collection for path, collection, _ in self._collections_in(name, value)}
+        for path in [path for path in self._gathered if path == name or path.startswith(f"{name}.")]:
+            if path in now and path in self:
+                self._gathered[path] = [*now[path]]
+            else:
+                del self._gathered[path]
+
+    def _collections_in(
+        self, path: str, value: Any, is_root: bool = False, is_entry: bool = False, depth: int = 0
+    ) -> Iterator[tuple[str, Any, bool]]:
+        """Those in a value, its dictionaries and objects, with their paths and whether a dictionary holds them."""
+        is_reference = id(value) in self.common and not (is_root or path.endswith(CONTENTS))
+        if type(value) in CONSTANTS or is_reference or depth > MAX_DEPTH // 2:
+            return
+        if can_grow(value):
+            yield path, value, is_entry
+        elif isinstance(value, dict) or (is_object(value) and not is_buffer(entries_of(value).values())):
+            entries = value if isinstance(value, dict) else entries_of(value)
+            kinds = {*map(type, entries.values())}
+            if not kinds <= CONSTANTS and (len(entries) <= LARGE or not kinds.isdisjoint((list, set, deque))):
+                for name, inner in zip(paths_in(path, entries), [*entries.values()]):
+                    yield from self._collections_in(name, inner, False, entries is value, depth + 1)
+
+
+def can_grow(value: Any) -> bool:
+    return isinstance(value, (list, set)) or (isinstance(value, deque) and value.maxlen is None)
+
+
+def added(before: Any, now: Any) -> list[Any] | None:
+    """The new entries of a collection; None if earlier ones were removed or replaced."""
+    if isinstance(now, set):
+        return [*now.difference(before)] if isinstance(before, (set, tuple)) and now.issuperset(before) else None
+    entries = now if type(now) is list else [*now]
+    is_continued = is_unchanged(entries[: len(before)], before if type(before) is list else [*before])
+    return entries[len(before) :] if is_continued else None
