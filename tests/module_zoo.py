@@ -356,8 +356,31 @@ class Replaying(Net):
         return super().training_step([self.mix(batch[0]), batch[1]], batch_idx)
 
 
+class Schedule:
+    __slots__ = ("steps",)
+
+    def __init__(self) -> None:
+        self.steps = 0
+
+
+class Scheduled(Net):
+    """Numbers in a plain object, a dictionary and a sliding window weight the loss."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.state: dict[str, Any] = {"schedule": Schedule(), "window": []}
+
+    def training_step(self, batch: Any, batch_idx: int) -> Tensor:
+        loss, state = super().training_step(batch, batch_idx), self.state
+        state["schedule"].steps += 1
+        state["mean"] = 0.5 * state.get("mean", 0.0) + 0.5 * loss.item()
+        state["window"].append(loss.item())
+        del state["window"][:-3]
+        return loss * state["schedule"].steps / (1 + state["mean"] + max(state["window"]))
+
+
 MODULES = [
     Net, Teacher, TeacherByData, TeacherByAssignment, TeacherAfterTheBatch, Target, Queue, UnsavedQueue, GrowingBank,
     Remembering, Graph, Gated, Recurrent, RecurrentByName, RecurrentRecord, RecurrentList, Center, Shadow,
-    ShadowInAList, RevIN, Codebook, Normed, Tied, Recomputed, Adapted, Adversaries, Warmup, Replaying,
+    ShadowInAList, RevIN, Codebook, Normed, Tied, Recomputed, Adapted, Adversaries, Warmup, Replaying, Scheduled,
 ]  # fmt: skip

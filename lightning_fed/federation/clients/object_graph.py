@@ -16,7 +16,15 @@ from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.clients.places import COLLECTIONS, CONTENTS, Link, Place
-from lightning_fed.federation.clients.values import ABSENT, CONSTANTS, contents_of, is_constant, is_leaf, is_unchanged
+from lightning_fed.federation.clients.values import (
+    ABSENT,
+    CONSTANTS,
+    contents_of,
+    is_constant,
+    is_leaf,
+    is_stable_key,
+    is_unchanged,
+)
 from lightning_fed.snapshot import MAX_DEPTH, attributes_of, is_ours, is_plain_object
 from lightning_fed.tensor_subclasses import is_sharded
 
@@ -62,7 +70,8 @@ class ObjectGraph:
         while self._queue:
             self._add(*self._queue.popleft())
         self.references |= self.paths
-        self._views = [view for place in self.stores for view in views_of(place)]
+        self._layers = [place.store for place in self.stores if is_constant_layer(place)]
+        self._views = [view for place in self.stores if not is_constant_layer(place) for view in views_of(place)]
         self._views += [store.values() for store in self._submodules]
         self.remember()
 
@@ -177,6 +186,7 @@ class ObjectGraph:
     def remember(self) -> None:
         """Take the present references as the baseline."""
         self._sizes, self._references = [*map(len, self._views)], [*chain.from_iterable(self._views)]
+        self._layers_before = [*map(dict, self._layers)]
         self._before = [place.get() if place.key is None else dict(place.store) for place in self.stores]
         self._children = [*chain.from_iterable(store.values() for store in self._submodules)]
 
@@ -185,7 +195,8 @@ class ObjectGraph:
         views = self._views
         if [*map(len, views)] != self._sizes or not all(map(is_, chain.from_iterable(views), self._references)):
             return False
-        return not (self._large and any(self._large_changes(thorough)))
+        is_large_changed = self._large and any(self._large_changes(thorough))
+        return not is_large_changed and is_unchanged(self._layers, self._layers_before)
 
     def _large_changes(self, thorough: bool) -> Iterator[tuple[Place, Any]]:
         for place, before in self._large:
@@ -219,6 +230,12 @@ def is_searched(value: Any) -> bool:
     """Whether a value may add something to the graph."""
     is_mutable = isinstance(value, (*COLLECTIONS, tuple, MethodType, nn.Module, Tensor)) or is_leaf(value)
     return (is_mutable or is_plain_object(value)) and not is_ours(type(value))
+
+
+def is_constant_layer(pattern: Place) -> bool:
+    """Whether these are the attributes of a torch layer, and all constants. Comparing those by value is faster."""
+    is_layer = type(pattern.owner).__module__.startswith("torch.") and pattern.store is vars(pattern.owner)
+    return is_layer and all(is_stable_key(pattern.store[key]) for key in keys_of(pattern, pattern.store))
 
 
 def views_of(place: Place) -> list[Collection[Any]]:

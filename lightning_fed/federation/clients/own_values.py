@@ -118,7 +118,8 @@ class OwnValues:
         if self._is_due and self._is_in_step:
             self._remember()
         self._client, self._has_turn = client, self._is_in_step and self.keeps
-        own, memo = self._of.get(client, {}), dict[int, Any]()
+        own = self._of.get(client, {})
+        memo: dict[int, Any] = {}
         for name, place in self.places.items():
             is_usable = name in own and (self.keeps or (place.key is None and name in self._results))
             place.put(own[name] if is_usable else self._copied(own.get(name, self._begin[name]), memo))
@@ -135,9 +136,10 @@ class OwnValues:
         """Keep what is the bound client's own, and find out whether there is more of it than was known."""
         self._hide()
         client, had_turn = self._client, self._has_turn
-        self._keep()
+        if self.places:
+            self._keep()
+            self._put(self._begin)
         self._client, self._has_turn = None, False
-        self._put(self._begin)
         self._is_due |= not self.keeps
         if self.keeps and self._is_training and client is not None:
             self._find(client, had_turn)
@@ -156,7 +158,7 @@ class OwnValues:
                 self._shown[name] = place.get()
 
     def _keep(self) -> None:
-        if self.keeps and self.places and self._client is not None:
+        if self.keeps and self._client is not None:
             own = self._of.setdefault(self._client, {})
             for name, place in self.places.items():
                 own[name] = self._take(place, own.get(name))
@@ -210,10 +212,8 @@ class OwnValues:
             ValueError: if frozen parameters have changed that are too many to keep for each client, or a whole module
                 was put in the place of another.
         """
-        if not had_turn and not self._leaves.watches:
-            return
-        written = self._leaves.changed(self.looks)
-        if not written and self._graph.is_unchanged(self.looks):
+        written = self._leaves.changed(self.looks) if self._leaves.watches else []
+        if not written and (not (had_turn or self._leaves.watches) or self._graph.is_unchanged(self.looks)):
             return
         if had_turn and self._graph.has_other_submodules() and {*map(id, self._module.modules())} != self._modules:
             raise ValueError(
@@ -325,7 +325,8 @@ class OwnValues:
             if name in means:
                 self._of_all[name] = means[name].to(place.get())
             else:
-                self._of_all[name] = self._union.of(name, values if name in combined else values[:1], numbers)
+                united = self._union.of(name, values if name in combined else values[:1], numbers)
+                self._of_all[name] = self._results.ordered(name, united)
 
     def show(self) -> None:
         """Let the module have what stands for all clients."""

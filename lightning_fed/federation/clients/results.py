@@ -35,6 +35,7 @@ class Results:
     def __init__(self) -> None:
         self.common: Container[int] = ()
         self._gathered: dict[str, list[Any]] = {}
+        self._keys: dict[str, dict[Any, None]] = {}  # of each dictionary, in the order of their insertion
         self._tentative: set[str] = set()  # created by a step, and not yet seen to grow
         self._excluded: set[str] = set()
         self._before: dict[str, tuple[Any, Any]] = {}  # each collection at the start of the turn, and a copy
@@ -51,6 +52,8 @@ class Results:
 
     def end_turn(self, name: str, value: Any, initial: Any = None) -> None:
         """Gather what the client has added to them. ``initial`` is what a collection holds before any results."""
+        if isinstance(value, dict) and name.endswith(CONTENTS):
+            self._keys.setdefault(name, {}).update(dict.fromkeys(value))
         for path, collection, is_entry in self._collections_in(name, value):
             if path in self._excluded:
                 continue
@@ -67,6 +70,13 @@ class Results:
                     self._gathered[path] = [*(before if initial is None or path != name else initial)]
                 self._gathered[path] += new
 
+    def ordered(self, name: str, united: Any) -> Any:
+        """The union of the clients' dictionaries, in the order in which they have added the keys."""
+        if name in self._keys:
+            united = {key: united[key] for key in self._keys[name] if key in united} | united
+            self._keys[name] = dict.fromkeys(united)
+        return united
+
     def exclude(self, path: str) -> None:
         """A collection is a client's state, and gathers nothing."""
         self._excluded.add(path)
@@ -81,6 +91,8 @@ class Results:
 
     def take(self, name: str, value: Any) -> None:
         """Go on from what a hook has left in the collections of a value."""
+        if self._keys.pop(name, None) and value:
+            self._keys[name] = dict.fromkeys(value)
         now = {path: collection for path, collection, _ in self._collections_in(name, value)}
         for path in [path for path in self._gathered if path == name or path.startswith(f"{name}.")]:
             if path in now and path in self:

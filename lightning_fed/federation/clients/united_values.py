@@ -88,7 +88,7 @@ class Union:
             is_sequence = is_container(value) and type(value) not in DICTIONARIES
             default = 0 if type(value) is Counter or getattr(value, "default_factory", None) is int else ABSENT
             for name, (key, inner) in zip(paths_in(path, entries), entries.items()):
-                if key in earlier or not is_sequence or type(inner) is not int:
+                if is_stable_key(key) and (key in earlier or not is_sequence or type(inner) is not int):
                     yield from self.numbers_in(name, inner, earlier.get(key, default), depth + 1)
 
     def of(self, path: str, values: Sequence[Any], numbers: Mapping[str, Sequence[float]], depth: int = 0) -> Any:
