@@ -14,12 +14,13 @@ import torch
 from clients_apart import Apart
 from federations import silent_trainer
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
-from module_zoo import FEATURES, Net
+from module_zoo import FEATURES, Net, Replaying
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy
 from lightning_fed.data import FederatedDataset
+from lightning_fed.federation.clients.own_values import OwnValues
 
 STEPS = 3  # of a client in a round
 
@@ -330,6 +331,15 @@ def test_a_callback_may_consume_results_and_set_values_at_each_trainer_step():
     seen, strategy = [], FedAvgStrategy(num_clients=2, local_steps=2, rounds_per_epoch=2)
     fit(Scheduled, strategy, callbacks=[LambdaCallback(on_train_batch_end=consume)])
     assert seen == [[(step, step, step + 1)] * 2 for step in range(8)]
+
+
+def test_a_saved_name_may_be_any_path_to_the_object():
+    """Earlier releases did not look into bound methods, and named the pool by its list."""
+    module = Replaying()
+    own = OwnValues(module, module.parameters(), width=1)
+    own.load_state_of(0, {"pools.0.position": 7}, {}, torch.device("cpu"))
+    own.bind(0)
+    assert module.pools[0].position == 7
 
 
 def test_a_value_that_checkpoints_cannot_hold_is_named(tmp_path):

@@ -63,6 +63,7 @@ class ObjectGraph:
         self.nodes: dict[str, Any] = {}
         self.leaves: list[tuple[Place, Any]] = []
         self.stores: list[Place] = []
+        self._aliases: dict[str, str] = {}  # the first path to an object, by each later one
         self._large: list[tuple[Place, Any]] = []
         self._submodules: list[dict[str, Any]] = []
         self._queue: deque[tuple[Place, str, Any, int]] = deque()
@@ -127,7 +128,9 @@ class ObjectGraph:
     def _add(self, holder: Place, path: str, value: Any, depth: int) -> None:
         if is_leaf(value):
             self._add_leaf(holder, value)
-        elif depth > MAX_DEPTH or id(value) in self.paths:
+        elif id(value) in self.paths:
+            self._aliases[path] = self.paths[id(value)]
+        elif depth > MAX_DEPTH:
             return
         elif isinstance(value, nn.Module):
             self._add_module(path, value, None, Link(holder, value))
@@ -135,7 +138,8 @@ class ObjectGraph:
             if self._claim(path, value) and holder.stored is value:
                 self._add_leaf(replace(holder, is_frozen=True), value)
         elif is_ours(type(value)) or not (isinstance(value, COLLECTIONS) or is_plain_object(value)):
-            if not is_constant(value) and self.references.setdefault(id(value), path) == path:
+            if not is_constant(value):
+                self.references.setdefault(id(value), path)
                 self.nodes[path] = value
         elif isinstance(value, COLLECTIONS):
             self._claim(path, value)
@@ -172,16 +176,23 @@ class ObjectGraph:
         """The place with a name from a checkpoint, if its object or collection exists."""
         places = [*self.stores, *(place for place, _ in self._large)]
         if name.endswith(CONTENTS):
-            return next((place for place in places if place.name == name), None)
+            first = self._first_path(name.removesuffix(CONTENTS)) + CONTENTS
+            return next((replace(place, name=name) for place in places if place.name == first), None)
         prefix, _, key = name.rpartition(".")
         is_buffer = prefix.rpartition(".")[2] == BUFFERS
-        prefix = prefix.rpartition(".")[0] if is_buffer else prefix
+        prefix = self._first_path(prefix.rpartition(".")[0] if is_buffer else prefix)
         patterns = [place for place in places if place.name == prefix and place.key is not None]
         for pattern in reversed(patterns):
             if key in pattern.store or (is_buffer and pattern.is_registered) or not pattern.is_registered:
                 is_frozen = isinstance(pattern.store.get(key), nn.Parameter)
                 return replace(pattern, name=name, key=key, is_frozen=is_frozen)
         return None
+
+    def _first_path(self, path: str) -> str:
+        first = ""
+        for key in path.split("."):
+            first = self._aliases.get(name_in(first, key), name_in(first, key))
+        return first
 
     def remember(self) -> None:
         """Take the present references as the baseline."""
