@@ -89,7 +89,7 @@ class LeafWatcher:
         for place, leaf in leaves:
             if id(leaf) not in self.watches:
                 has_copy = self._copies_frozen if id(leaf) in self._frozen else id(leaf) not in too_many
-                self.watches[id(leaf)] = earlier.pop(id(leaf), None) or Watch(leaf, has_copy)
+                self.watches[id(leaf)] = earlier.pop(id(leaf)) if id(leaf) in earlier else Watch(leaf, has_copy)
                 self.watches[id(leaf)].places = []
             self.watches[id(leaf)].places.append(place)
         for watch in earlier.values():

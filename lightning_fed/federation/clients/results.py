@@ -40,7 +40,7 @@ class Results:
         self._excluded: set[str] = set()
         self._before: dict[str, tuple[Any, Any]] = {}  # each collection at the start of the turn, and a copy
 
-    def __contains__(self, path: str) -> bool:
+    def __contains__(self, path: object) -> bool:
         return path in self._gathered and path not in self._tentative
 
     def begin_turn(self, name: str, value: Any, original: Any = None) -> None:

@@ -68,7 +68,7 @@ def inner_of(value: Any) -> Iterable[Any]:
 def entries_of(value: Any) -> Mapping[Any, Any]:
     """What a container or a plain object holds, by key, index or name."""
     if type(value) in DICTIONARIES:
-        return value  # type: ignore[no-any-return]
+        return value
     return dict(enumerate(value)) if is_container(value) else attributes_of(value) if is_object(value) else {}
 
 
