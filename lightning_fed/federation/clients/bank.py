@@ -346,6 +346,7 @@ class ClientBank:
         """A joint step is over. Its last client stays bound, but what callbacks change next is not that client's."""
         if self.bound is not None:
             self.own.adopt_copies()
+            self.absorb()
         self.own.end_step()
 
     def absorb(self) -> None:

@@ -230,7 +230,8 @@ class ObjectGraph:
                 continue
             for key in sorted(keys_of(pattern, {**before, **now})):
                 old, new = before.get(key, ABSENT), now.get(key, ABSENT)
-                if old is not new and id(old) not in self._in_rows and not (is_sharded(old) or is_sharded(new)):
+                is_of_rows = pattern.is_registered and (id(old) in self._in_rows or id(new) in self._in_rows)
+                if old is not new and not (is_of_rows or is_sharded(old) or is_sharded(new)):
                     place = place_in(pattern, key)
                     if pattern.is_registered and old is ABSENT:
                         place.name = name_in(pattern.name, f"{BUFFERS}.{key}")
