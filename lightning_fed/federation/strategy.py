@@ -477,6 +477,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
                 )
             federation.is_set_aside = True
             return
+        self._buffer_shapes: dict[str, list[int]] | None = None if resume is None else resume.buffer_shapes
         self._begin(module)
         self._bank_of = (module, trainer)
         if resume is not None:
@@ -511,6 +512,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
             with_frozen=rows_include_frozen(module),
             probes=early_probes(federation, module),
             sharding=federation.sharding,
+            buffer_shapes=self._buffer_shapes,
         )
         if federation.sharding is not None:
             exchange.whole_width = sum(layer.size for layer in bank.whole_layers[: len(bank.shared_layers)])

@@ -7,7 +7,7 @@ from module_zoo import FEATURES, Net
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_fed import FedAvgStrategy, GossipStrategy
+from lightning_fed import FedAvgStrategy, GossipStrategy, client_models
 
 X = torch.randn(16, FEATURES, generator=torch.Generator().manual_seed(0))
 
@@ -56,3 +56,15 @@ def test_a_step_that_changes_a_resized_buffer_is_rejected(change):
 
     with pytest.raises(ValueError, match=r"buffer 'bank' of Changes.*persistent=False"):
         fit(Changes, FedAvgStrategy)
+
+
+@pytest.mark.parametrize(("strategy", "size"), [(FedAvgStrategy, 0), (GossipStrategy, 3)])
+def test_resuming_is_exact_and_client_models_have_the_new_shape(strategy, size, tmp_path):
+    def make():
+        return MemoryBank(size)
+
+    first = fit(make, strategy, epochs=1)
+    first.trainer.save_checkpoint(path := tmp_path / "first.ckpt")
+    assert torch.equal(client_models(path)[1]["bank"], first.bank)
+    resumed, whole = (fit(make, strategy, ckpt_path=start) for start in (path, None))
+    torch.testing.assert_close(resumed.state_dict(), whole.state_dict(), rtol=0, atol=0)

@@ -121,7 +121,10 @@ class ClientModels(Mapping[int, SavedModel]):
             else:
                 row = content[kind][place].clone()
             tensors = _unflatten_dense_tensors(row, templates)
-            model.update((name, t) for (name, _), t in zip(layers, tensors) if not name.startswith(f"{AUXILIARY}."))
+            for (name, _), tensor in zip(layers, tensors):
+                is_resized = kind != "rows" and model.get(name, tensor).shape != tensor.shape  # by a hook, for all
+                if not (is_resized or name.startswith(f"{AUXILIARY}.")):
+                    model[name] = tensor
         own, place = self._own.get(client, ({}, 0))
         model.update(parts_of({name: values for name, values in own.items() if name in model}, [place])[0])
         # Buffers that are not saved are in no state dictionary.

@@ -364,6 +364,10 @@ class FederationCheckpoint:
                 weights = {name: sharding.part_of(weights[name]) for name, _ in layers if name in weights}
                 layers = [(name, sharding.local_shape(shape)) for name, shape in layers]
             parts = vector.split([math.prod(shape) for _, shape in layers])
+            if kind != "rows":  # a hook may have resized a buffer, which then left the rows
+                sizes = {name: math.prod(shape) for name, shape in layers}
+                present = sizes.keys() & weights.keys()
+                weights = {name: weights[name] for name in present if weights[name].numel() == sizes[name]}
             saved = [weights.get(name, part).flatten().to(part.device) for (name, _), part in zip(layers, parts)]
             # A module is loaded before it becomes float64.
             eps, tiny = torch.finfo(torch.float32).eps, torch.finfo(torch.float32).tiny
@@ -421,6 +425,11 @@ class FederationCheckpoint:
         for start, stop in () if self.restarts_clients else self.header["blocks"]:
             if exchange.deals_evenly or range(max(start, mine.start), min(stop, mine.stop)):
                 yield start, stop, self._load(block_name(start, stop))
+
+    @property
+    def buffer_shapes(self) -> dict[str, list[int]]:
+        """The shapes that the buffers have in the saved rows, by name."""
+        return {name: shape for kind in ("buffers", "counters") for name, shape in self.header["layers"][kind]}
 
     @property
     def _shapes(self) -> list[list[int]]:

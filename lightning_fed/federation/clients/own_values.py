@@ -18,7 +18,6 @@ from torch import Tensor, nn
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.frozen_copies import adopt_copy, frozen_children
-from lightning_fed.federation.clients.leaf_watcher import MOST as MOST
 from lightning_fed.federation.clients.leaf_watcher import LeafWatcher
 from lightning_fed.federation.clients.object_graph import LARGE, ObjectGraph, is_searched
 from lightning_fed.federation.clients.placement import host_mask, moved, placed

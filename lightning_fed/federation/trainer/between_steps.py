@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import Callback, LightningModule
-from lightning_fed.federation.clients.own_values import MOST
+from lightning_fed.federation.clients.leaf_watcher import MOST
 from lightning_fed.federation.clients.seal import DeviceSeal, Seal, seal_of
 from lightning_fed.federation.clients.values import mark
 from lightning_fed.federation.federation import Federation
