@@ -162,6 +162,12 @@ def test_resuming_another_federation(strategy: FederatedStrategy, expected: str,
     assert expected in message and "load_from_checkpoint" in message
 
 
+def test_resuming_with_another_drop_last(saved):
+    data = (DataLoader(clients(4), 4, shuffle=True, drop_last=True),)
+    with pytest.raises(ValueError, match="drop_last=False, but this run has True"):
+        silent_trainer(GossipStrategy(num_clients=4), max_epochs=2).fit(Classifier(), *data, ckpt_path=saved)
+
+
 class WithAdam(Classifier):
     def configure_optimizers(self) -> Any:
         return torch.optim.Adam(self.parameters())

@@ -15,6 +15,7 @@ from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor, Mode
 from lightning.pytorch.loggers import Logger
 from marks import ignore_checkpoint_notices, integration_except
 from torch import Tensor, nn
+from torchmetrics import SumMetric
 
 from lightning_fed import (
     BEERStrategy,
@@ -34,6 +35,7 @@ from lightning_fed import (
 )
 from lightning_fed.callbacks import FederationMonitor, Grokfast, SharpnessAware
 from lightning_fed.compression import LowRank, RandK, TopK
+from lightning_fed.federation.checkpoints.running_values import add_state
 from lightning_fed.federation.plan.virtual_clock import LogNormal, VirtualClock
 
 pytestmark = ignore_checkpoint_notices
@@ -201,8 +203,14 @@ class Plateau(Classifier):
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "monitor": "val/loss"}}
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize("saves", [{"every_n_train_steps": 1}, {}, {"save_on_train_epoch_end": False}])
+@pytest.mark.parametrize(
+    "saves",
+    [
+        pytest.param({"every_n_train_steps": 1}, marks=pytest.mark.integration),
+        {},
+        pytest.param({"save_on_train_epoch_end": False}, marks=pytest.mark.integration),
+    ],
+)
 def test_a_scheduler_looks_at_the_metric_of_every_epoch(saves: dict[str, Any], tmp_path: Path) -> None:
     def run(resume: Path | None = None) -> tuple[float, np.ndarray]:
         pl.seed_everything(3, verbose=False)
@@ -257,3 +265,10 @@ def test_a_run_that_fails_in_validation_validates_again(tmp_path: Path) -> None:
         fit("gossip", tmp_path, callbacks=[save, FailsInValidation])
     (failed,) = tmp_path.glob("*.ckpt")
     np.testing.assert_equal(fit("gossip", tmp_path, failed), whole)
+
+
+def test_a_metric_counts_the_updates_of_all_interrupted_ranks():
+    metric = SumMetric()
+    for total, updates in (3.0, 2), (4.0, 1):
+        add_state(metric, {"sum_value": torch.tensor(total), "_update_count": updates})
+    assert (metric.compute(), metric.update_count) == (7.0, 3)

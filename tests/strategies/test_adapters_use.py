@@ -114,6 +114,17 @@ def test_fedex_gives_the_mean_of_the_clients_weights_as_peft_merges_them(make, d
     assert error < 1e-6 and without > 1e-5
 
 
+def test_fedex_sends_a_returning_client_all_residuals_that_it_missed():
+    def run(kind):
+        module = Tuned(nn.Sequential(nn.Flatten(), nn.Linear(32, 32)), ["1"])  # factors are smaller than the matrix
+        return fit(partial(kind, cohort_size=2), module, epochs=5).strategy
+
+    exact, plain = run(fed.FedExLoRAStrategy), run(fed.FedITStrategy)
+    last = {client: round for round in range(5) for client in exact.participation.cohort(round, 3, exact.seed)}
+    assert sum(last.values()) > 2 * 4  # more than if each download held only the latest residual
+    assert exact.exchange.server_bytes - plain.exchange.server_bytes == sum(last.values()) * 4 * 2 * (32 + 32)
+
+
 def test_flexlora_on_convolutions_keeps_small_clients_at_their_rank():
     module = Tuned(convnet(), ["0"])
     strategy = fit(partial(fed.FlexLoRAStrategy, client_ranks=[1, 2, 1]), module).strategy

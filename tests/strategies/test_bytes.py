@@ -14,6 +14,7 @@ import pytest
 import torch
 from federations import FastClassifier, clients, loaders, silent_trainer
 
+from lightning_fed import CoordinateMedian
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.strategies import DFedSAMStrategy, FedAvgStrategy, GossipStrategy
@@ -136,3 +137,15 @@ def test_a_continued_fit_counts_on() -> None:
     trainer.fit(module, train_loader)
     assert strategy.round == 2 * ROUNDS
     assert_sent(strategy, 2 * ROUNDS * 2 * PARAMETERS * 4)
+
+
+class Lopsided(Ring):
+    """Client 0 receives from three others and sends to two; client 3 receives from two and sends to three."""
+
+    def weights(self, num_clients, round=0):
+        return np.array([[1, 1, 1, 1], [0, 2, 1, 1], [1, 0, 2, 1], [2, 1, 0, 1]]) / 4
+
+
+def test_robust_gossip_charges_the_sender():
+    strategy = train(GossipStrategy(Lopsided(), num_clients=4, robust=CoordinateMedian()))
+    assert_sent(strategy, ROUNDS * 4 * PARAMETERS * np.array([2, 2, 2, 3]))
