@@ -291,7 +291,7 @@ def fit_privately(strategy, module, epochs, ckpt_path=None):
 def test_epsilon_continues_in_later_fits_of_the_same_module(tmp_path, monkeypatch):
     strategy, module, notes = private_strategy(), Classifier(norm=False), []
     monkeypatch.setattr("lightning_fed.privacy.rank_zero_info", notes.append)
-    after = [private().epsilon(rounds, 2, 3) for rounds in range(6)]
+    after = [private().epsilon(rounds, 2, 3) for rounds in range(7)]
     fit_privately(strategy, module, 2)
     trainer = fit_privately(strategy, module, 1)
     assert strategy.epsilon() == strategy.measure(strategy.exchange)["epsilon"] == after[3]
@@ -308,6 +308,8 @@ def test_epsilon_continues_in_later_fits_of_the_same_module(tmp_path, monkeypatc
     assert strategy.epsilon() == after[5]
     fit_privately(strategy, Classifier(norm=False), 1)
     assert strategy.epsilon() == after[1]
+    fit_privately(strategy, module, 1)  # another module in between does not reset it
+    assert strategy.epsilon() == after[6]
 
 
 def test_a_later_fit_draws_new_noise_from_a_secret_seed():

@@ -6,7 +6,7 @@ Shapes: N = clients, C = clients on this rank that have rows, L = numbers in a m
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -84,6 +84,12 @@ class EarlierFits:
 
     module: nn.Module | None = None
     rounds: int = 0
+    totals: dict[nn.Module | None, int] = field(default_factory=dict)  # of each module that the strategy has left
+
+    def switch_to(self, module: nn.Module, current_round: int) -> None:
+        """Add the current fit's rounds to its module's total, and continue from the total of ``module``."""
+        self.totals[self.module] = self.rounds + current_round
+        self.module, self.rounds = module, self.totals.get(module, 0)
 
 
 class PrivateMean(Aggregation):

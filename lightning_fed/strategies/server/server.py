@@ -406,8 +406,7 @@ class ServerStrategy(FederatedStrategy):
     @override
     def _begin(self, module: LightningModule) -> None:
         if self.privacy is not None:  # a module keeps what it has spent, also in a new Trainer or from other weights
-            is_same = module is self._earlier_fits.module
-            self._earlier_fits = EarlierFits(module, self._spent_rounds if is_same else 0)
+            self._earlier_fits.switch_to(module, self.round)
         super()._begin(module)
 
     @property
@@ -422,7 +421,8 @@ class ServerStrategy(FederatedStrategy):
     def _take_worker_results(self, trainer: Trainer, results: dict[str, Any]) -> None:
         super()._take_worker_results(trainer, results)
         if self.privacy is not None and trainer.state.fn == TrainerFn.FITTING:
-            self._earlier_fits = EarlierFits(trainer.lightning_module, results["spent_rounds"] - self.round)
+            self._earlier_fits.switch_to(trainer.lightning_module, self.round)
+            self._earlier_fits.rounds = results["spent_rounds"] - self.round
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         model = self.bank.consensus[0][: rows.shape[1]]
