@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Container, Iterator
 from dataclasses import replace
+from functools import cached_property
 from itertools import chain
 from operator import is_
 from types import MethodType
@@ -72,9 +73,16 @@ class ObjectGraph:
             self._add(*self._queue.popleft())
         self.references |= self.paths
         self._layers = [place.store for place in self.stores if is_constant_layer(place)]
-        self._views = [view for place in self.stores if not is_constant_layer(place) for view in views_of(place)]
-        self._views += [store.values() for store in self._submodules]
         self.remember()
+
+    @cached_property
+    def _views(self) -> list[Collection[Any]]:
+        views = [view for place in self.stores if not is_constant_layer(place) for view in views_of(place)]
+        return views + [store.values() for store in self._submodules]
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Dictionary views cannot be copied, so a copy creates its own."""
+        return {name: value for name, value in vars(self).items() if name != "_views"}
 
     def _claim(self, path: str, value: Any) -> bool:
         """Register an object; False if it was found before."""
