@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from types import ModuleType
 from typing import Literal
 
@@ -109,17 +110,8 @@ class UserLevelPrivacy:
         """What the accountant states after so many rounds; 0 before the first one."""
         if rounds == 0:
             return 0.0
-        dp = accounting()
-        if self.sampling == "poisson":
-            of_round = dp.PoissonSampledDpEvent(cohort_size / num_clients, dp.GaussianDpEvent(self.noise_multiplier))
-            relation = dp.NeighboringRelation.ADD_OR_REMOVE_ONE
-        else:
-            noise = dp.GaussianDpEvent(self.noise_multiplier / 2)  # in units of the sensitivity, 2 C
-            of_round = dp.SampledWithoutReplacementDpEvent(num_clients, cohort_size, noise)
-            relation = dp.NeighboringRelation.REPLACE_ONE
-        accountant = dp.rdp.RdpAccountant(neighboring_relation=relation)
-        logging.getLogger("absl").addFilter(is_not_about_skipped_order)
-        return float(accountant.compose(dp.SelfComposedDpEvent(of_round, rounds)).get_epsilon(self.delta))
+        orders, rdp = rdp_of_round(self.sampling, self.noise_multiplier, cohort_size, num_clients)
+        return float(accounting().rdp.compute_epsilon(orders, rounds * rdp, self.delta)[0])
 
     def __repr__(self) -> str:
         text = f"clip={self.clip}, noise_multiplier={self.noise_multiplier}, clipping={self.clipping!r}"
@@ -174,6 +166,24 @@ class PoissonSample(SecretSample):
 def is_not_about_skipped_order(record: logging.LogRecord) -> bool:
     """The accountant warns in every round of Renyi orders that it skips; epsilon is an upper bound all the same."""
     return "Excluding this order" not in str(record.msg)
+
+
+@lru_cache
+def rdp_of_round(
+    sampling: str, noise_multiplier: float, cohort_size: int, num_clients: int
+) -> tuple[np.ndarray, np.ndarray]:
+    """The Renyi orders and one round's RDP at each. It adds up over rounds, and takes long to compute."""
+    dp = accounting()
+    if sampling == "poisson":
+        of_round = dp.PoissonSampledDpEvent(cohort_size / num_clients, dp.GaussianDpEvent(noise_multiplier))
+        relation = dp.NeighboringRelation.ADD_OR_REMOVE_ONE
+    else:
+        noise = dp.GaussianDpEvent(noise_multiplier / 2)  # in units of the sensitivity, 2 C
+        of_round = dp.SampledWithoutReplacementDpEvent(num_clients, cohort_size, noise)
+        relation = dp.NeighboringRelation.REPLACE_ONE
+    logging.getLogger("absl").addFilter(is_not_about_skipped_order)
+    accountant = dp.rdp.RdpAccountant(neighboring_relation=relation).compose(of_round)
+    return accountant.orders, accountant.rdp
 
 
 def accounting() -> ModuleType:
