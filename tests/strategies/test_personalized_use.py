@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 from documentation import ROOT, execute_in
-from federations import Classifier, all_rows, clients, samples, silent_trainer
+from federations import Classifier, FastClassifier, all_rows, clients, samples, silent_trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from ranks import run_ranks
 from torch import nn
@@ -84,7 +84,7 @@ def test_exported_models_reach_the_logged_values(kind, tmp_path):
 def test_the_global_model_is_that_of_fedavg(options, state):
     def weights(kind):
         strategy = kind(num_clients=N, optimizer_state=state, **options)
-        return fit(strategy, module=partial(Classifier, momentum=0.9), max_epochs=3).lightning_module.state_dict()
+        return fit(strategy, module=partial(FastClassifier, momentum=0.9), max_epochs=3).lightning_module.state_dict()
 
     expected = weights(FedAvgStrategy)
     for kind in (DittoStrategy, partial(DittoStrategy, personal_epochs=3), FineTunedFedAvgStrategy):

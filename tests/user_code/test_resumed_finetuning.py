@@ -51,5 +51,6 @@ def test_format_2_infers_which_statistics_were_unfrozen(tmp_path):
     module = nn.Sequential(nn.BatchNorm1d(2), nn.BatchNorm1d(2), nn.BatchNorm1d(2, track_running_stats=False))
     BaseFinetuning.freeze(module, train_bn=False)
     header = {"layers": {"rows": [(name, [2]) for name, _ in module.named_parameters()]}, "frozen": ["0.weight"]}
+    header["settings"] = {}
     FromFormat2().federation(StoredFederation(tmp_path, header, {"algorithm.pt": {}}, {}, module, None))
     assert header["track_running_stats"] == {"1": True}
