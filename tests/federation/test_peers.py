@@ -144,6 +144,27 @@ def test_ranks_must_start_from_one_model() -> None:
     assert results[0] == "equal" and "Call seed_everything" in results[1]
 
 
+def start_between_two_reads():
+    slow, fast = (Peers(rank, 2, PING_TIMEOUT, 10.0) for rank in range(2))
+    told = slow.told
+
+    def outdated(key):
+        seen = told(key)
+        if not fast.has_started:
+            fast.start()
+        return seen
+
+    slow.told = outdated
+    slow.start()
+    return slow.has_started and fast.has_started
+
+
+@pytest.mark.integration
+def test_a_rank_that_starts_while_another_is_looking_is_not_missed():
+    with ElasticRanks(1, start_between_two_reads) as ranks:
+        assert ranks.results() == {0: True}
+
+
 def test_a_federation_without_a_store_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (STORE_VARIABLE, "TORCHELASTIC_USE_AGENT_STORE"):
         monkeypatch.delenv(name, raising=False)

@@ -149,8 +149,10 @@ class Peers:
             return
         everyone, deadline = {*range(self.network.num_ranks)}, time.monotonic() + self.start_timeout
         self.tell("started", True)
-        while (started := {*self.told("started")}) != everyone and self._refusal.get() is None:
-            if time.monotonic() > deadline:
+        while True:
+            is_decided = self._refusal.get() is not None  # read first: a rank enters its start before it decides
+            started = {*self.told("started")}
+            if started == everyone or is_decided or time.monotonic() > deadline:
                 break
             time.sleep(LOOK_INTERVAL)
         if why := self._refusal.get():
