@@ -62,6 +62,25 @@ def test_resuming_from_model_checkpoint_after_a_callback_has_stopped_the_fit(tmp
     assert_same(fit("gossip", save.best_model_path), fit("gossip"))
 
 
+@pytest.mark.parametrize(("kind", "steps"), [("fedavg", 2), ("fedavg", 5), ("gossip", 2)])
+def test_what_an_epoch_hook_writes_at_the_early_end_is_not_kept(kind, steps, tmp_path):
+    def run(*resume, **settings):
+        shift = LambdaCallback(on_train_epoch_end=lambda _, module: module.net[1].running_mean.add_(1))
+        return fit(kind, *resume, callbacks=[shift], **settings)
+
+    run(max_steps=steps).save_checkpoint(path := tmp_path / "it.ckpt")
+    assert_same(run(path), run())
+
+
+def test_weights_that_are_written_after_the_fit_are_kept(tmp_path):
+    stopped, seen = fit("gossip", max_steps=2), []
+    stopped.lightning_module.net[0].bias.data.fill_(7)
+    stopped.save_checkpoint(path := tmp_path / "it.ckpt")
+    look = LambdaCallback(on_train_start=lambda _, module: seen.append(module.net[0].bias.unique().tolist()))
+    fit("gossip", path, callbacks=[look])
+    assert seen == [[7]]
+
+
 def test_resuming_through_a_plugin(tmp_path):
     fit("gossip", max_steps=2, plugins=[TorchCheckpointIO()]).save_checkpoint(path := tmp_path / "it.ckpt")
     assert_same(fit("gossip", path, plugins=[TorchCheckpointIO()]), fit("gossip"))

@@ -104,8 +104,7 @@ def write_checkpoint(
     federation.state.check_complete()
     prepare_target(ranks, path, disk)
     checkpoint[KEY] = versioned(header_of(federation, settings, disk))
-    # Weights that were written since the fit has ended are newer than its last step.
-    has_last_step = all(ranks.gather_plain(add_last_step is not None and not checkpoint[KEY]["written"]))
+    has_last_step = all(ranks.gather_plain(add_last_step is not None))
     further = add_last_step(checkpoint, disk) if add_last_step is not None and has_last_step else {}
     if not isinstance(io, DurableCheckpointIO):
         write_by_plugin(federation, running, io, checkpoint, path, disk, storage_options, further)

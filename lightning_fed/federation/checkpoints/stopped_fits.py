@@ -13,10 +13,11 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from lightning_fed._lightning import Trainer, apply_to_collection
 from lightning_fed.federation.checkpoints.disks import Disk
+from lightning_fed.federation.checkpoints.resaved_files import weights_checksum
 from lightning_fed.federation.checkpoints.running_values import RunningValues
 from lightning_fed.federation.checkpoints.saving import (
     ALGORITHM,
@@ -42,12 +43,18 @@ class LastStep:
         header: entries of the federation header.
         files: entries of this rank's files, by name.
         was_aggregated: whether the round was aggregated afterwards; otherwise the clients' state is the final one.
+        final_weights: the checksum of the module when the fit had ended; None until then.
     """
 
     entries: dict[str, Any]
     header: dict[str, Any]
     files: dict[str, dict[str, Any]]
     was_aggregated: bool
+    final_weights: int | None = None
+
+    def is_outdated(self, module: nn.Module) -> bool:
+        """Whether weights were changed after the fit. They are newer than this step, unlike what its hooks wrote."""
+        return self.final_weights is not None and self.final_weights != weights_checksum(module.state_dict())
 
     def add_to(self, checkpoint: dict[str, Any], disk: Disk) -> dict[str, dict[str, Any]]:
         """Put the entries into a checkpoint, and return the further files that this rank writes."""
@@ -81,7 +88,7 @@ def copy_last_step(
     with at_work():
         bank.put_away()
         with suppress(Exception):
-            header: dict[str, Any] = {"epoch_start": federation.epoch_start}
+            header: dict[str, Any] = {"epoch_start": federation.epoch_start, "written": []}
             files = {block_name(clients.start, clients.stop): {"running": running.saved()}, ALGORITHM: {}}
             if will_aggregate:
                 header = header_of(federation, {}, disk)

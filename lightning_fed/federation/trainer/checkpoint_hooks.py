@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from lightning_fed.federation.checkpoints.disks import find_disk
 from lightning_fed.federation.checkpoints.durable_files import UrlPath, path_of
 from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
 from lightning_fed.federation.checkpoints.protection import protect
+from lightning_fed.federation.checkpoints.resaved_files import weights_checksum
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.saving import remove_checkpoint, remove_replaced, write_checkpoint
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
@@ -80,7 +82,8 @@ class CheckpointHooks(FederationFacts):
         super()._configure_launcher()
         self._launcher = with_worker_results(with_lookup(self._launcher))
 
-    def _keeping_last_step(self, trainer: Trainer) -> AbstractContextManager[Any]:
+    @contextmanager
+    def _keeping_last_step(self, trainer: Trainer) -> Iterator[None]:
         """Inside, the state is copied before a stopped fit validates and ends its epoch (``stopped_fits.py``)."""
         loop, fit = trainer.fit_loop.epoch_loop, self.fit
         on_advance_end, self._last_step = loop.on_advance_end, None
@@ -93,7 +96,10 @@ class CheckpointHooks(FederationFacts):
                 )
             on_advance_end(*args)
 
-        return patched(loop, "on_advance_end", after_batch)
+        with patched(loop, "on_advance_end", after_batch):
+            yield
+        if self._last_step is not None:
+            self._last_step.final_weights = weights_checksum(trainer.lightning_module.state_dict())
 
     @override
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
@@ -144,7 +150,8 @@ class CheckpointHooks(FederationFacts):
         if self.peers is not None:
             self.fit.folders.take_over()
         depth = self.fit.folders.depth_of(path)
-        add_last_step = None if self._last_step is None else self._last_step.add_to
+        last_step = self._last_step
+        add_last_step = None if last_step is None or last_step.is_outdated(self.lightning_module) else last_step.add_to
         write_checkpoint(
             self.federation, settings, running, io, checkpoint, path, disk, depth, storage_options, add_last_step
         )
