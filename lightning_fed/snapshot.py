@@ -31,6 +31,7 @@ INFRASTRUCTURE = {
     *("lightning", "pytorch_lightning", "lightning_fabric"),
     *("wandb", "mlflow", "comet_ml", "neptune", "clearml", "tensorboard", "tensorboardX", "optuna", "ray"),
 }
+CALLBACK_MODULES = ("lightning.pytorch.callbacks.callback", "pytorch_lightning.callbacks.callback")
 RESOURCES = (io.IOBase, threading.Thread, threading.Condition, type(threading.Lock()), type(threading.RLock()))
 LEAVES = (Tensor, np.ndarray, torch.Generator, np.random.RandomState, np.random.Generator)
 LARGE_BYTES = 2**20
@@ -85,6 +86,8 @@ def attributes_of(owner: Any) -> MutableMapping[str, Any]:
 @lru_cache(maxsize=1024)
 def is_plain_class(kind: Any) -> bool:
     bases = [base for base in kind.__mro__[:-1] if base not in (SimpleNamespace, *Namespace.__mro__)]
+    if not any(map(is_ours, bases)):  # Lightning's base class of callbacks has no state, so a helper may derive from it
+        bases = [base for base in bases if base.__module__ not in CALLBACK_MODULES]
     packages = {str(base.__module__).partition(".")[0] for base in bases}
     return bool(kind.__dictoffset__ or slots_of(kind)) and not packages & INFRASTRUCTURE
 

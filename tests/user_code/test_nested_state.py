@@ -13,7 +13,7 @@ import pytest
 import torch
 from clients_apart import Apart
 from federations import silent_trainer
-from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from lightning.pytorch.callbacks import Callback, LambdaCallback, ModelCheckpoint
 from module_zoo import FEATURES, Net, Replaying
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -32,6 +32,12 @@ class Plain:
     def count(self):
         self.n += 1
         return self.n
+
+
+class Helper(Callback):
+    """As BYOL's weight update in lightning-bolts, which the module calls itself."""
+
+    n = 0
 
 
 class Slotted:
@@ -111,6 +117,7 @@ def new_buffer(module, loss):
 KINDS = {
     "object": (lambda m: Plain(n=0), lambda m, loss: count(m.kept)),
     "nested": (lambda m: {"a": [(Plain(b=Plain(n=0)), len)]}, lambda m, loss: count(m.kept["a"][0][0].b)),
+    "callback": (lambda m: Helper(), lambda m, loss: count(m.kept)),
     "slots": (lambda m: Slotted(), lambda m, loss: count(m.kept) + late_slot(m)),
     "dataclass": (lambda m: [Record()], lambda m, loss: count(m.kept[0])),
     "replaced dataclass": (lambda m: Frozen(), lambda m, loss: assign(m, replace(m.kept, n=m.kept.n + 1)).n),
@@ -369,3 +376,10 @@ def test_a_hidden_model_that_is_too_large_to_copy_may_be_cast_but_not_trained():
     assert fit(lambda: Hides(nn.Module.double), FedAvgStrategy(num_clients=2)).hidden[0].bias.dtype == torch.float64
     with pytest.raises(ValueError, match=r"'hidden\.0\.bias'.*buffer"):
         fit(lambda: Hides(lambda layer: layer.bias.data.add_(1)), FedAvgStrategy(num_clients=2))
+
+
+def test_a_callback_of_the_trainer_is_common_to_all_clients():
+    numbers = []
+    module = Keeps("callback", numbers.append)
+    fit(lambda: module, FedAvgStrategy(num_clients=2), epochs=1, callbacks=[module.kept])
+    assert numbers == [*range(1, 2 * STEPS + 1)]

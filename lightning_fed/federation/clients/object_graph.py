@@ -38,7 +38,8 @@ BUFFERS = "_buffers"  # in the name of a buffer that a step has registered
 class ObjectGraph:
     """The submodules, plain objects, collections, tensors, arrays and generators of a module at one moment.
 
-    Metrics are left out, since they sum over clients, and so are submodules with trainable parameters outside the rows.
+    Metrics are left out, since they sum over clients. So are the Trainer's callbacks, and submodules with trainable
+    parameters outside the rows.
 
     Args:
         module: the user's.
@@ -68,6 +69,7 @@ class ObjectGraph:
         self._large: list[tuple[Place, Any]] = []
         self._submodules: list[dict[str, Any]] = []
         self._queue: deque[tuple[Place, str, Any, int]] = deque()
+        self._callbacks = {*map(id, getattr(getattr(module, "_trainer", None), "callbacks", ()))}
         self._add_module("", module, parts, None)
         while self._queue:
             self._add(*self._queue.popleft())
@@ -140,6 +142,8 @@ class ObjectGraph:
             self._aliases[path] = self.paths[id(value)]
         elif depth > MAX_DEPTH:
             return
+        elif id(value) in self._callbacks and not isinstance(value, nn.Module):
+            self._claim(path, value)
         elif isinstance(value, nn.Module):
             self._add_module(path, value, None, Link(holder, value))
         elif isinstance(value, nn.Parameter):
