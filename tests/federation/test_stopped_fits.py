@@ -72,13 +72,14 @@ def test_what_an_epoch_hook_writes_at_the_early_end_is_not_kept(kind, steps, tmp
     assert_same(run(path), run())
 
 
-def test_weights_that_are_written_after_the_fit_are_kept(tmp_path):
-    stopped, seen = fit("gossip", max_steps=2), []
-    stopped.lightning_module.net[0].bias.data.fill_(7)
+@pytest.mark.parametrize(("kind", "steps"), [("gossip", 2), ("gossip", 4), ("fedavg", 4)])
+def test_weights_that_are_written_after_the_fit_are_kept(kind, steps, tmp_path):
+    stopped = fit(kind, max_steps=steps)
+    stopped.lightning_module.net[0].bias.data.fill_(7)  # before BatchNorm, so its gradient is zero
     stopped.save_checkpoint(path := tmp_path / "it.ckpt")
-    look = LambdaCallback(on_train_start=lambda _, module: seen.append(module.net[0].bias.unique().tolist()))
-    fit("gossip", path, callbacks=[look])
-    assert seen == [[7]]
+    weights = torch.load(path)["state_dict"], stopped.lightning_module.state_dict()
+    for each in (*weights, fit(kind, path).lightning_module.state_dict()):
+        torch.testing.assert_close(each["net.0.bias"], torch.full([16], 7.0), rtol=0, atol=1e-4)
 
 
 def test_resuming_through_a_plugin(tmp_path):

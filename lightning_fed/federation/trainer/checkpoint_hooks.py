@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +37,7 @@ from lightning_fed.federation.trainer.initial_model import common_tensors
 from lightning_fed.federation.trainer.probes import probe_tensors
 from lightning_fed.federation.trainer.settings import rows_include_frozen
 from lightning_fed.federation.trainer.worker_results import with_worker_results
-from lightning_fed.patching import patched
+from lightning_fed.patching import Patches
 
 # A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
 LEFT_OUT = (
@@ -82,11 +80,10 @@ class CheckpointHooks(FederationFacts):
         super()._configure_launcher()
         self._launcher = with_worker_results(with_lookup(self._launcher))
 
-    @contextmanager
-    def _keeping_last_step(self, trainer: Trainer) -> Iterator[None]:
+    def _keeping_last_step(self, trainer: Trainer) -> Patches:
         """Inside, the state is copied before a stopped fit validates and ends its epoch (``stopped_fits.py``)."""
         loop, fit = trainer.fit_loop.epoch_loop, self.fit
-        on_advance_end, self._last_step = loop.on_advance_end, None
+        on_advance_end = loop.on_advance_end
 
         def after_batch(*args: Any) -> None:
             self._last_step = None
@@ -96,10 +93,15 @@ class CheckpointHooks(FederationFacts):
                 )
             on_advance_end(*args)
 
-        with patched(loop, "on_advance_end", after_batch):
-            yield
-        if self._last_step is not None:
-            self._last_step.final_weights = weights_checksum(trainer.lightning_module.state_dict())
+        def after_fit() -> None:
+            if self._last_step is not None:
+                self._last_step.final_weights = weights_checksum(trainer.lightning_module.state_dict())
+
+        self._last_step = None
+        patches = Patches()
+        patches.callback(after_fit)
+        patches.set(loop, "on_advance_end", after_batch)
+        return patches
 
     @override
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:

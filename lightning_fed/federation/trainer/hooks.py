@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -335,7 +335,8 @@ class FederationHooks(CheckpointHooks):
             way_out = "save with every_n_epochs (resuming is exact in both cases)"
             warn_of_last_model(self.federation, "a checkpoint", way_out)
             with self.fit.between_steps.engine_at_work():
-                self.refresh_consensus()
+                with self.bank.keeping_edits() if self.lightning_module.trainer.state.finished else nullcontext():
+                    self.refresh_consensus()
                 state = self.bank.state_dict()
                 if bound is not None:
                     self.bank.bind_client(bound)
