@@ -32,7 +32,7 @@ STRATEGIES: dict[str, Callable[[], FederatedStrategy]] = {
     "MoDeST": lambda: MoDeSTStrategy(num_clients=N, sample_size=3, seed=0),
 }
 # The modules that a strategy rejects, and a part of its error message. All others must train.
-REFUSED = {"EControl": {"Adversaries": "has automatic_optimization=False and steps by itself"}}
+REFUSED = {"EControl": {"Adversaries": "uses net.0.bias after optimizer.step()"}}
 
 
 def trained(strategy: str, devices: int) -> dict[str, np.ndarray | str]:
