@@ -1,6 +1,15 @@
 """Federated and decentralized training for PyTorch Lightning: pass one strategy to the Trainer."""
 
-from lightning_fed import _lightning_mismatch
+from lightning_fed._lightning import mismatch as _lightning_mismatch
+from lightning_fed.aggregation.centered_clipping import CenteredClipping
+from lightning_fed.aggregation.pre_aggregation import Bucketing, NearestNeighborMixing
+from lightning_fed.aggregation.robust import (
+    CoordinateMedian,
+    GeometricMedian,
+    Krum,
+    NearestNeighborAverage,
+    TrimmedMean,
+)
 from lightning_fed.attacks import (
     ALittleIsEnough,
     FallOfEmpires,
@@ -9,16 +18,13 @@ from lightning_fed.attacks import (
     SignFlip,
     Silent,
 )
-from lightning_fed.centered_clipping import CenteredClipping
 from lightning_fed.compat.api import federation as _deprecated
 from lightning_fed.federation.checkpoints.client_models import client_models, export_client
 from lightning_fed.federation.checkpoints.manifest import newest_complete_checkpoint
 from lightning_fed.federation.plan.availability import AlwaysOn, AvailabilityTrace, MembershipSchedule, RandomChurn
 from lightning_fed.federation.plan.phases import Phase
 from lightning_fed.federation.plan.virtual_clock import Constant, LogNormal, Uniform, VirtualClock
-from lightning_fed.pre_aggregation import Bucketing, NearestNeighborMixing
 from lightning_fed.privacy import AdaptiveClipping, SampleLevelPrivacy, UserLevelPrivacy
-from lightning_fed.robust import CoordinateMedian, GeometricMedian, Krum, NearestNeighborAverage, TrimmedMean
 from lightning_fed.strategies import (
     ADPSGDStrategy,
     AsynchronousStrategy,

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.checks import check_numbers, given
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.robust_mixing import ordered_mean
 from lightning_fed.federation.plan.randomness import Stream, derive_seed

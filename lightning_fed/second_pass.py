@@ -20,8 +20,8 @@ from lightning_fed._lightning import (
     is_param_in_hook_signature,
     isolate_rng,
 )
-from lightning_fed.patching import patched
-from lightning_fed.snapshot import Snapshot
+from lightning_fed._lightning.patches import patched
+from lightning_fed.module_state.snapshot import Snapshot
 
 
 @contextmanager

@@ -12,7 +12,8 @@ from bad_input.bad_values import refusal
 from documentation import ROOT, example, execute
 
 from lightning_fed import FALDStrategy, FedAvgStrategy, FedLAMAStrategy, FedLExStrategy, UserLevelPrivacy
-from lightning_fed.company import (
+from lightning_fed.compression import RandK
+from lightning_fed.constraints import (
     PROMISES,
     SETTINGS,
     HasMember,
@@ -22,7 +23,6 @@ from lightning_fed.company import (
     with_cohorts_of_phases,
     without_own_row,
 )
-from lightning_fed.compression import RandK
 from lightning_fed.modest.rules import SIMULATION
 from lightning_fed.strategies.asynchronous.asynchronous import COHORTS_BY_ARRIVAL
 from lightning_fed.strategies.asynchronous.overlapped import SUMS_UNDERWAY

@@ -9,8 +9,8 @@ import torch
 from documentation import ROOT, example, execute
 
 import lightning_fed
+from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.attacks import Attack
-from lightning_fed.robust import RobustMix
 
 pytestmark = pytest.mark.integration
 

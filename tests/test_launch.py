@@ -49,7 +49,7 @@ if "LOCAL_RANK" in os.environ and "idle" in sys.argv:  # a further rank that onl
     sys.exit()
 
 from lightning.fabric.plugins.environments import LightningEnvironment
-from lightning_fed.federation.trainer.elastic_launcher import ElasticScriptLauncher
+from lightning_fed.federation.extensions.fault_tolerance.launcher import ElasticScriptLauncher
 from lightning_fed.federation.elastic.network import PeerNetwork
 from lightning_fed.federation.elastic.store import store_address
 

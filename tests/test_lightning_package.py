@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from lightning_fed import FedAvgStrategy, _lightning, _lightning_choice
-from lightning_fed._lightning_choice import STANDALONE, UNIFIED, VARIABLE
+from lightning_fed import FedAvgStrategy, _lightning
+from lightning_fed._lightning import choice
+from lightning_fed._lightning.choice import STANDALONE, UNIFIED, VARIABLE
 from lightning_fed.callbacks import Grokfast
 from lightning_fed.modules import ImageClassifier
 
@@ -22,7 +23,7 @@ HUB = Path(_lightning.__file__)
 
 def test_no_other_source_file_imports_lightning():
     statement = re.compile(r"^\s*(from|import) (lightning|pytorch_lightning|lightning_fabric)\b", re.MULTILINE)
-    assert [path for path in HUB.parent.rglob("*.py") if statement.search(path.read_text())] == [HUB]
+    assert [path for path in HUB.parents[1].rglob("*.py") if statement.search(path.read_text())] == [HUB]
 
 
 def test_both_packages_provide_the_same_names():
@@ -51,7 +52,7 @@ def test_lightning_still_has_the_private_attributes():
 OLD, NEW = "import pytorch_lightning as pl\n", "import lightning as L\n"
 CHOOSE = "from _lightning_choice import choose_package; print(choose_package())\n"
 FILES = {
-    "site-packages/_lightning_choice.py": Path(_lightning_choice.__file__).read_text(),
+    "site-packages/_lightning_choice.py": Path(choice.__file__).read_text(),
     "site-packages/lightning/__init__.py": "Trainer = LightningModule = object",
     "site-packages/pytorch_lightning/__init__.py": "Trainer = LightningModule = object",
     "site-packages/library/__init__.py": OLD + NEW,
@@ -105,7 +106,7 @@ def run(folder, path, *arguments):
 def test_an_unknown_package_is_rejected(monkeypatch):
     monkeypatch.setenv(VARIABLE, "pl")
     with pytest.raises(ValueError, match=f"{VARIABLE}='pl' must be"):
-        _lightning_choice.choose_package()
+        choice.choose_package()
 
 
 def test_a_mismatch_names_the_fix():

@@ -15,12 +15,19 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from lightning_fed.aggregation.pre_aggregation import Bucketing, NearestNeighborMixing
+from lightning_fed.aggregation.robust import (
+    CoordinateMedian,
+    GeometricMedian,
+    Krum,
+    NearestNeighborAverage,
+    RobustMix,
+    TrimmedMean,
+)
 from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.exchange.robust_mixing import COLUMNS, robust_average, robust_mix_
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.randomness import Stream, permutation
-from lightning_fed.pre_aggregation import Bucketing, NearestNeighborMixing
-from lightning_fed.robust import CoordinateMedian, GeometricMedian, Krum, NearestNeighborAverage, RobustMix, TrimmedMean
 
 KEY = (5, 2)  # seed and round
 

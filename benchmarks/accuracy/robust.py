@@ -36,12 +36,12 @@ from lightning_fed import (
     SignFlip,
     TrimmedMean,
 )
+from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.attacks import Attack
 from lightning_fed.data import DigitsDataModule
 from lightning_fed.modules import ImageClassifier
 from lightning_fed.modules.networks import MLP
 from lightning_fed.partition import Dirichlet
-from lightning_fed.robust import RobustMix
 
 CLIENTS, BYZANTINE, BATCH, ALPHA = 20, 4, 16, 0.3
 LR, MOMENTUM = 0.075, 0.9

@@ -22,9 +22,9 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 
 from benchmarks.quiet import quieten
 from benchmarks.speed.workloads import WORKLOADS, Data, Workload, federated, make_data, pin_allocator
+from lightning_fed.federation.callbacks.weights_kept_aside import WeightsKeptAside
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.own_values import OwnValues
-from lightning_fed.federation.trainer.weights_kept_aside import WeightsKeptAside
 
 GUARDS = {
     OwnValues: ("_remember", "_find"),

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.quiet import QUIET, quieten
 from lightning_fed import DFedSAMStrategy, DiLoCoStrategy, FedAvgStrategy, GossipStrategy
-from lightning_fed.tensor_subclasses import local_part
+from lightning_fed.module_state.tensor_subclasses import local_part
 
 RANKS, WIDTH = 4, 128
 STRATEGIES = {"FedAvg": FedAvgStrategy, "DiLoCo": DiLoCoStrategy, "gossip": GossipStrategy, "DFedSAM": DFedSAMStrategy}

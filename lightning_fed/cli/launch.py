@@ -47,8 +47,8 @@ from types import FrameType
 from lightning_fed.federation.elastic.secret import Signatures, SignedStore, drawn_secret
 from lightning_fed.federation.elastic.store import STORE_VARIABLE, connect_store
 from lightning_fed.federation.elastic.store_host import host_store, listen
+from lightning_fed.federation.extensions.sites.groups import SITES_VARIABLE, parse_sites
 from lightning_fed.federation.plan.layout import Layout
-from lightning_fed.federation.trainer.site_groups import SITES_VARIABLE, parse_sites
 
 SECONDS_BETWEEN_LOOKS = 0.1
 # After a signal that asks ranks to end, as torchrun waits.

@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 from lightning_fed._lightning import Trainer
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.callbacks.gradients.sharpness_aware import SharpnessAware
 from lightning_fed.checks import check_choice, check_numbers
 from lightning_fed.federation.steps.rules import LocalGradient
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.patching import Patches
 
 # Each kind of budget, and the column of a history that counts it.
 BUDGETS = {"rounds": "rounds", "local_steps": "steps", "bytes": "bytes", "virtual_seconds": "virtual_seconds"}

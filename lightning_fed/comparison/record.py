@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, TrainerFn
+from lightning_fed._lightning.patches import patched
 from lightning_fed.checks import check_numbers, check_paths, given
 from lightning_fed.comparison.budget import BUDGETS, Budget, Meter
 from lightning_fed.comparison.inputs import record_inputs
 from lightning_fed.comparison.schedules import with_schedules_for
 from lightning_fed.compat.storage.records import check_folder, mark_folder
-from lightning_fed.patching import patched
 
 # The name of a column, and of an empty file, of a run that was stopped because its weights were not finite.
 DIVERGED = "diverged"

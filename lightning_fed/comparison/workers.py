@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 from lightning_fed._lightning import PACKAGE
-from lightning_fed._lightning_choice import VARIABLE
+from lightning_fed._lightning.choice import VARIABLE
 from lightning_fed.comparison.configs import Config
 
 FORKS = sys.platform == "linux"  # elsewhere, system libraries do not survive a fork

@@ -18,7 +18,7 @@ from torch import Tensor
 from typing_extensions import Self
 
 from lightning_fed.checks import check_choice, check_numbers
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
 
 Scope = Literal["model", "layer"]
 

@@ -38,7 +38,7 @@ from lightning_fed._lightning import (
     lightning,
     strategies,
 )
-from lightning_fed._lightning_mismatch import FIX, OTHER
+from lightning_fed._lightning.mismatch import FIX, OTHER
 from lightning_fed.compat.api.deprecation import without_deprecated_defaults
 from lightning_fed.compat.storage import upgrade_checkpoint
 from lightning_fed.configuration.num_clients import share_num_clients

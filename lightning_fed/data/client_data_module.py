@@ -24,8 +24,8 @@ from lightning_fed.checks import (
 from lightning_fed.data.federated_dataset import FederatedDataset, Numbering, check_samples
 from lightning_fed.data.labels import as_labels, column_of, labels_of, one_for_each
 from lightning_fed.data.shifts import ConceptShift, Shift
-from lightning_fed.natural_clients import NaturalShards
 from lightning_fed.partition import IID, ByColumn, ByDomain, Partitioner, label_counts
+from lightning_fed.partition.natural_clients import NaturalShards
 
 
 class Splits(NamedTuple):

@@ -17,8 +17,8 @@ from torch.utils.data import Dataset
 from lightning_fed._lightning import isolate_rng
 from lightning_fed.checks import check_choice, check_kinds, check_numbers, given
 from lightning_fed.data.labels import labels_of
-from lightning_fed.domain_clients import deal_domains
 from lightning_fed.partition import IID, Partitioner
+from lightning_fed.partition.domain_clients import deal_domains
 
 PROBES = 64  # samples that are read to find the label's position
 

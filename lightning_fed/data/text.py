@@ -16,8 +16,8 @@ from lightning_fed.checks import check_counts, check_paths, given
 from lightning_fed.data.client_data_module import ClientDataModule, client_options
 from lightning_fed.files.encodings import read_chunks
 from lightning_fed.files.folders import files_below, list_folder, warn_of_skipped
-from lightning_fed.natural_clients import deal_groups
 from lightning_fed.partition import ByAttribute, Partitioner
+from lightning_fed.partition.natural_clients import deal_groups
 
 MAX_TEXT_BYTES = 10_000_000_000
 

@@ -30,48 +30,17 @@ from lightning_fed._lightning import (
     rank_zero_warn,
 )
 from lightning_fed.checks import check_choice, check_counts, check_counts_or, check_flags, check_known, given
-from lightning_fed.company import Member, members_of, with_cohorts_of_phases
+from lightning_fed.constraints import Member, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
+from lightning_fed.federation.callbacks.probes import early_probes, probe_tensors
 from lightning_fed.federation.checkpoints.settings import (
     constructor_settings,
     overridden_defaults,
     plain,
     running_constructors,
 )
-from lightning_fed.federation.clients.applied_rates import AppliedRates
-from lightning_fed.federation.clients.bank import ClientBank
-from lightning_fed.federation.clients.state import DeclaredState, declared
-from lightning_fed.federation.federation import Federation, Policy
-from lightning_fed.federation.plan.participation import FullParticipation, Participation
-from lightning_fed.federation.plan.phases import check_phases
-from lightning_fed.federation.plan.virtual_clock import VirtualClock
-from lightning_fed.federation.rounds.catching_up import offer_state
-from lightning_fed.federation.rounds.ends import hold_rows
-from lightning_fed.federation.rounds.evaluation import Evaluation
-from lightning_fed.federation.rounds.written import take_over_loaded
-from lightning_fed.federation.sample_privacy.dp_sgd import DPSGD
-from lightning_fed.federation.sample_privacy.setting import SampleLevelPrivacy
-from lightning_fed.federation.steps.deferred_steps import joint_step_for
-from lightning_fed.federation.steps.rules import LocalRule
-from lightning_fed.federation.trainer.agreement import (
-    SAME_MODEL,
-    compare_optimizers,
-    compare_schedules,
-    model_facts,
-    require_agreement,
-)
-from lightning_fed.federation.trainer.auxiliary import Auxiliary
-from lightning_fed.federation.trainer.companion import Companion
-from lightning_fed.federation.trainer.ddp_arguments import COMPONENTS, reject_wrapper_arguments
-from lightning_fed.federation.trainer.fit import Fit
-from lightning_fed.federation.trainer.hooks import FederationHooks
-from lightning_fed.federation.trainer.initial_model import common_tensors, start_alike
-from lightning_fed.federation.trainer.lazy_layers import initialize_lazy_layers
-from lightning_fed.federation.trainer.leaders_results import saving_callbacks
-from lightning_fed.federation.trainer.memory_format import kept_memory_format
-from lightning_fed.federation.trainer.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
-from lightning_fed.federation.trainer.probes import early_probes, probe_tensors
-from lightning_fed.federation.trainer.settings import (
+from lightning_fed.federation.checks.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
+from lightning_fed.federation.checks.settings import (
     check_parts,
     check_sharding,
     check_training,
@@ -80,7 +49,38 @@ from lightning_fed.federation.trainer.settings import (
     listed_rules,
     rows_include_frozen,
 )
-from lightning_fed.federation.trainer.sharded_module import check_optimizers, check_shardable, sharded
+from lightning_fed.federation.clients.applied_rates import AppliedRates
+from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.state import DeclaredState, declared
+from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
+from lightning_fed.federation.extensions.sample_privacy.dp_sgd import DPSGD
+from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy
+from lightning_fed.federation.extensions.sharding.module import check_optimizers, check_shardable, sharded
+from lightning_fed.federation.federation import Federation, Policy
+from lightning_fed.federation.fit import Fit
+from lightning_fed.federation.launch.agreement import (
+    SAME_MODEL,
+    compare_optimizers,
+    compare_schedules,
+    model_facts,
+    require_agreement,
+)
+from lightning_fed.federation.launch.ddp_arguments import COMPONENTS, reject_wrapper_arguments
+from lightning_fed.federation.module.auxiliary import Auxiliary
+from lightning_fed.federation.module.initial_model import common_tensors, start_alike
+from lightning_fed.federation.module.lazy_layers import initialize_lazy_layers
+from lightning_fed.federation.module.memory_format import kept_memory_format
+from lightning_fed.federation.plan.participation import FullParticipation, Participation
+from lightning_fed.federation.plan.phases import check_phases
+from lightning_fed.federation.plan.virtual_clock import VirtualClock
+from lightning_fed.federation.rounds.catching_up import offer_state
+from lightning_fed.federation.rounds.ends import hold_rows
+from lightning_fed.federation.rounds.evaluation import Evaluation
+from lightning_fed.federation.rounds.written import take_over_loaded
+from lightning_fed.federation.steps.deferred_steps import joint_step_for
+from lightning_fed.federation.steps.rules import LocalRule
+from lightning_fed.federation.trainer.companion import Companion
+from lightning_fed.federation.trainer.hooks import FederationHooks
 from lightning_fed.federation.trainer.sync_batchnorm import batch_norm_within_clients
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info
+from lightning_fed._lightning.patches import patched
 from lightning_fed.checks import check_counts, check_numbers, check_seconds
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
@@ -21,7 +22,6 @@ from lightning_fed.isolation.differences import explain, first_difference, suspe
 from lightning_fed.isolation.recording import Record, Recorder
 from lightning_fed.isolation.repeat import feeds_with_workers, repeat
 from lightning_fed.isolation.sandbox import Result, run_forked
-from lightning_fed.patching import patched
 
 MIN_STEPS = 3  # of one client: further rounds are checked if the first has fewer
 MAX_ROUNDS = 10

@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning.patches import patched
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.isolation.shared_values import (
@@ -23,7 +24,6 @@ from lightning_fed.isolation.shared_values import (
     shared_values,
     thinned,
 )
-from lightning_fed.patching import patched
 
 SAMPLED_NUMBERS = 4096
 SEARCHED_STEPS = 3  # after each of which, and after a client's last one, shared values are recorded

@@ -12,10 +12,10 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from lightning_fed._lightning import Callback, LightningDataModule, LightningModule, Trainer, is_overridden, isolate_rng
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_choice, check_kinds, check_names
 from lightning_fed.federation.plan.randomness import seed_generators
 from lightning_fed.merging.average import State
-from lightning_fed.patching import Patches
 
 
 class Judge:

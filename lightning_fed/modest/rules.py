@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from lightning_fed.checks import check_choice, check_counts, check_numbers, check_seconds, given
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
 
 # In rounds: the class default of the code of 2023.
 DEFAULT_WINDOW = 50

@@ -23,7 +23,7 @@ from typing import Any
 
 import torch
 
-from lightning_fed.federation.trainer.parent_script import PARENT_VARIABLE
+from lightning_fed.federation.launch.parent_script import PARENT_VARIABLE
 
 SECONDS = 60.0
 # What torch says in a fork of a process that has differentiated while it saw a GPU: its autograd has threads then.

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from lightning_fed._lightning import FABRIC_PACKAGE, PACKAGE
-from lightning_fed.patching import patched
+from lightning_fed._lightning.patches import patched
 
 
 @contextmanager

@@ -15,7 +15,7 @@ from torchmetrics.classification import BinaryAccuracy
 
 from lightning_fed import DFedSAMStrategy, GossipStrategy
 from lightning_fed.callbacks import SharpnessAware
-from lightning_fed.snapshot import Snapshot, Usage
+from lightning_fed.module_state.snapshot import Snapshot, Usage
 
 TINY = 1e-30
 

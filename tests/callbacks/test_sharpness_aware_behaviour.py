@@ -16,10 +16,11 @@ from lightning.pytorch.plugins.precision import MixedPrecision
 from sharpness_loop import BATCHES, Looks, Net, batches, distance, fit, plain_sam, twins, weights
 from torch import Tensor, nn
 
-from lightning_fed import DFedSAMStrategy, FedAvgStrategy, replay, snapshot
+from lightning_fed import DFedSAMStrategy, FedAvgStrategy
 from lightning_fed.callbacks import Grokfast, OrthogonalGradient, SharpnessAware
+from lightning_fed.module_state import snapshot
 from lightning_fed.second_pass import untraced
-from lightning_fed.sharpness import RhoSteps, perturbed
+from lightning_fed.sharpness import RhoSteps, perturbed, replay
 
 # ------------------------------------------------------------------------------------------------------- what moves
 

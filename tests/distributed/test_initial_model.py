@@ -6,7 +6,7 @@ import torch.distributed as dist
 from ranks import run_ranks
 
 from lightning_fed.federation.exchange.ranks import Ranks
-from lightning_fed.federation.trainer.initial_model import broadcast_module
+from lightning_fed.federation.module.initial_model import broadcast_module
 
 pytestmark = pytest.mark.integration
 

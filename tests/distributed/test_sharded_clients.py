@@ -20,7 +20,7 @@ from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_fed import DFedSAMStrategy, DiLoCoStrategy, FedAvgStrategy, GossipStrategy, client_models
 from lightning_fed.callbacks import FederationMonitor, Grokfast, SharpnessAware
-from lightning_fed.tensor_subclasses import is_sharded, local_part, whole_of
+from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part, whole_of
 
 pytestmark = [pytest.mark.integration, ignore_checkpoint_notices]
 

@@ -19,8 +19,8 @@ from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler, W
 from lightning_fed import DFedSAMStrategy, EControlStrategy, FedAvgStrategy, MoDeSTStrategy
 from lightning_fed.callbacks import FederationMonitor, SharpnessMonitor
 from lightning_fed.data import ClientLoaders, FederatedDataset
+from lightning_fed.federation.data import training_data
 from lightning_fed.federation.plan.sources import sizes
-from lightning_fed.federation.trainer import training_data
 
 pytestmark = ignore_checkpoint_notices
 fedavg = partial(FedAvgStrategy, num_clients=3, seed=1)

@@ -19,8 +19,8 @@ from lightning_fed.federation.elastic.peers import Peers
 from lightning_fed.federation.elastic.store import STORE_VARIABLE
 from lightning_fed.federation.elastic.survivors import Survivors
 from lightning_fed.federation.federation import Federation, Policy
+from lightning_fed.federation.module.initial_model import start_alike
 from lightning_fed.federation.plan.participation import FullParticipation
-from lightning_fed.federation.trainer.initial_model import start_alike
 
 
 def meet(ping_timeout: float = PING_TIMEOUT) -> Peers:

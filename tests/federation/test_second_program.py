@@ -11,7 +11,7 @@ import pytest
 from federations import Classifier, clients, loaders, silent_trainer
 
 from lightning_fed import GossipStrategy
-from lightning_fed.federation.trainer.parent_script import PARENT_VARIABLE
+from lightning_fed.federation.launch.parent_script import PARENT_VARIABLE
 
 RANK_0 = {"LOCAL_RANK": "0", "NODE_RANK": "0", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
 

@@ -22,6 +22,7 @@ from ranks import run_ranks
 
 from lightning_fed import GossipStrategy
 from lightning_fed.cli import main
+from lightning_fed.federation.checks.settings import check_transport
 from lightning_fed.federation.elastic.links import AddressStore
 from lightning_fed.federation.elastic.network import PeerLost, PeerNetwork, Received
 from lightning_fed.federation.elastic.secret import (
@@ -33,7 +34,6 @@ from lightning_fed.federation.elastic.secret import (
     integer,
     secret_of_run,
 )
-from lightning_fed.federation.trainer.settings import check_transport
 
 SECRET = "correct horse battery staple"
 NUM_RANKS, NUM_CLIENTS, EPOCHS = 3, 6, 4

@@ -10,6 +10,7 @@ from federations import FastClassifier, clients, loaders, silent_trainer
 from scipy.sparse import coo_array
 
 from lightning_fed import GossipStrategy, VirtualClock
+from lightning_fed.aggregation.robust import CoordinateMedian
 from lightning_fed.compat.storage.format_1_algorithms import resummed
 from lightning_fed.compression import Layer, TopK
 from lightning_fed.federation.exchange import mixing
@@ -18,7 +19,6 @@ from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.exchange.public_copies import PublicCopies
 from lightning_fed.federation.exchange.robust_mixing import robust_mix_
 from lightning_fed.federation.plan.layout import Layout
-from lightning_fed.robust import CoordinateMedian
 from lightning_fed.topology import (
     ErdosRenyi,
     Exponential,

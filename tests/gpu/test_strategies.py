@@ -19,10 +19,10 @@ from gpu.training import (
 
 import lightning_fed as fed
 from lightning_fed import compression
+from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.attacks import Attack
 from lightning_fed.callbacks import FederationMonitor
 from lightning_fed.federation.plan.participation import Participation
-from lightning_fed.robust import RobustMix
 from lightning_fed.strategies.weights.client_weights import ClientWeights
 
 pytestmark = pytest.mark.gpu

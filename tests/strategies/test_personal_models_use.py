@@ -26,9 +26,9 @@ from lightning_fed import (
     export_client,
     load_fedins,
 )
+from lightning_fed.aggregation.robust import CoordinateMedian
 from lightning_fed.data import ClientLoaders, FederatedDataset
 from lightning_fed.modules import ImageClassifier
-from lightning_fed.robust import CoordinateMedian
 
 N = 3
 HELD_OUT = [np.arange(100 + 10 * client, 106 + 10 * client) for client in range(N)]

@@ -58,12 +58,12 @@ from lightning_fed import (
     UserLevelPrivacy,
     VirtualClock,
 )
+from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.attacks import Attack, largest_z
 from lightning_fed.compression import TopK
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation
 from lightning_fed.modest.membership import hash_order
-from lightning_fed.robust import RobustMix
 
 pytestmark = ignore_checkpoint_notices
 

@@ -22,7 +22,7 @@ from lightning_fed import (
 )
 from lightning_fed.callbacks import Grokfast, OrthogonalGradient, SharpnessAware
 from lightning_fed.compression import TopK
-from lightning_fed.federation.trainer.parent_script import PARENT_VARIABLE
+from lightning_fed.federation.launch.parent_script import PARENT_VARIABLE
 from lightning_fed.proximal import L1Norm
 from lightning_fed.testing.ranks import on_ranks
 

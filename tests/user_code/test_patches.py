@@ -13,7 +13,7 @@ from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, Through
 from torchmetrics import Metric
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy
-from lightning_fed.patching import ACTIVE, Patches, patched
+from lightning_fed._lightning.patches import ACTIVE, Patches, patched
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(flops_per_batch|lr_scheduler|learning rate scheduler|in eval mode)")
 

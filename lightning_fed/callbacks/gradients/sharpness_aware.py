@@ -17,6 +17,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import LightningModule, ParallelStrategy, Strategy, Trainer, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.callbacks.gradients.gradient_order import (
     GradientCallback,
     global_norm,
@@ -33,14 +34,13 @@ from lightning_fed.checks import (
     check_numbers,
     given,
 )
+from lightning_fed.federation.checks.settings import check_second_passes
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.rules import SharpnessAwareRule
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.federation.trainer.settings import check_second_passes
-from lightning_fed.patching import Patches
-from lightning_fed.replay import Recording, Replay, backward_with_hooks
 from lightning_fed.second_pass import loss_of
 from lightning_fed.sharpness import check_ball, is_measured_by_size, perturbed
+from lightning_fed.sharpness.replay import Recording, Replay, backward_with_hooks
 
 Filter = Literal["all", "normalization"] | list[str] | Callable[[str, nn.Parameter], bool]
 NORMALIZATIONS = (_NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)

@@ -1,9 +1,9 @@
 """Installs the deprecated API of everything that ``import lightning_fed`` loads."""
 
+from lightning_fed.aggregation.robust import CoordinateMedian, TrimmedMean
 from lightning_fed.compat.api import algorithm_hooks, imports, rule_hooks, strategies
 from lightning_fed.compat.api.deprecation import rename_attribute, rename_keyword
 from lightning_fed.federation.steps.rules import LocalRule
-from lightning_fed.robust import CoordinateMedian, TrimmedMean
 from lightning_fed.strategies import FedAvgStrategy, FederatedStrategy
 
 

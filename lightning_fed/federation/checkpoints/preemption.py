@@ -19,8 +19,8 @@ from typing import Any
 import torch.distributed as dist
 
 from lightning_fed._lightning import Callback, Checkpoint, Trainer, rank_zero_info
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
-from lightning_fed.patching import Patches
 
 # How long a rank that has failed waits for the others to fail at the same place.
 SECONDS_TO_MEET = 5.0

@@ -60,7 +60,7 @@ from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.stacked_states import on_host, stacked
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
-from lightning_fed.tensor_subclasses import whole_of
+from lightning_fed.module_state.tensor_subclasses import whole_of
 
 PREVIOUS = ".previous"
 ALGORITHM = "algorithm.pt"

@@ -17,7 +17,7 @@ from lightning_fed.federation.checkpoints.durable_files import Digest, digest_of
 from lightning_fed.federation.clients.sharding import Shape, Sharding
 from lightning_fed.federation.clients.stacked_states import is_plain_tensor
 from lightning_fed.federation.clients.values import MAPPINGS
-from lightning_fed.tensor_subclasses import is_sharded, local_part
+from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part
 
 SHARDED = "key in the distributed checkpoint"
 METADATA = ".metadata"  # a pickle, which is left to torch's tools

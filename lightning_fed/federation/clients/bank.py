@@ -27,7 +27,7 @@ from lightning_fed.federation.clients.stacked_states import parts_of
 from lightning_fed.federation.clients.training_states import TrainingStates
 from lightning_fed.federation.clients.unit_vectors import UnitVectors
 from lightning_fed.federation.clients.values import HOST, copied
-from lightning_fed.tensor_subclasses import local_part
+from lightning_fed.module_state.tensor_subclasses import local_part
 
 
 class ClientBank:

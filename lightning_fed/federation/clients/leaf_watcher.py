@@ -14,7 +14,7 @@ from lightning_fed.federation.clients.object_graph import LARGE
 from lightning_fed.federation.clients.places import Place
 from lightning_fed.federation.clients.values import copied, equal, mark
 from lightning_fed.federation.clients.write_tracker import WriteTracker, is_plain, summary_of
-from lightning_fed.snapshot import LARGE_BYTES
+from lightning_fed.module_state.snapshot import LARGE_BYTES
 
 MOST = 4  # times the numbers of a row: so many frozen ones are copied to find, and undo, a change in them
 SMALL_BYTES = 2**14  # of a host tensor that is quicker to compare than to track

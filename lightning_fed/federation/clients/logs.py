@@ -18,9 +18,9 @@ from torch import Tensor
 from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule, extract_batch_size
-from lightning_fed.patching import Patch
+from lightning_fed._lightning.patches import Patch
+from lightning_fed.module_state.tensor_subclasses import whole_of
 from lightning_fed.second_pass import ignore_log
-from lightning_fed.tensor_subclasses import whole_of
 
 REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "mean": torch.add,

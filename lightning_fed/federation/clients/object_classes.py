@@ -8,7 +8,7 @@ from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any
 
-from lightning_fed.snapshot import attributes_of, is_ours, is_plain_class
+from lightning_fed.module_state.snapshot import attributes_of, is_ours, is_plain_class
 
 
 @lru_cache(maxsize=1024)

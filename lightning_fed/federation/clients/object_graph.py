@@ -26,8 +26,8 @@ from lightning_fed.federation.clients.values import (
     is_stable_key,
     is_unchanged,
 )
-from lightning_fed.snapshot import MAX_DEPTH, attributes_of, is_ours, is_plain_object
-from lightning_fed.tensor_subclasses import is_sharded
+from lightning_fed.module_state.snapshot import MAX_DEPTH, attributes_of, is_ours, is_plain_object
+from lightning_fed.module_state.tensor_subclasses import is_sharded
 
 # Attributes of torch and Lightning, and what an algorithm tells the client whose turn it is.
 NOT_OWN = {*vars(LightningModule()), "_flat_weights", "_flat_weight_refs", "_hparams_initial", "client_context"}

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_fed.federation.clients.values import ABSENT, equal, is_unchanged, mark
-from lightning_fed.snapshot import are_identical
+from lightning_fed.module_state.snapshot import are_identical
 
 OptimizerState = defaultdict[Any, dict[Any, Any]]
 # In a client's optimizer state: for each parameter group, what the optimizer has added to its hyperparameters.

@@ -37,7 +37,7 @@ from lightning_fed.federation.clients.values import (
     is_constant,
     is_leaf,
 )
-from lightning_fed.snapshot import LARGE_BYTES
+from lightning_fed.module_state.snapshot import LARGE_BYTES
 
 
 class MissingObject(Exception):

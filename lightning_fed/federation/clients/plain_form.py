@@ -27,8 +27,8 @@ from lightning_fed.federation.clients.values import (
     is_object,
     rebuilt,
 )
-from lightning_fed.snapshot import MAX_DEPTH
-from lightning_fed.tensor_subclasses import detach
+from lightning_fed.module_state.snapshot import MAX_DEPTH
+from lightning_fed.module_state.tensor_subclasses import detach
 
 KIND = "kind of value"  # the key that marks an encoded value
 FACTORIES = {kind.__name__: kind for kind in (int, float, list, dict, set, deque, Counter)}  # of a defaultdict

@@ -22,7 +22,7 @@ from lightning_fed.federation.clients.values import (
     paths_in,
     refill,
 )
-from lightning_fed.snapshot import MAX_DEPTH
+from lightning_fed.module_state.snapshot import MAX_DEPTH
 
 
 class Results:

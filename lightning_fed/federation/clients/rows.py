@@ -18,7 +18,7 @@ from torch.nn.parameter import is_lazy
 
 from lightning_fed.federation.clients.host_memory import host_memory
 from lightning_fed.federation.clients.values import HOST, mark
-from lightning_fed.tensor_subclasses import is_sharded
+from lightning_fed.module_state.tensor_subclasses import is_sharded
 
 
 @dataclass(slots=True)

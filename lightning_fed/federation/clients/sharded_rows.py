@@ -10,7 +10,7 @@ from torch import Tensor
 
 from lightning_fed.federation.clients.rows import Rows, Shown
 from lightning_fed.federation.clients.sharding import Sharding
-from lightning_fed.tensor_subclasses import is_sharded, local_part
+from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part
 
 
 class ShardedRows(Rows):

@@ -19,8 +19,8 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_fed.federation.clients.generators import is_generator, position_of
 from lightning_fed.federation.clients.object_classes import is_restorable, with_attributes
-from lightning_fed.snapshot import MAX_DEPTH, attributes_of, is_plain_object
-from lightning_fed.tensor_subclasses import clone, detach, local_part, plain_view
+from lightning_fed.module_state.snapshot import MAX_DEPTH, attributes_of, is_plain_object
+from lightning_fed.module_state.tensor_subclasses import clone, detach, local_part, plain_view
 
 HOST = torch.device("cpu")
 ABSENT = object()  # there is no such attribute

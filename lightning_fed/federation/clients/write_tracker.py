@@ -16,9 +16,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.clients.seal import checksum
 from lightning_fed.federation.clients.values import CONSTANTS, MAPPINGS, inner_of, is_container, mark
-from lightning_fed.patching import Patch
 
 
 class WriteTracker:

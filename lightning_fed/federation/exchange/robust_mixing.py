@@ -20,10 +20,10 @@ import torch
 from scipy.sparse import csr_array
 from torch import Tensor
 
+from lightning_fed.aggregation.robust import NO_DISTANCES, Known, RobustMix, squared_distances
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.mixing import messages_sent, travelling_columns
 from lightning_fed.federation.plan.randomness import Stream, permutation
-from lightning_fed.robust import NO_DISTANCES, Known, RobustMix, squared_distances
 from lightning_fed.topology.mixing_matrix import Matrix, entries_of, with_diagonal
 
 # What is computed at a time, which stays in a CPU's cache.

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from torch import nn
 from torchmetrics import Metric
 
-from lightning_fed.snapshot import Snapshot, Usage
+from lightning_fed.module_state.snapshot import Snapshot, Usage
 
 
 class CollectedOutputs:

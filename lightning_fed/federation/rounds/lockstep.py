@@ -11,8 +11,8 @@ import torch.distributed as dist
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.clients.sharding import Sharding
+from lightning_fed.module_state.snapshot import Snapshot
 from lightning_fed.second_pass import unlogged
-from lightning_fed.snapshot import Snapshot
 
 END = sys.maxsize
 

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 from torchmetrics import Metric
 
+from lightning_fed._lightning.patches import patched
 from lightning_fed.federation.clients.logs import ClientLogs
-from lightning_fed.patching import patched
 
 
 class MetricStates:

@@ -10,11 +10,11 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import Callback
+from lightning_fed._lightning.patches import Patches, patched
 from lightning_fed.federation.clients.values import marks_of
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.steps.hooks_in_use import END, START, shows_batches
 from lightning_fed.federation.steps.local_step import LocalStep
-from lightning_fed.patching import Patches, patched
 
 Hook = tuple[Callback, Callable[..., Any]]
 

@@ -19,11 +19,11 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning.patches import patched
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.steps.joint_step import JointStep
 from lightning_fed.federation.steps.manual_optimization import StepsTaken, call_closure
-from lightning_fed.patching import patched
 
 SCHEDULED = ("lr", "betas", "momentum", "weight_decay")  # a scheduler may change them before the deferred step
 

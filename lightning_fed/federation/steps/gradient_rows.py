@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.steps.dense_gradients import make_dense
-from lightning_fed.tensor_subclasses import is_sharded, local_part
+from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part
 
 
 class GradientRows:

@@ -36,8 +36,8 @@ from lightning_fed.federation.steps.manual_optimization import ManualReplay, Rea
 from lightning_fed.federation.steps.replicas import average_over_replicas, weigh_loss
 from lightning_fed.federation.steps.rules import LocalGradient, LocalRule
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
-from lightning_fed.replay import Recording, Replay, backward_with_hooks
 from lightning_fed.second_pass import frozen, logging_by
+from lightning_fed.sharpness.replay import Recording, Replay, backward_with_hooks
 
 # A client's loss, or those of a wave, and what else the training_step has returned.
 Outcome = tuple[Tensor | None, dict[str, Any]]

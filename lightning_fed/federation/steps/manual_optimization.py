@@ -12,9 +12,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed.patching import patched
-from lightning_fed.replay import Recording, Replay
+from lightning_fed._lightning.patches import patched
 from lightning_fed.second_pass import random_state, restore_random_state
+from lightning_fed.sharpness.replay import Recording, Replay
 
 
 def has_gradients(optimizer: Optimizer) -> bool:

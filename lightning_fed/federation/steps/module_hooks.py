@@ -11,13 +11,13 @@ from contextlib import contextmanager
 from typing import Any
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.steps.callback_hooks import CallbackHooks
 from lightning_fed.federation.steps.hooks_in_use import END, START, is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.transfer_hooks import TransferHooks
-from lightning_fed.patching import Patches
 
 HOOKS = START, END, "optimizer_step"
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Any, Literal
 
 from lightning_fed._lightning import Trainer, _LoggerConnector, convert_tensors_to_scalars
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.logs import ClientLogs, forked
 from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize
-from lightning_fed.patching import Patches
 
 
 class OwnMetrics(_LoggerConnector):

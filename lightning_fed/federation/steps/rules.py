@@ -16,8 +16,8 @@ from torch import Tensor, nn
 
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.algorithm import Local
+from lightning_fed.module_state.tensor_subclasses import whole_of
 from lightning_fed.sharpness import ascent, beside, check_ball
-from lightning_fed.tensor_subclasses import whole_of
 
 
 @dataclass

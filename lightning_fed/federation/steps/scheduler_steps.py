@@ -13,10 +13,10 @@ from typing import Any
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.step_counts import active_clients
-from lightning_fed.patching import Patches
 
 
 class SchedulerSteps:

@@ -9,7 +9,9 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.compat.storage import upgrade_checkpoint, versioned
+from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.checkpoints.choosing import choose_checkpoint
 from lightning_fed.federation.checkpoints.client_models import ClientModels
 from lightning_fed.federation.checkpoints.disks import find_disk
@@ -27,17 +29,15 @@ from lightning_fed.federation.checkpoints.stopped_fits import (
     stops_within_epoch,
 )
 from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
+from lightning_fed.federation.checks.settings import rows_include_frozen
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
 from lightning_fed.federation.clients.rows import trainable_parameters
+from lightning_fed.federation.launch.worker_results import with_worker_results
+from lightning_fed.federation.module.initial_model import common_tensors
 from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.numbering import require_unplanned
 from lightning_fed.federation.trainer.checkpoint_lookup import with_lookup
 from lightning_fed.federation.trainer.facts import FederationFacts
-from lightning_fed.federation.trainer.initial_model import common_tensors
-from lightning_fed.federation.trainer.probes import probe_tensors
-from lightning_fed.federation.trainer.settings import rows_include_frozen
-from lightning_fed.federation.trainer.worker_results import with_worker_results
-from lightning_fed.patching import Patches
 
 # A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
 LEFT_OUT = (

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from lightning_fed._lightning import ModelCheckpoint, Trainer, TrainerFn, _Launcher
+from lightning_fed._lightning.patches import Patches, patched
 from lightning_fed.federation.checkpoints.durable_files import UrlPath, path_of
 from lightning_fed.federation.checkpoints.manifest import files_in
 from lightning_fed.federation.checkpoints.requeue import HPC, numbers_in
-from lightning_fed.federation.trainer.leaders_results import saving_callbacks
-from lightning_fed.patching import Patches, patched
+from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
 
 
 class InProcessLauncher(_Launcher):

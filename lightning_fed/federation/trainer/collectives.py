@@ -11,9 +11,9 @@ from torch import Tensor
 from torchmetrics import Metric
 from typing_extensions import override
 
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
 from lightning_fed.federation.trainer.reuse import ReusableStrategy
-from lightning_fed.patching import Patch
 
 Value = TypeVar("Value")
 SCALARS = (str, bool, int, float, type(None))

@@ -8,21 +8,21 @@ from typing import Any
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_warn
+from lightning_fed.federation.callbacks.lightning_callbacks import adapt_callbacks
+from lightning_fed.federation.callbacks.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.checkpoints.preemption import Preemption
+from lightning_fed.federation.checks.runtime_checks import check_monitors, check_unchanged
+from lightning_fed.federation.data.training_data import request_whole
+from lightning_fed.federation.extensions.fault_tolerance.leader_only import leave_to_leader, log_apart
+from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.checkpoint_folders import adapt_checkpointing, claim_folders
-from lightning_fed.federation.trainer.fit import Fit
-from lightning_fed.federation.trainer.leader_only import leave_to_leader, log_apart
-from lightning_fed.federation.trainer.lightning_callbacks import adapt_callbacks
-from lightning_fed.federation.trainer.probes import guard_early_probes, note_original_parameters, protect_batch_norm
-from lightning_fed.federation.trainer.runtime_checks import check_monitors, check_unchanged
 from lightning_fed.federation.trainer.schedules import adapt_schedules
 from lightning_fed.federation.trainer.site_hooks import SiteHooks
-from lightning_fed.federation.trainer.training_data import request_whole
-from lightning_fed.federation.trainer.wandb_logging import WandbLogging
+from lightning_fed.federation.wandb_logging.adapter import WandbLogging
 
 
 class Companion(EngineCallback):

@@ -15,9 +15,11 @@ from torch import Tensor
 from lightning_fed._lightning import LightningModule, isolate_rng
 from lightning_fed.data.labels import labels_in_batches, labels_of
 from lightning_fed.federation.algorithm import AUXILIARY
+from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.exchange.exchange import Exchange
+from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.participation import Participation
 from lightning_fed.federation.plan.phases import MAIN
@@ -29,9 +31,7 @@ from lightning_fed.federation.rounds.client_pass import Measure, each_client
 from lightning_fed.federation.rounds.ends import hold_rows
 from lightning_fed.federation.steps.replicas import MeanOverReplicas
 from lightning_fed.federation.steps.rules import LocalRule
-from lightning_fed.federation.trainer.fit import Fit
 from lightning_fed.federation.trainer.processes import FederationProcesses
-from lightning_fed.federation.trainer.settings import listed_patterns
 
 
 def of_federation(name: str, says: str = "") -> Any:

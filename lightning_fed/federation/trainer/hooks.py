@@ -18,7 +18,15 @@ from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
+from lightning_fed.federation.checks.out_of_memory import explain_out_of_memory
+from lightning_fed.federation.data.data_checks import require_common_dataset, require_same_classes, require_same_plan
+from lightning_fed.federation.data.own_splits import own_split_loaders
+from lightning_fed.federation.data.training_data import SourceSetup, unwrap, uses_indices
 from lightning_fed.federation.elastic.store import expect_return
+from lightning_fed.federation.extensions.fault_tolerance.leaders_results import results_of, take_results
+from lightning_fed.federation.extensions.sharding.module import sharded_state, whole_state
+from lightning_fed.federation.extensions.sites.data import site_loaders
+from lightning_fed.federation.extensions.sites.groups import failure_of, name_failed_site
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.loader import (
     batching_of,
@@ -45,14 +53,6 @@ from lightning_fed.federation.rounds.leaders_model import end_as_leader, meet_pe
 from lightning_fed.federation.steps.replicas import weigh_loss
 from lightning_fed.federation.trainer.callback_roles import assign_roles
 from lightning_fed.federation.trainer.checkpoint_hooks import CheckpointHooks
-from lightning_fed.federation.trainer.data_checks import require_common_dataset, require_same_classes, require_same_plan
-from lightning_fed.federation.trainer.leaders_results import results_of, take_results
-from lightning_fed.federation.trainer.out_of_memory import explain_out_of_memory
-from lightning_fed.federation.trainer.own_splits import own_split_loaders
-from lightning_fed.federation.trainer.sharded_module import sharded_state, whole_state
-from lightning_fed.federation.trainer.site_data import site_loaders
-from lightning_fed.federation.trainer.site_groups import failure_of, name_failed_site
-from lightning_fed.federation.trainer.training_data import SourceSetup, unwrap, uses_indices
 
 
 class FederationHooks(CheckpointHooks):

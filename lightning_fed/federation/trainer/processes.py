@@ -26,6 +26,7 @@ from lightning_fed._lightning import (
 )
 from lightning_fed.checks import check_choice, check_counts, check_num_clients, check_seconds, given
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
+from lightning_fed.federation.checks.settings import check_backend, check_transport
 from lightning_fed.federation.clients.logs import Logs
 from lightning_fed.federation.clients.sharding import Sharding
 from lightning_fed.federation.elastic.addresses import gloo_listening_at
@@ -40,17 +41,16 @@ from lightning_fed.federation.exchange.process_groups import client_mesh, destro
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.single_rank_group import has_single_rank_group
 from lightning_fed.federation.exchange.site_exchange import SiteExchange
+from lightning_fed.federation.extensions.fault_tolerance.launcher import ElasticScriptLauncher
+from lightning_fed.federation.extensions.sites.groups import SITES_VARIABLE, SiteStart, devices_of_site
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.launch.agreement import SAME_PROGRAM, agree_on_seed, program_facts, require_agreement
+from lightning_fed.federation.launch.ddp_arguments import check_components
+from lightning_fed.federation.launch.parent_script import part_from_parent
+from lightning_fed.federation.launch.ray_workers import join_ray, worker_context
 from lightning_fed.federation.plan.layout import Layout
-from lightning_fed.federation.trainer.agreement import SAME_PROGRAM, agree_on_seed, program_facts, require_agreement
 from lightning_fed.federation.trainer.collectives import FederationCollectives, Value
-from lightning_fed.federation.trainer.ddp_arguments import check_components
-from lightning_fed.federation.trainer.elastic_launcher import ElasticScriptLauncher
-from lightning_fed.federation.trainer.parent_script import part_from_parent
-from lightning_fed.federation.trainer.ray_workers import join_ray, worker_context
-from lightning_fed.federation.trainer.settings import check_backend, check_transport
 from lightning_fed.federation.trainer.single_rank import SingleRankLauncher
-from lightning_fed.federation.trainer.site_groups import SITES_VARIABLE, SiteStart, devices_of_site
 
 
 class FederationProcesses(FederationCollectives):

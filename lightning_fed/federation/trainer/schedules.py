@@ -10,9 +10,9 @@ import numpy as np
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.step_counts import steps_per_phase
 from lightning_fed.federation.steps.scheduler_steps import is_finished
-from lightning_fed.federation.trainer.fit import Fit
 
 
 def adapt_schedules(trainer: Trainer, fit: Fit) -> None:

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import Any
 
 from lightning_fed._lightning import CombinedLoader, LightningModule, sized_len
+from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
+from lightning_fed.federation.fit import Fit
+from lightning_fed.federation.launch.agreement import refuse, require_agreement
 from lightning_fed.federation.rounds.site_logs import SiteLogs
-from lightning_fed.federation.trainer.agreement import refuse, require_agreement
 from lightning_fed.federation.trainer.collectives import metrics_within
-from lightning_fed.federation.trainer.fit import Fit
-from lightning_fed.federation.trainer.leaders_results import saving_callbacks
 
 
 class SiteHooks:

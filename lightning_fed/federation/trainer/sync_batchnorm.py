@@ -10,9 +10,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from lightning_fed._lightning.patches import patched
+from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.steps.replicas import MeanOverReplicas
-from lightning_fed.federation.trainer.fit import Fit
-from lightning_fed.patching import patched
 
 
 @contextmanager

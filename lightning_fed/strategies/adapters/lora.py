@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from lightning_fed._lightning import LightningModule, Trainer, TrainerFn
-from lightning_fed.federation.trainer.agreement import require_agreement
-from lightning_fed.federation.trainer.settings import check_undecided
+from lightning_fed.federation.checks.settings import check_undecided
+from lightning_fed.federation.launch.agreement import require_agreement
 from lightning_fed.strategies.adapters.lora_layers import Lora, lora_layers
 from lightning_fed.strategies.server.server import ServerStrategy
 

@@ -16,13 +16,13 @@ import numpy as np
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
 from lightning_fed.federation.algorithm import Algorithm, Arrival, RoundFacts
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.participation import Participation
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
-from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.strategies.asynchronous.timeline import Moment, Timeline
 from lightning_fed.strategies.server.server import ServerStrategy
 

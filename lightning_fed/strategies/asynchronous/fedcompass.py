@@ -5,7 +5,7 @@ from typing import Any
 from torch import Tensor
 
 from lightning_fed.checks import check_counts, check_numbers
-from lightning_fed.federation.trainer.settings import check_undecided
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.strategies.asynchronous.asynchronous import AsynchronousStrategy
 from lightning_fed.strategies.asynchronous.compass import Compass
 

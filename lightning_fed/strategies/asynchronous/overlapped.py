@@ -12,7 +12,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_fed.checks import check_numbers, given
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
 from lightning_fed.strategies.server.server import ServerStrategy
 
 SUMS_UNDERWAY = {"whole_rows": "leave out {it}", "one_update": "leave out {it}"}

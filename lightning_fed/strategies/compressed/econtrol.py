@@ -11,9 +11,9 @@ import numpy as np
 from torch import Tensor
 
 from lightning_fed.compression import Compressor
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
-from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.strategies.compressed.error_feedback import ErrorFeedbackStrategy
 
 SEVERAL = "use FedEControlStrategy for several local steps"

@@ -14,8 +14,8 @@ from torch import Tensor
 
 from lightning_fed._lightning import rank_zero_info, rank_zero_warn
 from lightning_fed.checks import check_choice, check_kinds, check_numbers, given
-from lightning_fed.company import Member, check_company, members_of
 from lightning_fed.compression import Compressor, TopK
+from lightning_fed.constraints import Member, check_company, members_of
 from lightning_fed.federation.algorithm import RoundFacts
 from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.exchange.error_feedback import CompressedMean, ErrorFeedbackName, FirstEstimate

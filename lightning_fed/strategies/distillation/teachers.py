@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed.company import shown
+from lightning_fed.constraints import shown
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.strategies.personalized.class_aware import ClassAwareStrategy
 

@@ -9,10 +9,10 @@ from torch import Tensor
 
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.algorithm import Local
+from lightning_fed.federation.checks.settings import listed_rules
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.federation.steps.rules import LocalRule
-from lightning_fed.federation.trainer.settings import listed_rules
 from lightning_fed.strategies.drift.gradient_change import GradientChange
 from lightning_fed.strategies.server.server import ServerStrategy
 

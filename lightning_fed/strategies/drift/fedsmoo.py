@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import normalize
 
+from lightning_fed.federation.checks.settings import listed_rules
 from lightning_fed.federation.steps.rules import LocalGradient, LocalRule, SharpnessAwareRule
-from lightning_fed.federation.trainer.settings import listed_rules
 from lightning_fed.strategies.drift.feddyn import FedDynStrategy
 
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from lightning_fed.federation.checks.settings import listed_rules
 from lightning_fed.federation.steps.rules import LocalRule, SharpnessAwareRule
-from lightning_fed.federation.trainer.settings import listed_rules
 from lightning_fed.strategies.drift.feddyn import FedDynStrategy
 
 

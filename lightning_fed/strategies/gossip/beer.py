@@ -2,7 +2,7 @@
 
 from torch import Tensor
 
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.gossip.compressed import CompressedTrackingStrategy
 

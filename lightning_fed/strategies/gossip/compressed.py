@@ -11,8 +11,8 @@ from typing import Any, ClassVar, Literal
 from torch import Tensor
 
 from lightning_fed.checks import check_choice, check_kinds, check_numbers, given
-from lightning_fed.company import Member, members_of
 from lightning_fed.compression import Compressor, TopK
+from lightning_fed.constraints import Member, members_of
 from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.exchange.compressed_channel import CompressedChannel
 from lightning_fed.federation.exchange.exchange import Exchange

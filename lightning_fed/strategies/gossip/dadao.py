@@ -6,8 +6,8 @@ import torch
 from torch import Tensor
 
 from lightning_fed.checks import check_numbers
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.strategies.gossip.continuized import ContinuizedStrategy
 from lightning_fed.topology import Topology, TopologyName
 

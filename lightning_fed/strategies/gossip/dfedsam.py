@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from lightning_fed.federation.checks.settings import listed_rules
 from lightning_fed.federation.steps.rules import LocalRule, SharpnessAwareRule
-from lightning_fed.federation.trainer.settings import listed_rules
 from lightning_fed.strategies.gossip.gossip import GossipStrategy
 from lightning_fed.topology import Topology, TopologyName
 

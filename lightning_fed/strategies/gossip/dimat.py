@@ -6,9 +6,9 @@ import numpy as np
 from torch import Tensor
 
 from lightning_fed.checks import check_counts, check_flags
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.strategies.gossip.aligned_average import aligned_average, is_one_average, through_first
 from lightning_fed.strategies.gossip.independent import IndependentGossipStrategy
 from lightning_fed.strategies.gossip.local_view import LocalView, check_viewable

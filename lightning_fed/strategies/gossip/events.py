@@ -15,10 +15,10 @@ from typing_extensions import override
 
 from lightning_fed.checks import check_kinds, given
 from lightning_fed.federation.algorithm import RoundFacts
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.strategies.asynchronous.asynchronous import ByArrival
 from lightning_fed.strategies.asynchronous.timeline import Moment, Timeline
 from lightning_fed.topology import Topology, TopologyName, as_topology, static_neighbors

@@ -12,17 +12,17 @@ import torch
 from torch import Tensor
 
 from lightning_fed._lightning import Trainer, rank_zero_info
+from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_numbers, given
-from lightning_fed.company import Member, check_company, members_of
 from lightning_fed.compat.storage.random_graphs import PAIRWISE, depends_on_release, redrawn, was_pairwise
+from lightning_fed.constraints import Member, check_company, members_of
 from lightning_fed.federation.clients.state import declared, state_dtype
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.robust_mixing import fewest_combined, robust_mix_
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping
 from lightning_fed.federation.plan.participation import FullParticipation
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.robust import RobustMix
 from lightning_fed.topology import Topology, TopologyName, by_name
 from lightning_fed.topology.mixing_matrix import Matrix, is_symmetric, restrict
 

@@ -7,9 +7,9 @@ from torch import Tensor
 
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.algorithm import Local
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.strategies.gossip.received import by_sender
 from lightning_fed.topology import Topology, TopologyName, as_topology, static_neighbors
 from lightning_fed.topology.mixing_matrix import restrict

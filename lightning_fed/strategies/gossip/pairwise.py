@@ -7,9 +7,9 @@ import torch
 from torch import Tensor
 
 from lightning_fed.checks import check_flags
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
-from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.strategies.gossip.independent import IndependentGossipStrategy
 from lightning_fed.topology import RandomMatching, Topology, TopologyName, as_topology
 from lightning_fed.topology.mixing_matrix import Entries, with_remainder

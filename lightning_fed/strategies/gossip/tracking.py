@@ -14,7 +14,7 @@ from torch import Tensor
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_kinds, given
-from lightning_fed.company import Member, members_of
+from lightning_fed.constraints import Member, members_of
 from lightning_fed.federation.algorithm import RoundFacts
 from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.exchange.error_feedback import all_finite

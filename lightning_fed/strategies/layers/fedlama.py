@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.checks import check_choice, check_counts
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.server.server import ServerStrategy
 

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
 from lightning_fed.federation.algorithm import Local
 from lightning_fed.strategies.server.server import ServerStrategy
 

@@ -13,10 +13,12 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_kinds, given
-from lightning_fed.company import Member, check_company, members_of, without_own_row
+from lightning_fed.constraints import Member, check_company, members_of, without_own_row
 from lightning_fed.federation.algorithm import RoundFacts
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.robust_mixing import combined_row
 from lightning_fed.federation.plan.availability import AlwaysOn, Availability
@@ -26,11 +28,9 @@ from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.task_sampler import TaskSampler
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.modest.live import LiveFederation
 from lightning_fed.modest.rules import SIMULATION, Rules
 from lightning_fed.modest.simulation import SEED_MODEL, FederationDied, Model, RoundPlan, Simulation
-from lightning_fed.robust import RobustMix
 from lightning_fed.strategies.modest import live_rounds
 from lightning_fed.strategies.modest.last_checkpoint import last_checkpoint
 from lightning_fed.strategies.modest.models import Models
@@ -70,7 +70,8 @@ class MoDeSTStrategy(FederatedStrategy):
         restart_timeout: seconds without any progress after which the newest model that a live node has is sent to a
             new sample.
         availability: when nodes are online; by default always.
-        robust: a robust aggregator that replaces the mean, see :mod:`lightning_fed.robust`; by default none.
+        robust: a robust aggregator that replaces the mean, see :mod:`lightning_fed.aggregation.robust`; by default
+            none.
         attack: simulated Byzantine clients, see :mod:`lightning_fed.attacks`; by default none.
         **federation: see :class:`~lightning_fed.federation.strategy.FederatedStrategy`; ``participation`` is decided by
             the protocol.

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed._lightning import LightningModule, rank_zero_info
-from lightning_fed.federation.trainer.settings import listed_patterns
+from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.second_pass import restored_modes, training_loss, unlogged
 
 Patterns = str | list[str] | None

@@ -11,11 +11,11 @@ from typing_extensions import override
 
 from lightning_fed._lightning import Trainer, TrainerFn, rank_zero_warn
 from lightning_fed.checks import check_counts, check_counts_or, check_numbers, given
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.phases import MAIN, Phase
-from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.strategies.server.server import ServerStrategy
 
 

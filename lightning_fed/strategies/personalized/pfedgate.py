@@ -9,9 +9,9 @@ from torch import Tensor, nn
 
 from lightning_fed.checks import check_counts, check_numbers, given
 from lightning_fed.federation.algorithm import AUXILIARY
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.plan.joint_batch import JointBatch
-from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.strategies.personalized.gates import INITIAL_LOGIT, Blocks, Gate
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
 from lightning_fed.strategies.personalized.step_changes import substituted

@@ -6,9 +6,9 @@ import numpy as np
 from torch import Tensor, nn
 
 from lightning_fed.checks import check_counts, check_numbers
+from lightning_fed.federation.checks.settings import listed_rules
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.federation.trainer.settings import listed_rules
 from lightning_fed.strategies.personalized.moreau import MoreauRule
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
 

@@ -13,13 +13,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from lightning_fed.centered_clipping import CenteredClipping
+from lightning_fed.aggregation.centered_clipping import CenteredClipping
+from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.federation.exchange.robust_mixing import SAMPLE_MORE, count_upload, robust_average, step_from_center
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping, norm_of_difference
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.randomness import Stream
 from lightning_fed.privacy import SECRET_BYTES, Secret, SecretSample, UserLevelPrivacy
-from lightning_fed.robust import RobustMix
 
 
 class Aggregation(ABC):

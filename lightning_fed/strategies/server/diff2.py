@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from lightning_fed.checks import check_counts, check_numbers, given
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.strategies.server.aggregation import PrivateMean
 from lightning_fed.strategies.server.diff2_noise import smoothness_for
 from lightning_fed.strategies.server.server import ServerStrategy

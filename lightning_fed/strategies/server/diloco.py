@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.optim import SGD
 
 from lightning_fed.checks import check_counts, check_numbers
-from lightning_fed.federation.trainer.settings import check_undecided
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.strategies.server.server import ServerStrategy
 from lightning_fed.strategies.weights.client_weights import ClientWeights
 

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from lightning_fed.checks import check_numbers
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
 from lightning_fed.federation.algorithm import Local
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
-from lightning_fed.federation.trainer.settings import check_undecided
 from lightning_fed.strategies.server.server import ServerStrategy
 
 EVERYBODY = -1

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from lightning_fed.checks import given
-from lightning_fed.company import shown
-from lightning_fed.federation.trainer.settings import check_undecided
+from lightning_fed.constraints import shown
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.strategies.server.server import ServerStrategy
 
 

@@ -31,22 +31,23 @@ from lightning_fed._lightning import (
     TrainerFn,
     rank_zero_warn,
 )
+from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_callables, check_counts, check_kinds, check_numbers, given
-from lightning_fed.company import Member, check_company, members_of, shown, without_own_row
 from lightning_fed.compression import Layer
+from lightning_fed.constraints import Member, check_company, members_of, shown, without_own_row
 from lightning_fed.federation.algorithm import Local
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.clients.state import declared, state_dtype
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.inner_products import inner_products
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping
+from lightning_fed.federation.extensions.sample_privacy.checks import reject
+from lightning_fed.federation.extensions.sharding.module import check_optimizers
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
 from lightning_fed.federation.rounds.learning_rates import StepWeight, mean_rates, per_element
 from lightning_fed.federation.rounds.momentum import bypass_momentum, check_sgd
-from lightning_fed.federation.sample_privacy.checks import reject
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.federation.trainer.sharded_module import check_optimizers
 from lightning_fed.privacy import (
     UserLevelPrivacy,
     announce,
@@ -54,7 +55,6 @@ from lightning_fed.privacy import (
     check_frozen,
     check_schedulers,
 )
-from lightning_fed.robust import RobustMix
 from lightning_fed.strategies.server.aggregation import Aggregation, EarlierFits, PrivateMean, RobustMean, WeightedMean
 from lightning_fed.strategies.server.server_model import ServerModel, optimizer_settings
 from lightning_fed.strategies.server.step_check import StepCheck

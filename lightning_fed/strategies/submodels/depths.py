@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lightning_fed.federation.trainer.settings import listed_patterns
+from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy, Part
 
 

@@ -7,9 +7,9 @@ from torch import Tensor
 
 from lightning_fed._lightning import rank_zero_info
 from lightning_fed.checks import check_choice, check_numbers, given
+from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.federation.clients.rows import names_like
 from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.federation.trainer.settings import listed_patterns
 from lightning_fed.strategies.submodels.depths import DepthStrategy
 
 EPSILON, MAX_THETA = 1e-7, 5.0

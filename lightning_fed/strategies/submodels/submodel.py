@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import disable_saved_tensors_hooks
 
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.personalized.step_changes import substituted
 from lightning_fed.strategies.server.options import check_plain_mean

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import numpy as np
 import torch
 
-from lightning_fed.company import Member
+from lightning_fed.constraints import Member
 from lightning_fed.federation.federation import Federation
 
 
@@ -25,7 +25,7 @@ class ClientWeights(ABC):
         remembers: how many numbers of each client the rule keeps in :attr:`history`.
         history: float64 ``[remembers, N]``, 0 at first, equal on every rank, and in checkpoints.
         present: what :meth:`weigh` has found in the present round.
-        needs: what a rule needs of the other settings, each with the reason; see :mod:`lightning_fed.company`.
+        needs: what a rule needs of the other settings, each with the reason; see :mod:`lightning_fed.constraints`.
     """
 
     are_uniform: ClassVar[bool] = False

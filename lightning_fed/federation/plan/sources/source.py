@@ -26,7 +26,7 @@ from lightning_fed.federation.plan.sources.state import (
     saved_state,
     state_owner,
 )
-from lightning_fed.tensor_subclasses import clone
+from lightning_fed.module_state.tensor_subclasses import clone
 
 END: Any = object()  # of a pass
 READ_AHEAD_BYTES = 256 << 20  # per rank, for minibatches that were read to count them

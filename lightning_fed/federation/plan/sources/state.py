@@ -16,7 +16,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from lightning_fed.federation.plan.sources.loaders import is_map_style, members_of
-from lightning_fed.tensor_subclasses import plain_view
+from lightning_fed.module_state.tensor_subclasses import plain_view
 
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 MAX_ITEMS, MAX_ELEMENTS, MAX_DEPTH = 64, 4096, 6  # that a digest reads of a container, of an array, and of nesting

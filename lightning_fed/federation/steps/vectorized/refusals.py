@@ -26,7 +26,7 @@ from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.optimizer_trials import copy_for
 from lightning_fed.federation.steps.vectorized.below_vmap import leaked
-from lightning_fed.snapshot import Snapshot
+from lightning_fed.module_state.snapshot import Snapshot
 
 PACKAGE = Path(checks.__file__).parent
 LIBRARIES = [str(Path(library.__file__).parent) for library in (torch, lightning) if library.__file__] + [str(PACKAGE)]

@@ -25,8 +25,8 @@ from lightning_fed.federation.steps.vectorized.logs import WaveLogs
 from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize, Trial, explain
 from lightning_fed.federation.steps.vectorized.stacked_batch import StackedBatch
 from lightning_fed.federation.steps.vectorized.stacked_functions import ClientGenerators, StackedFunctions
+from lightning_fed.module_state.snapshot import Snapshot
 from lightning_fed.sharpness import beside
-from lightning_fed.snapshot import Snapshot
 
 Place = tuple[dict[str, Any], str]  # where a module holds a tensor: a dictionary and a name in it
 

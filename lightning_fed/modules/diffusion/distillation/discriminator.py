@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.nn.functional import softplus
 
+from lightning_fed._lightning.patches import patched
 from lightning_fed.checks import check_counts, check_kinds, check_names, given
 from lightning_fed.fsdp import sharded_parts
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition, empty_text
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser
-from lightning_fed.patching import patched
 
 # A map is halved until its sides are no longer than this, and then read by one kernel as large as itself.
 LAST_SIDE = 4

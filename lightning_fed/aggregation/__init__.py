@@ -1,0 +1,1 @@
+"""Robust aggregation rules, and the steps that precede them."""

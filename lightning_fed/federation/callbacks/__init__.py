@@ -1,0 +1,1 @@
+"""Adapts the user's callbacks, and Lightning's own, to a federation."""

@@ -1,0 +1,111 @@
+"""Callbacks of Lightning that take the module for the one model of the training: what they mean in a federation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from torch import nn
+
+from lightning_fed._lightning import (
+    BaseFinetuning,
+    BatchSizeFinder,
+    Callback,
+    GradientAccumulationScheduler,
+    LearningRateFinder,
+    LightningModule,
+    StochasticWeightAveraging,
+    ThroughputMonitor,
+    Trainer,
+    WeightAveraging,
+    rank_zero_warn,
+)
+from lightning_fed._lightning.patches import Patches, patched
+from lightning_fed.federation.callbacks.learning_rate_finder import find_learning_rate
+from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
+from lightning_fed.federation.federation import Federation
+
+
+def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Federation, patches: Patches) -> None:
+    """Let averages of weights be those of the consensus model, and refuse what cannot work.
+
+    Raises:
+        ValueError: naming the callback and the way out.
+    """
+    callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
+    warn_of_unsaved_clients(trainer, federation)
+    for callback in callbacks:
+        name = type(callback).__name__
+        if isinstance(callback, LearningRateFinder):
+            if federation.algorithm.hides_clients or federation.local_privacy or federation.ranks.is_elastic:
+                raise ValueError(
+                    f"{name} (Tuner.lr_find) trains on the pooled data, without privacy or fault tolerance. Tune with "
+                    "a Trainer without these options, then set the learning rate."
+                )
+            patches.set(callback, "lr_find", partial(find_learning_rate, callback))
+        if isinstance(callback, BatchSizeFinder):
+            raise ValueError(
+                f"{name} (Tuner.scale_batch_size) disables all other callbacks, including the one that "
+                "federated training needs. Tune with a Trainer without this strategy, then set the value."
+            )
+        if isinstance(callback, GradientAccumulationScheduler):
+            raise ValueError(
+                f"{name}({callback.scheduling}) changes gradient accumulation between epochs, but federated rounds "
+                "need a fixed value. Use Trainer(accumulate_grad_batches=...)."
+            )
+        if isinstance(callback, StochasticWeightAveraging) and has_batch_norm(module):
+            raise ValueError(
+                f"{name} ends with an epoch that only updates BatchNorm statistics, which federated strategies do not "
+                "support. Use EMAWeightAveraging, or a network without BatchNorm."
+            )
+        if isinstance(callback, WeightAveraging):
+            average_consensus(callback, federation, patches)
+        if isinstance(callback, ThroughputMonitor):
+            patches.wrap(callback, "_update", partial(count_minibatches, federation))
+
+
+def warn_of_unsaved_clients(trainer: Trainer, federation: Federation) -> None:
+    """A weights-only file has the consensus model, which is not the result of a personalized run."""
+    only_weights = {callback.save_weights_only for callback in saving_callbacks(trainer)} == {True}
+    if only_weights and federation.policy.evaluate == "personal" and not federation.algorithm.hides_clients:
+        rank_zero_warn(
+            "ModelCheckpoint(save_weights_only=True) saves none of the clients' models, so they cannot be tested or "
+            "exported later. Set save_weights_only=False."
+        )
+
+
+def average_consensus(callback: WeightAveraging, federation: Federation, patches: Patches) -> None:
+    """One update is one of the consensus model, once an epoch; within one the module is some client, or an old one.
+
+    It comes in epochs with a step at which the callback would update the average.
+    """
+    is_due = False
+
+    def at_the_end_of_an_epoch(update: Callable[..., None], trainer: Trainer, *arguments: Any) -> None:
+        nonlocal is_due
+        is_due = is_due or callback.should_update(step_idx=trainer.global_step - 1)
+        if is_due and federation.joint_index == 0 and federation.round == federation.epoch_start:
+            with patched(callback, "should_update", lambda **index: True):
+                update(trainer, *arguments)
+            is_due = False
+
+    patches.wrap(callback, "on_train_batch_end", at_the_end_of_an_epoch)
+
+
+def count_minibatches(
+    federation: Federation, update: Callable[..., None], trainer: Trainer, module: LightningModule, batch: Any, at: int
+) -> None:
+    """Let a ``ThroughputMonitor`` count every client's minibatch, not one per Trainer step."""
+    for minibatch in [part.batch for part in federation.joint_batch.parts] if trainer.training else [batch]:
+        update(trainer, module, minibatch, at)
+
+
+def has_batch_norm(module: nn.Module) -> bool:
+    return any(isinstance(part, nn.modules.batchnorm._BatchNorm) for part in module.modules())
+
+
+def may_unfreeze(trainer: Trainer) -> bool:
+    """Whether frozen parameters may be trained later in the fit."""
+    callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
+    return any(isinstance(callback, BaseFinetuning) for callback in callbacks)

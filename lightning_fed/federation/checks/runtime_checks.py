@@ -1,0 +1,54 @@
+"""Checks that can only run once training has started."""
+
+from __future__ import annotations
+
+from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer
+from lightning_fed.federation.callbacks.probes import probe_tensors
+from lightning_fed.federation.federation import Federation
+
+
+def check_unchanged(federation: Federation, trainer: Trainer, pl_module: LightningModule) -> None:
+    """Before an epoch's first step, when all hooks have done what they do at its start.
+
+    Raises:
+        ValueError: if parameters or a setting have changed that a federation was made for.
+    """
+    known = {id(parameter) for parameter in federation.bank.parameters} | probe_tensors(federation, pl_module)
+    thawed = [name for name, value in pl_module.named_parameters() if value.requires_grad and id(value) not in known]
+    if thawed:
+        raise ValueError(
+            f"the parameters {thawed[:5]} became trainable during the fit, but clients have separate copies only "
+            "of those that were trainable at its start: set requires_grad before the fit, or unfreeze them in a "
+            "BaseFinetuning callback."
+        )
+    work = federation.sampler.work
+    if trainer.accumulate_grad_batches != work.accumulate:
+        raise ValueError(
+            f"accumulate_grad_batches changed from {work.accumulate} to {trainer.accumulate_grad_batches} during "
+            "the fit, but a federation's rounds are planned with a fixed number: set it in the Trainer alone."
+        )
+
+
+def check_monitors(federation: Federation, trainer: Trainer) -> None:
+    """Reject a monitored metric that ranks disagree on: they would save and stop at different times.
+
+    Runs after each validation, that of the sanity check included, which comes before the first training step
+    (unless ``num_sanity_val_steps=0``).
+
+    Raises:
+        ValueError: naming the metric and each rank's value.
+    """
+    callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
+    monitors = [c.monitor for c in callbacks if isinstance(c, (ModelCheckpoint, EarlyStopping))]
+    monitors += [config.monitor for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
+    metrics = trainer.callback_metrics
+    mine = {name: float(metrics[name]) for name in monitors if name is not None and name in metrics}
+    ranks = federation.ranks.gather_plain(mine)
+    for name in {name for values in ranks for name in values}:
+        values = [values.get(name) for values in ranks]
+        if len({str(value) for value in values}) > 1:
+            raise ValueError(
+                f"the monitored metric {name!r} differs between ranks ({values}; None: not logged), so they would "
+                "save and stop at different times: log it in `validation_step`, where it is reduced over ranks, or "
+                f"with {'on_step=False, on_epoch=True' if federation.ranks.are_sites else 'sync_dist=True'}."
+            )

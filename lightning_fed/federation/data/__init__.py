@@ -1,0 +1,1 @@
+"""Turns the user's loaders into the clients' training and evaluation data."""

@@ -1,0 +1,1 @@
+"""Optional modes of the engine."""

@@ -1,0 +1,1 @@
+"""Clients whose model is sharded over several ranks."""

@@ -1,0 +1,1 @@
+"""Sites: clients whose data never leaves their own ranks."""

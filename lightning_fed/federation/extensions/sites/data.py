@@ -1,0 +1,75 @@
+"""The training data of a site: all of its loader, read by the site's client."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from torch.utils.data import DataLoader, Subset
+
+from lightning_fed.data.client_loaders import ClientLoaders
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.launch.agreement import refuse
+from lightning_fed.federation.plan.loader import batching_of, is_indexed, loading_of
+from lightning_fed.federation.plan.sources.loaders import members_of
+from lightning_fed.federation.plan.sources.sizes import Size
+from lightning_fed.federation.plan.sources.split import is_partitioned
+
+ABSENT = Size(per_pass=1, batches=[1], samples=[1], is_truncated=False)  # stands for a site that has not started
+
+
+def site_loaders(data: Any, federation: Federation) -> Any:
+    """A site's training data as the loader of its client; ``ClientLoaders`` already has one for each.
+
+    Raises:
+        ValueError: if a site has several clients but one loader.
+    """
+    if any(isinstance(member, ClientLoaders) for member in members_of(data)):
+        return data
+    if federation.num_clients > (sites := federation.layout.num_hosts):
+        raise ValueError(
+            f"With data='own' each site is one client, but num_clients={federation.num_clients} and this run has "
+            f"{sites} {'sites' if sites > 1 else 'site'}. Remove num_clients, start one process per site "
+            "(docs/guides/sites.md), or pass ClientLoaders to simulate the sites."
+        )
+    if is_partitioned(data) and is_indexed(data):
+        data = without_held_out(data)
+    return ClientLoaders(lambda client: data)
+
+
+def without_held_out(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """The loader of a partitioned dataset, restricted to the samples that its clients train on."""
+    dataset: Any = loader.dataset
+    samples = np.unique(np.concatenate(dataset.client_indices))
+    if len(samples) == len(dataset):
+        return loader
+    batch_size, shuffle, drop_last = batching_of(loader)
+    subset, options = Subset(dataset, samples.tolist()), loading_of(loader)
+    return DataLoader(subset, batch_size, shuffle, collate_fn=loader.collate_fn, drop_last=drop_last, **options)
+
+
+def sizes_of_sites(federation: Federation, mine: list[Size]) -> list[Size]:
+    """The size of every client's data, from those of this site's clients; a collective call.
+
+    Raises:
+        ValueError: if the ranks of this site have different amounts of data.
+    """
+    ranks, layout, peers = federation.ranks, federation.layout, federation.peers
+    within = ranks.site.gather_plain(mine)
+    wrong = "" if all(sizes == mine for sizes in within) else (
+        f"The ranks of site {federation.exchange.host} have different training data "
+        f"({[sizes[0]['samples'] for sizes in within]} samples), but they train one client together. Give each of them "
+        f"all of the site's data, or make each rank a site with num_clients={ranks.world_size}."
+    )  # fmt: skip
+    if wrong := next(filter(None, ranks.gather_plain(wrong)), ""):
+        refuse(federation, wrong)
+
+    def from_store() -> dict[int, Any]:
+        assert peers is not None
+        peers.tell("sizes", mine)
+        peers.await_others()
+        return peers.told("sizes")
+
+    sizes = ranks.site.of_first(from_store) if ranks.is_elastic else ranks.gather_sites("sizes", mine)
+    hosts = range(layout.num_hosts)
+    return [size for site in hosts for size in sizes.get(site, [ABSENT] * len(layout.clients_of(site)))]

@@ -1,0 +1,1 @@
+"""Starts ranks, checks that they agree, and returns their results."""

@@ -1,0 +1,1 @@
+"""Prepares the user's module for a federation."""

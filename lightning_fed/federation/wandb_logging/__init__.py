@@ -1,0 +1,1 @@
+"""Logging of a federation to Weights & Biases."""

@@ -1,0 +1,57 @@
+"""The per-client table of a W&B run."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from typing import Any
+
+from lightning_fed._lightning import Trainer
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.fit import Fit
+
+
+def is_private(federation: Federation) -> bool:
+    """Whether differential privacy is on; it covers neither a client's size nor its participation."""
+    return getattr(federation.algorithm, "privacy", None) is not None
+
+
+def samples_of_clients(federation: Federation) -> list[int | None]:
+    """Each client's number of training samples; None for an endless stream, or a site that has never started."""
+    samples: list[int | None] = [*map(len, federation.shards)]
+    if (sources := federation.sources) is not None:
+        is_counted = [size["samples"] is not None for size in sources.sizes for _ in size["batches"]]
+        samples = [count if is_known else None for count, is_known in zip(samples, is_counted)]
+    if federation.ranks.are_sites and (peers := federation.peers) is not None:
+        told = peers.told("sizes")  # also by sites that joined late, whose shards here are placeholders
+        for site in range(federation.layout.num_hosts):
+            for place, client in enumerate(federation.layout.clients_of(site)):
+                counts = told[site][place]["samples"] if site in told else None
+                samples[client] = counts[0] if counts else None
+    return samples
+
+
+def client_table(fit: Fit, trainer: Trainer) -> tuple[list[str], list[list[Any]]]:
+    """Column names, and one row per client with its size, its communication and its latest metrics."""
+    federation = fit.federation
+    layout, clients = federation.layout, range(federation.num_clients)
+    columns: dict[str, dict[int, Any]] = defaultdict(dict, client=dict(zip(clients, clients)))
+    if federation.client_ids is not None:
+        columns["id"] = dict(enumerate(federation.client_ids))
+    if federation.ranks.are_sites:
+        columns["site"] = {client: site for site in range(layout.num_hosts) for client in layout.clients_of(site)}
+    columns["samples"] = dict(enumerate(samples_of_clients(federation)))
+    # In the other cases, turns also count rounds in which a client did not train, or count a round several times.
+    if not (federation.ranks.is_elastic or federation.legacy_data_order or len(federation.algorithm.phases) > 1):
+        columns["rounds_trained"] = dict(enumerate(federation.turns.tolist()))
+    columns["bytes_sent"] = dict(enumerate(federation.exchange.sent_bytes.tolist()))
+    for name, value in trainer.callback_metrics.items():
+        if (found := re.fullmatch(r"(.+)/(client|site)_(\d+)", name)) is None:
+            continue
+        if found[2] == "client":
+            columns[found[1]][int(found[3])] = float(value)
+        elif federation.ranks.are_sites and int(found[3]) < layout.num_hosts:
+            columns[f"{found[1]}/site"] |= dict.fromkeys(layout.clients_of(int(found[3])), float(value))
+    for name, values in fit.evaluation.of_clients.items():
+        columns[name.removesuffix("/clients_mean").replace("/own_split_mean", "/own_split")] = values
+    return [*columns], [[column.get(client) for column in columns.values()] for client in clients]

@@ -1,0 +1,171 @@
+"""SAM's second pass: repeats a training step from the state that it first saw, and discards the side effects.
+
+Call :meth:`Replay.record` before the first pass and :meth:`Replay.settle` after its backward pass. Then perturb the
+weights, and repeat the step inside :meth:`Replay.rewound`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torchmetrics import Metric
+
+from lightning_fed._lightning import Callback, LightningModule, is_overridden, rank_zero_warn
+from lightning_fed.module_state.snapshot import Snapshot, Usage, is_writable, untracked
+from lightning_fed.second_pass import frozen, random_state, restore_random_state, unlogged
+
+BACKWARD_HOOKS = "on_before_backward", "on_after_backward"
+# Frozen parameters are copied up to this multiple of the trainable ones, which covers a teacher but not a LoRA base.
+MAX_FROZEN_RATIO = 4
+
+
+@dataclass
+class Recording:
+    """The state before a first pass.
+
+    Attributes:
+        batch: the step's input.
+        state: of the module and the batch, without the trainable weights.
+        weights: a copy of these, if steps write them.
+        random: of the global generators, unless the caller seeds them.
+        updates: the update count of each non-differentiable metric.
+    """
+
+    batch: Any
+    state: Snapshot
+    weights: list[Tensor] | None
+    random: dict[str, Any] | None
+    updates: list[int]
+
+
+class Replay:
+    """Records and repeats the training steps of a module.
+
+    Args:
+        module: the user's module, in a Trainer.
+        weights: the parameters that the caller may perturb.
+    """
+
+    def __init__(self, module: LightningModule, weights: Sequence[Tensor]) -> None:
+        self.module, self.weights, self._trainer = module, weights, module.trainer
+        parts = [*module.modules()]
+        self._loggers = [part for part in parts if isinstance(part, LightningModule)]
+        # Accuracy and its like cost more than a small model's step, so they are frozen instead of evaluated again.
+        self._scores = [part for part in parts if isinstance(part, Metric) and part.is_differentiable is False]
+        callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
+        self._callbacks = [
+            callback
+            for callback in callbacks
+            if any(hook in vars(callback) or is_overridden(hook, callback, Callback) for hook in BACKWARD_HOOKS)
+        ]
+        self._skip, self._usage = {*map(id, weights), *map(id, self._scores)}, Usage()
+        self._dense = [*filter(is_writable, weights)]
+        self._max_frozen = MAX_FROZEN_RATIO * sum(weight.numel() for weight in self._dense)
+        self._writes_weights: bool | None = None if module.automatic_optimization else True  # None: not known yet
+        self._unsettled: tuple[Recording, list[tuple[int, int]]] | None = None
+        self._unperturbed: list[Tensor] = []
+        self._found: Snapshot | None = None  # the module's objects, while steps replace none of them
+
+    def record(self, batch: Any, *, with_random: bool = True) -> Recording:
+        """Save what a step is about to see."""
+        self._learn()
+        recording = Recording(
+            batch,
+            self._snapshot(batch),
+            None if self._writes_weights is False else self.copy_weights(),
+            random_state(self.module) if with_random else None,
+            [metric._update_count for metric in self._scores],
+        )
+        self._unsettled = recording, self._stamps()
+        return recording
+
+    def settle(self) -> None:
+        """The first pass is over, and the weights are not yet perturbed."""
+        self._learn()
+        self._unperturbed = self.copy_weights() if self._writes_weights else []
+
+    def copy_weights(self) -> list[Tensor]:
+        """The present values of the weights."""
+        return [weight.detach().clone() for weight in self._dense]
+
+    @contextmanager
+    def rewound(self, recording: Recording) -> Iterator[Callable[[list[Tensor]], None]]:
+        """Inside, everything is as recorded, except that the weights keep their perturbation.
+
+        Yields:
+            A function that sets the weights to an earlier :meth:`copy_weights` plus the perturbation.
+        """
+        present = self._snapshot(recording.batch)
+        perturbed = self.copy_weights() if self._writes_weights else []
+        for weight in self._dense if self._writes_weights else ():
+            present.add_tensor(weight)
+
+        def set_weights(earlier: list[Tensor]) -> None:
+            for weight, then, now, moved in zip(self._dense, earlier, self._unperturbed, perturbed):
+                untracked(weight).copy_(torch.where(then == now, moved, then + (moved - now)))
+            torch.clear_autocast_cache()
+
+        with ExitStack() as stack:
+            stack.callback(present.restore)
+            recording.state.restore()
+            if recording.weights is not None:
+                set_weights(recording.weights)
+            if recording.random is not None:
+                stack.callback(restore_random_state, random_state(self.module))
+                restore_random_state(recording.random)
+            for part in self._loggers:
+                stack.enter_context(unlogged(part))
+            for metric, updates in zip(self._scores, recording.updates):
+                stack.enter_context(frozen(metric, reuse=metric._update_count == updates + 1))
+            yield set_weights
+
+    def _snapshot(self, batch: Any) -> Snapshot:
+        if self._found is None or not self._found.is_current():
+            self._found = Snapshot(self._skip, self._usage, copies=False)
+            self._found.add(self.module)
+            for callback in self._callbacks:
+                self._found.add_attributes(callback)
+        snapshot = self._found.again()
+        snapshot.add(batch)
+        for optimizer in self._trainer.optimizers:
+            for group in optimizer.param_groups:
+                snapshot.add_dict(group)
+        for config in self._trainer.lr_scheduler_configs:
+            snapshot.add_dict(vars(config.scheduler))
+        is_large = sum(map(Tensor.numel, filter(is_writable, snapshot.parameters))) > self._max_frozen
+        for parameter in snapshot.parameters:
+            snapshot.add_tensor(parameter, id(parameter) if is_large else None, expect_constant=is_large)
+        return snapshot
+
+    def _stamps(self) -> list[tuple[int, int]]:
+        return [(weight._version, weight.data_ptr()) for weight in self._dense]
+
+    def _learn(self) -> None:
+        """Find out what the last recorded step has written."""
+        if self._unsettled is None:
+            return
+        (recording, stamps), self._unsettled = self._unsettled, None
+        if missed := recording.state.learn():
+            rank_zero_warn(
+                f"A training step has written a tensor of shape {list(missed[0].shape)} that was assumed constant, so "
+                "SAM's second pass repeats the write in this one step. Register the tensor as a buffer to avoid this."
+            )
+        if stamps != self._stamps():
+            self._writes_weights = True
+        elif self._writes_weights is None:  # writes through `.data` show only in the values, which are compared once
+            self._writes_weights = not all(map(torch.equal, self._dense, recording.weights or ()))
+        if not self._writes_weights:
+            recording.weights = None
+
+
+def backward_with_hooks(module: LightningModule, loss: Tensor) -> None:
+    """Scale and backpropagate a loss as Lightning does, with the hooks that may change its gradients."""
+    precision = module.trainer.precision_plugin
+    loss = precision.pre_backward(loss, module)
+    precision.backward(loss, module, module.trainer.optimizers[0])
+    precision.post_backward(loss, module)
