@@ -1,5 +1,6 @@
 """Streams, custom samplers, combined loaders and one loader per client."""
 
+import multiprocessing
 import random
 import warnings
 from functools import partial
@@ -278,6 +279,14 @@ def test_fits_stopped_within_rounds_lose_and_repeat_no_sample(strategy, data, tm
                 seen[client] += samples_of_fit
         assert seen == {client: whole[client][: len(seen[client])] for client in whole}
         assert max(map(len, seen.values())) > stops[-1]
+
+
+@pytest.mark.parametrize("make", [partial(stream, 9), own_loaders])
+@pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
+def test_persistent_workers_end_with_the_fit(make):
+    before, data = set(multiprocessing.active_children()), make(num_workers=1, persistent_workers=True)
+    trainer = fit(by_steps(), data, max_epochs=1)
+    assert trainer.global_step and set(multiprocessing.active_children()) <= before
 
 
 def test_resuming_is_exact_in_the_rounds_after_a_stop(tmp_path):

@@ -214,6 +214,9 @@ class Source:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Go to a saved position; the loader is advanced when the next minibatch is needed."""
         self.close()
+        for member in members_of(self.loader):
+            if isinstance(member, DataLoader) and member.persistent_workers:
+                member._iterator = None  # ends them, as Lightning does after a fit
         self._saved, self.number, self.index = state, state["number"], state["index"]
 
     def follow(self, state: dict[str, Any], continues: bool) -> None:
