@@ -15,6 +15,7 @@ from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor, Mode
 from lightning.pytorch.loggers import Logger
 from marks import ignore_checkpoint_notices, integration_except
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 from torchmetrics import SumMetric
 
 from lightning_fed import (
@@ -146,6 +147,47 @@ def test_every_joint_step_is_a_place_to_stop(name: str, trainer: str, tmp_path: 
         if checkpoint == checkpoints[-1] and len(resumed["rows"]) == 0:
             del whole["rows"]  # which only the cohort of a round has
         np.testing.assert_equal({part: resumed[part] for part in whole}, whole, checkpoint.stem)
+
+
+def assert_resumes_after_two_rounds(make, module, directory):
+    """Compare five rounds with a run that is resumed after two, and return the resumed strategy."""
+
+    def run(rounds, resume=None):
+        pl.seed_everything(3, verbose=False)
+        trainer = silent_trainer(make(num_clients=3, local_steps=1, rounds_per_epoch=1), max_epochs=rounds)
+        trainer.fit(module(), loaders(clients(3))[0], ckpt_path=resume)
+        return trainer
+
+    run(2).save_checkpoint(directory / "two.ckpt")
+    whole, resumed = run(5), run(5, directory / "two.ckpt")
+    torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
+    assert resumed.strategy.exchange.total_bytes == whole.strategy.exchange.total_bytes
+    return resumed.strategy
+
+
+@pytest.mark.parametrize(
+    "scheduler",
+    [partial(CosineAnnealingLR, T_max=5), partial(LambdaLR, lr_lambda=lambda round: 1 / (1 + round))],
+    ids=["cosine", "lambda"],
+)
+def test_a_server_schedule_resumes_at_its_round(scheduler, tmp_path):
+    """These depend on the round; an exponential schedule would go on from the optimizer's learning rate alone."""
+    make = partial(FedAvgStrategy, server_optimizer=partial(torch.optim.SGD, lr=0.8), server_scheduler=scheduler)
+    assert_resumes_after_two_rounds(make, Classifier, tmp_path)
+
+
+class NaNInRoundOne(Classifier):
+    def training_step(self, batch, batch_idx):
+        loss = nn.functional.cross_entropy(self(batch[0]), batch[1])
+        return loss * torch.nan if self.trainer.strategy.round == 1 else loss
+
+
+@pytest.mark.filterwarnings("ignore:.*a gradient is not finite")
+@pytest.mark.parametrize("strategy", [EControlStrategy, FedEControlStrategy, BEERStrategy])
+def test_a_resumed_run_remembers_skipped_steps(strategy, tmp_path):
+    """The count is logged, and the seeds of a random compressor depend on it."""
+    resumed = assert_resumes_after_two_rounds(partial(strategy, compressor=RandK(0.3)), NaNInRoundOne, tmp_path)
+    assert resumed.round_facts(4).numbers["skipped_steps"] == 1
 
 
 @pytest.mark.integration
