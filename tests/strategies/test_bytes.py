@@ -14,10 +14,17 @@ import pytest
 import torch
 from federations import FastClassifier, clients, loaders, silent_trainer
 
-from lightning_fed import CoordinateMedian
+from lightning_fed import AdaptiveClipping, CoordinateMedian, PowerOfChoice, UserLevelPrivacy, VirtualClock
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.strategies import DFedSAMStrategy, FedAvgStrategy, GossipStrategy
+from lightning_fed.strategies import (
+    DFedSAMStrategy,
+    FedASMUStrategy,
+    FedAvgStrategy,
+    GossipStrategy,
+    LocalTrainingStrategy,
+    PairwiseGossipStrategy,
+)
 from lightning_fed.topology import Complete, Exponential, OnePeerExponential, Ring, Star, Topology, Torus
 
 ROUNDS = 3
@@ -149,3 +156,41 @@ class Lopsided(Ring):
 def test_robust_gossip_charges_the_sender():
     strategy = train(GossipStrategy(Lopsided(), num_clients=4, robust=CoordinateMedian()))
     assert_sent(strategy, ROUNDS * 4 * PARAMETERS * np.array([2, 2, 2, 3]))
+
+
+@pytest.mark.parametrize(("adaptive", "extra"), [(None, 0), (AdaptiveClipping(count_noise=2.0), 1)])
+def test_adaptive_clipping_adds_one_byte_to_each_update(adaptive, extra):
+    privacy = UserLevelPrivacy(0.1, 1.0, 0.1, secret_seed=1, adaptive_clipping=adaptive)
+    strategy = train(FedAvgStrategy(cohort_size=2, num_clients=4, weighting="uniform", privacy=privacy))
+    assert_sent(strategy, rounds_attended(strategy) * (4 * PARAMETERS + extra), server=ROUNDS * 2 * 4 * PARAMETERS)
+
+
+def test_every_candidate_receives_the_model_and_sends_its_loss():
+    strategy = train(FedAvgStrategy(num_clients=4, participation=PowerOfChoice(1, candidates=4)))
+    models, losses = np.divmod(strategy.exchange.sent_bytes, 4 * PARAMETERS)
+    assert models.sum() == ROUNDS and losses.tolist() == [ROUNDS * 8] * 4
+    assert strategy.exchange.server_bytes == ROUNDS * 4 * 4 * PARAMETERS
+
+
+@pytest.mark.parametrize(("refreshes", "max_staleness"), [(False, None), (True, None), (False, 0)])
+def test_fedasmu_uploads_on_arrival_and_downloads_for_each_half(refreshes, max_staleness):
+    """A model that the server discards as too stale was sent all the same."""
+    options = {"refreshes": refreshes, "max_staleness": max_staleness, "clock": VirtualClock(1.0), "local_steps": 1}
+    strategy = train(FedASMUStrategy(num_clients=3, **options), max_epochs=2)
+    row = 4 * PARAMETERS
+    assert_sent(strategy, (1 if refreshes else 2) * row, server=2 * 3 * row)
+
+
+def test_both_clients_of_a_pair_send_parameters_and_statistics():
+    strategy = train(PairwiseGossipStrategy(num_clients=2), FastClassifier(norm=True))
+    assert_sent(strategy, ROUNDS * 4 * (PARAMETERS + NORM_PARAMETERS + NORM_BUFFERS))
+
+
+def test_a_server_that_sends_no_model_pays_for_its_other_messages():
+    class Hints(LocalTrainingStrategy):
+        shared = sent_down = ("hint",)
+
+        def initial_state(self, name, zeros):
+            return torch.zeros(5) if name == "hint" else super().initial_state(name, zeros)
+
+    assert_sent(train(Hints(num_clients=3)), 0, server=ROUNDS * 3 * 5 * 4)
