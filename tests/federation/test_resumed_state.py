@@ -102,13 +102,14 @@ def leaves(value, path=""):
         yield path, repr(value)
 
 
-def run(folder, name, resume=None, module=Model, loader=shared_loader, callbacks=(), **options):
+def run(folder, name, resume=None, module=Model, loader=shared_loader, callbacks=(), is_second_fit=False, **options):
     """The checkpoints and the logged values of a fit, by checkpoint name."""
-    strategy = named(name, num_clients=len(SIZES), seed=1, **copy.deepcopy(options))
-    recorder, saver = Recorder(), Saver(folder)
+    recorder, saver, model = Recorder(), Saver(folder), module()
+    strategy = named(name, num_clients=len(SIZES), seed=1, checkpoint_io=recorder, **copy.deepcopy(options))
+    if is_second_fit and resume is None:
+        trainer_of(strategy, 1).fit(model, loader())
     callbacks = [FederationMonitor(plots=False), *copy.deepcopy(callbacks), saver]
-    trainer = trainer_of(strategy, EPOCHS, callbacks, plugins=[recorder], enable_checkpointing=True)
-    trainer.fit(module(), loader(), ckpt_path=resume)
+    trainer_of(strategy, EPOCHS, callbacks, enable_checkpointing=True).fit(model, loader(), ckpt_path=resume)
     return {name: {"saved": saved, "logged": saver.logged.get(name)} for name, saved in recorder.saved.items()}
 
 
@@ -138,7 +139,7 @@ OPTIONS = {
         "fedavg",
         {"server_optimizer": partial(fed.FedYogi, lr=0.1), "server_scheduler": partial(CosineAnnealingLR, T_max=5)},
     ),
-    "fedau": ("fedavg", {"weighting": fed.FedAU(), "cohort_size": 2}),
+    "fedau": ("fedavg", {"weighting": fed.FedAU(), "cohort_size": 2, "local_steps": 1, "evaluate": "both"}),
     "fedce": ("fedavg", {"weighting": fed.FedCE()}),
     "fednova": ("fedavg", {"weighting": fed.FedNova(), "cohort_size": 3}),
     "feddisco": ("fedavg", {"weighting": fed.FedDisco()}),
@@ -155,6 +156,10 @@ OPTIONS = {
     "adaptive clipping": (
         "fedavg",
         {**UNIFORM, "privacy": fed.UserLevelPrivacy(0.1, 1.0, 0.1, secret_seed=1, adaptive_clipping=ADAPTIVE)},
+    ),
+    "second private fit": (
+        "fedavg",
+        {**UNIFORM, "privacy": fed.UserLevelPrivacy(0.1, 1.0, 0.1, secret_seed=1), "is_second_fit": True},
     ),
     "sample privacy": (
         "fedavg",
@@ -202,7 +207,7 @@ CURVES = {"loss": [(1, 0.5), (2, 0.25)]}
         (SharpnessAware, {"orthogonal": {"weight": torch.ones(2)}}),
         (SharpnessMonitor, {"curves": CURVES, "profiles": [(1, [0.5, 0.25])]}),
         (DiffusionMonitor, {"curves": CURVES, "ratios": [(1, [3, 4])]}),
-        (FederationMonitor, {"accuracies": CURVES}),
+        (FederationMonitor, {"accuracies": CURVES, "model": torch.ones(2)}),
         (Grokfast, {"is_stopped": True}),
     ],
 )
