@@ -34,6 +34,13 @@ class Shifted(DataLoader):
         return (batch + 100 for batch in super().__iter__())
 
 
+class WholeBatches(DataLoader):
+    """Asks its dataset for a list of indices at once."""
+
+    _auto_collation = property(lambda self: False)
+    _index_sampler = property(lambda self: self.batch_sampler)
+
+
 class Buckets:
     """A batch sampler without a length, whose order depends on all earlier passes."""
 
@@ -71,6 +78,7 @@ def own_loaders(**options):
 
 LOADERS = {
     "stream": stream,
+    "whole batches": lambda: WholeBatches(torch.arange(19.0), 2, collate_fn=lambda batch: batch),
     "generator": lambda: (batch for batch in stream()),
     "weighted": lambda: weighted(table()),
     "subset": lambda: DataLoader(table(), 2, sampler=SubsetRandomSampler(range(5, 12))),

@@ -27,7 +27,8 @@ from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation, seed_generators
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 
-OF_TORCH = {name: getattr(DataLoader, name) for name in ("__iter__", "__len__", "_get_iterator")}
+ITERATION = "__iter__", "__len__", "_get_iterator", "_index_sampler", "_auto_collation"
+OF_TORCH = {name: getattr(DataLoader, name) for name in ITERATION}
 
 
 class JointDataset(Dataset[JointBatch]):
