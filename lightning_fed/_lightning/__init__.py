@@ -240,5 +240,5 @@ PRIVATE_ATTRIBUTES = {
     "trainer.connectors.logger_connector._LoggerConnector": "_callback_metrics",
     "trainer.connectors.logger_connector.result._ResultCollection": "_get_cache",
     "trainer.connectors.signal_connector._SignalConnector": "_sigterm_notifier_fn _slurm_sigusr_handler_fn",
-    "utilities.CombinedLoader": "_iterator _mode",
+    "utilities.CombinedLoader": "_iterables _iterator _mode",
 }

@@ -13,6 +13,7 @@ from lightning_fed.federation.callbacks.probes import guard_early_probes, note_o
 from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.checks.runtime_checks import check_monitors, check_unchanged
 from lightning_fed.federation.data.training_data import request_whole
+from lightning_fed.federation.data.visible_loader import show_minibatches
 from lightning_fed.federation.extensions.fault_tolerance.leader_only import leave_to_leader, log_apart
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
@@ -103,6 +104,7 @@ class Companion(EngineCallback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         patches = self.fit.patches
+        show_minibatches(trainer)
         self._wandb.on_train_start()
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs, patches)
         protect_batch_norm(self.federation, pl_module, patches)
@@ -122,6 +124,7 @@ class Companion(EngineCallback):
         return kwargs
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        show_minibatches(trainer)  # the loader may have been reloaded
         self.federation.bank.own.begin_epoch()
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
