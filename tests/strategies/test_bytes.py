@@ -15,6 +15,8 @@ import torch
 from federations import FastClassifier, clients, loaders, silent_trainer
 
 from lightning_fed import AdaptiveClipping, CoordinateMedian, PowerOfChoice, UserLevelPrivacy, VirtualClock
+from lightning_fed.federation.exchange.loopback import LoopbackExchange
+from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.strategies import (
@@ -194,3 +196,13 @@ def test_a_server_that_sends_no_model_pays_for_its_other_messages():
             return torch.zeros(5) if name == "hint" else super().initial_state(name, zeros)
 
     assert_sent(train(Hints(num_clients=3)), 0, server=ROUNDS * 3 * 5 * 4)
+
+
+def test_a_new_exchange_continues_all_counts_of_the_earlier_one() -> None:
+    """Each fault-tolerant fit makes a new exchange."""
+    earlier, later = LoopbackExchange(Layout(3)), LoopbackExchange(Layout(3))
+    earlier.count_upload(np.array([0, 2]), 5)
+    earlier.count_download(np.array([0, 1]), 7)
+    earlier.wire_bytes = 3
+    later.count_on(earlier)
+    assert (later.sent_bytes.tolist(), later.server_bytes, later.wire_bytes) == ([5, 0, 5], 14, 3)

@@ -26,6 +26,7 @@ from lightning_fed import (
     GossipStrategy,
     LocalTrainingStrategy,
     Phase,
+    VirtualClock,
     client_models,
     export_client,
 )
@@ -89,6 +90,15 @@ def test_the_global_model_is_that_of_fedavg(options, state):
     expected = weights(FedAvgStrategy)
     for kind in (DittoStrategy, partial(DittoStrategy, personal_epochs=3), FineTunedFedAvgStrategy):
         torch.testing.assert_close(weights(kind), expected, rtol=0, atol=0)
+
+
+def test_personal_epochs_set_the_length_of_the_personal_phase():
+    def steps(kind):
+        strategy = kind(num_clients=N, clock=VirtualClock(seconds_per_step=1.0))
+        fit(strategy, data()[:1], FastClassifier, max_epochs=1)
+        return strategy.clock.training_seconds
+
+    assert steps(partial(DittoStrategy, personal_epochs=3)) == (1 + 3) * steps(FedAvgStrategy) > 0
 
 
 def test_new_clients_do_not_affect_training():

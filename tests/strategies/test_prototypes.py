@@ -115,6 +115,16 @@ def test_fedsa():
     )
 
 
+def test_fedsa_keeps_the_anchor_of_a_class_that_nobody_sends():
+    """Client 0 sends classes 0 and 1 in the first round, and client 1 classes 1 and 2 in the second."""
+    labels = torch.tensor([0, 0, 1, 1, 1, 1, 2, 2])
+    data = FederatedDataset(TensorDataset(samples(8).tensors[0], labels), [range(4), range(4, 8)])
+    strategy, anchors = FedSAStrategy(anchor_decay=0.5, num_clients=2, participation=InTurn()), []
+    record = LambdaCallback(on_train_epoch_end=lambda *_: anchors.append(strategy.A.clone()))
+    silent_trainer(strategy, max_epochs=2, callbacks=[record]).fit(FastClassifier(norm=False), DataLoader(data, 4))
+    assert (anchors[0] != anchors[1]).any(dim=1).tolist() == [False, True, True, False]
+
+
 def test_fedsa_loss_of_one_sample():
     strategy, head = FedSAStrategy(lam=10.0), nn.Linear(2, 3, bias=False)
     strategy.head.find(nn.Sequential(nn.Linear(2, 2), head))

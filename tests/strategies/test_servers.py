@@ -35,7 +35,8 @@ from lightning_fed import (
 from lightning_fed.strategies.layers.fedld import along_main_directions
 from lightning_fed.strategies.layers.fedlex import guidance
 from lightning_fed.testing import Problem, check_algorithm
-from lightning_fed.testing.problem import CLASSES, FEATURES, HIDDEN, LAYERS
+from lightning_fed.testing.problem import CLASSES, FEATURES, HIDDEN, LAYERS, SIZES
+from lightning_fed.testing.training import train
 
 
 def fedper(problem: Problem) -> np.ndarray:
@@ -255,6 +256,14 @@ def test_a_dropped_client_leaves_its_share_in_the_mean(make: type[ServerStrategy
     expected = getattr(strategy, own).mean(dim=0)
     assert expected.abs().max() > 1e-2
     torch.testing.assert_close(getattr(strategy, mean), expected, rtol=0, atol=1e-6)
+
+
+def test_fedexp_never_steps_less_far_than_fedavg() -> None:
+    """A large eps puts the ratio far below 1."""
+    strategies = FedExPStrategy(eps=1e3, num_clients=len(SIZES), seed=0), FedAvgStrategy(num_clients=len(SIZES), seed=0)
+    for strategy in strategies:
+        train(strategy, (0.3, 0.3))
+    torch.testing.assert_close(strategies[0].x, strategies[1].x, rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize("make", [FedExPStrategy, FedLAMAStrategy, FedLDStrategy, FedLExStrategy])

@@ -17,7 +17,8 @@ from torch.utils.data import DataLoader, TensorDataset
 from lightning_fed import IDA, FedAU, FedAvgStrategy, FedCE, FedDisco, FedNova
 from lightning_fed.strategies.weights.fedce import cosines_with_others
 from lightning_fed.testing import Problem, check_algorithm
-from lightning_fed.testing.problem import CLASSES, FEATURES, HIDDEN, heterogeneous_data
+from lightning_fed.testing.problem import CLASSES, FEATURES, HIDDEN, SIZES, heterogeneous_data
+from lightning_fed.testing.training import train
 
 
 def fednova(problem: Problem) -> np.ndarray:
@@ -50,11 +51,12 @@ def fedau(problem: Problem, cutoff: int) -> np.ndarray:
     return np.stack(models)
 
 
-def feddisco(problem: Problem, a: float, b: float) -> np.ndarray:
+def feddisco(problem: Problem, a: float, b: float, is_uniform: bool = True) -> np.ndarray:
     """Ye et al. 2023, with the published code's share of all divergences."""
     _, labels, shards = heterogeneous_data()
     q = np.stack([np.bincount(labels[shard], minlength=CLASSES) / len(shard) for shard in shards])
-    kl = np.array([sum(share * np.log(share * CLASSES) for share in row if share) for row in q])
+    target = np.full(CLASSES, 1 / CLASSES) if is_uniform else SIZES @ q / SIZES.sum()
+    kl = np.array([sum(share * np.log(share / t) for share, t in zip(row, target) if share) for row in q])
     x, models = problem.start, []
     for round in range(problem.rounds):
         S = problem.cohort(round)
@@ -115,6 +117,13 @@ def fedce(problem: Problem) -> np.ndarray:
 def test_the_rule_is_the_papers(weighting, equations, bytes_per_round) -> None:
     leave_out = ["sampled cohort"] if "full_participation" in weighting.needs else []
     print(check_algorithm(lambda **f: FedAvgStrategy(weighting=weighting, **f), equations, bytes_per_round, leave_out))
+
+
+def test_the_target_of_feddisco_is_the_data_of_all_clients_in_any_cohort() -> None:
+    weighting = FedDisco(a=0.7, b=0.05, target="data")
+    strategy = FedAvgStrategy(weighting=weighting, num_clients=len(SIZES), cohort_size=3, seed=0)
+    problem = Problem([seen.turns for seen in train(strategy, (0.3, 0.3)).rounds.values()])
+    np.testing.assert_allclose(strategy.x, feddisco(problem, 0.7, 0.05, is_uniform=False)[-1], rtol=0, atol=1e-10)
 
 
 def digits(weights: np.ndarray) -> list[float]:
