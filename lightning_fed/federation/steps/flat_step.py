@@ -9,8 +9,9 @@ and cutting very large ones avoids temporary tensors of their size.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -22,9 +23,11 @@ from torch.optim import SGD, Optimizer
 from lightning_fed.federation.clients.rows import Rows
 from lightning_fed.federation.clients.training_states import COUNTS
 from lightning_fed.federation.steps.direct_calls import Closure
-from lightning_fed.federation.steps.optimizer_trials import SHAPES, copy_for, random_tensors
+from lightning_fed.federation.steps.optimizer_trials import copy_for, parameters_of, trial
 
 SMALL, PIECE = 2**16, 2**20  # elements up to which parameters are joined, and above which one is cut
+# Odd sizes: kernels treat the elements after the last full SIMD vector separately, and may round them differently.
+TRIAL_SHAPES = [(7, 5), (15,), (3, 3, 3), (13,), (5, 5), (11,), (19, 17)]
 
 State = dict[str, Tensor]
 
@@ -156,23 +159,19 @@ def flat_step(optimizer: Optimizer, rows: Rows) -> FlatStep | None:
     is_plain = type(rows) is Rows and rows.bound.is_cpu and all(like.numel() for like in rows.templates)
     if not (is_of_torch and is_plain) or is_special or is_cheap:
         return None
+    templates = [[*map(rows.bound.new_empty, TRIAL_SHAPES)] for _ in optimizer.param_groups]
     try:
-        results = [trial(optimizer, rows.bound.dtype, is_flat) for is_flat in (False, True)]
+        copies = trial(optimizer, templates, steps=4), trial(optimizer, templates, step_of=step_in_pieces, steps=4)
     except (RuntimeError, TypeError, ValueError):  # it needs a closure, matrices or sparse gradients
         return None
-    return FlatStep(optimizer, rows) if all(map(torch.equal, *results)) else None
+    return FlatStep(optimizer, rows) if all(map(torch.equal, *map(weights_and_state, copies))) else None
 
 
-def trial(optimizer: Optimizer, dtype: torch.dtype, is_flat: bool) -> list[Tensor]:
-    """The weights and the state after some steps on random tensors."""
-    draw = torch.Generator().manual_seed(0)
-    groups = [[*map(nn.Parameter, random_tensors(SHAPES, dtype, draw))] for _ in optimizer.param_groups]
-    parameters = [parameter for group in groups for parameter in group]
-    rows, copy = Rows(parameters, 1), copy_for(optimizer, groups)
+def step_in_pieces(optimizer: Optimizer) -> Callable[[], Any]:
+    rows = Rows(parameters_of(optimizer), 1)
     rows.bind_row(0)
-    step = FlatStep(copy, rows, piece=128) if is_flat else lambda _: type(copy).step.__wrapped__(copy)  # type: ignore[attr-defined]
-    for _ in range(4):
-        for parameter, gradient in zip(parameters, random_tensors(SHAPES * len(groups), dtype, draw)):
-            parameter.grad = gradient
-        step(lambda: None)
-    return [rows.bound, *(value for parameter in parameters for value in copy.state[parameter].values())]
+    return partial(FlatStep(optimizer, rows, piece=128), lambda: None)
+
+
+def weights_and_state(optimizer: Optimizer) -> list[Tensor]:
+    return [value for weight in parameters_of(optimizer) for value in (weight, *optimizer.state[weight].values())]

@@ -1,17 +1,20 @@
-"""Copies of the user's optimizer that step other tensors, to find out what its update depends on."""
+"""Steps copies of the user's optimizer on random tensors, to find out what its update depends on."""
 
 from __future__ import annotations
 
 import copy
 from collections import OrderedDict, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-# Odd sizes: kernels treat the elements after the last full SIMD vector separately, and may round them differently.
-SHAPES = [(7, 5), (15,), (3, 3, 3), (13,), (5, 5), (11,), (19, 17)]
+
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def copy_for(optimizer: Optimizer, groups: Sequence[Sequence[Tensor]]) -> Optimizer:
@@ -28,26 +31,75 @@ def copy_for(optimizer: Optimizer, groups: Sequence[Sequence[Tensor]]) -> Optimi
     return another
 
 
-def random_tensors(shapes: Sequence[tuple[int, ...]], dtype: torch.dtype, draw: torch.Generator) -> list[Tensor]:
-    """Normally distributed, on the CPU."""
-    return [torch.randn(shape, generator=draw, device="cpu").to(dtype) for shape in shapes]
+def trial(
+    optimizer: Optimizer,
+    templates: Sequence[Sequence[Tensor]],
+    split: Callable[[Tensor], Sequence[Tensor]] = lambda tensor: [tensor],
+    step_of: Callable[[Optimizer], Callable[[], Any]] = attrgetter("step"),
+    steps: int = 3,
+) -> Optimizer:
+    """A copy of the optimizer after some steps from random weights along random gradients, the same in every call.
+
+    Args:
+        templates: for each parameter group, tensors with the shape, dtype and device of the random ones.
+        split: turns a random tensor into parameters or their gradients.
+        step_of: returns the function that steps the copy.
+    """
+    generator = torch.Generator().manual_seed(0)
+
+    def draw(group: Sequence[Tensor]) -> Iterator[Tensor]:
+        for template in group:
+            yield from split(torch.randn(template.shape, generator=generator, device="cpu").to(template))
+
+    another = copy_for(optimizer, [[*map(nn.Parameter, draw(group))] for group in templates])
+    step = step_of(another)
+    for _ in range(steps):
+        for parameter, gradient in zip(parameters_of(another), [each for group in templates for each in draw(group)]):
+            parameter.grad = gradient.clone()
+        step()
+    return another
+
+
+def are_close(weights: Tensor, others: Tensor) -> bool:
+    return torch.allclose(weights, others, rtol=1e-3, atol=1e-4)
 
 
 def is_elementwise(optimizer: Optimizer) -> bool:
-    """Whether stepping a matrix gives the same result as stepping its halves."""
-    start, *gradients = random_tensors([(6, 5)] * 4, torch.float32, torch.Generator().manual_seed(0))
-
-    def stepped(parts: int) -> Tensor:
-        groups = [[nn.Parameter(part.clone()) for part in start.chunk(parts)] for _ in optimizer.param_groups]
-        another = copy_for(optimizer, groups)
-        for gradient in gradients:
-            for group in groups:
-                for parameter, part in zip(group, gradient.chunk(parts)):
-                    parameter.grad = part.clone()
-            another.step()
-        return torch.cat([parameter.detach() for group in groups for parameter in group])
-
+    """Whether stepping a matrix gives the same result as stepping its halves, as sharding does."""
+    templates = [[torch.empty(6, 5, dtype=torch.float32, device="cpu")] for _ in optimizer.param_groups]
     try:
-        return torch.allclose(stepped(1), stepped(2), rtol=1e-3, atol=1e-4)
+        whole, halves = trial(optimizer, templates), trial(optimizer, templates, lambda matrix: matrix.chunk(2))
     except (KeyError, RuntimeError, TypeError, ValueError):
         return False
+    return are_close(torch.cat(parameters_of(whole)), torch.cat(parameters_of(halves)))
+
+
+def stacking_problem(optimizer: Optimizer) -> str | None:
+    """Why stepping two clients' stacked parameters differs from stepping each client, as with LAMB; else None."""
+    templates = [
+        [*{each.shape: each.detach().expand(2, *each.shape) for each in group["params"]}.values()]
+        for group in optimizer.param_groups
+    ]
+    try:
+        together = trial(optimizer, templates, in_rows)
+        for group, before in zip(together.param_groups, copy_for(optimizer, templates).param_groups):
+            for key in before.keys() - {"params"}:
+                if group[key] is not before[key] and group[key] != before[key]:
+                    return f"changes {key!r} in its param_groups"
+        first = trial(optimizer, templates, lambda stacked: [stacked[0].clone()])
+        second = trial(optimizer, templates, lambda stacked: [stacked[1].clone()])
+    except Exception as error:
+        return f"fails on stacked client parameters: {error}"
+    alone = map(torch.stack, zip(parameters_of(first), parameters_of(second)))
+    if all(map(are_close, parameters_of(together), alone)):
+        return None
+    return (
+        "is not elementwise (it may take norms of whole tensors, factor them, or use fused kernels that need "
+        "contiguous memory), so it would mix the vectorized clients"
+    )
+
+
+def in_rows(stacked: Tensor) -> list[Tensor]:
+    """A copy with gaps between the clients, as a parameter has in their rows."""
+    rows = stacked.new_empty(len(stacked), stacked[0].numel() + 1)
+    return [rows[:, :-1].view(stacked.shape).copy_(stacked)]
