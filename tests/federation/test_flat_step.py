@@ -11,7 +11,7 @@ from torch import nn, optim
 
 from lightning_fed import GossipStrategy
 from lightning_fed.federation.clients.rows import Rows
-from lightning_fed.federation.steps import direct_steps
+from lightning_fed.federation.steps import local_step
 from lightning_fed.federation.steps.flat_step import FlatStep, flat_step
 from lightning_fed.federation.steps.optimizer_trials import is_elementwise
 
@@ -107,6 +107,6 @@ def test_a_fit_uses_the_flat_step_and_ends_with_the_same_bits(monkeypatch):
         return strategy
 
     flat = fit()
-    monkeypatch.setattr(direct_steps, "flat_step", lambda optimizer, rows: None)
-    assert flat.fit.joint_step.local.direct_steps.flat is not None
+    monkeypatch.setattr(local_step, "flat_step", lambda optimizer, rows: None)
+    assert flat.fit.joint_step.local.flat is not None
     assert torch.equal(flat.bank.rows.matrix, fit().bank.rows.matrix)

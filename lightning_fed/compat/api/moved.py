@@ -84,6 +84,8 @@ MOVED = {
         "federation.steps.vectorized.stacked_functions federation.steps.vectorized.stacked_layers "
         "federation.steps.vectorized.below_vmap"
     ),
+    "federation.steps.direct_steps": "federation.steps.local_step",
+    "federation.steps.vectorized.logs": "federation.steps.vectorized.step",
     "federation.store_host": "federation.elastic.store_host",
     "federation.survivors": "federation.elastic.survivors",
     "federation.tables": "federation.plan.tables",

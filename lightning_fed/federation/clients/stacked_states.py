@@ -1,13 +1,13 @@
-"""One state in the place of many: torch takes its time for each tensor and each optimizer, however small they are.
+"""Stacks the states of several clients into one whose tensors have a row per client, and splits it again.
 
-Neighbours whose states differ in nothing but the numbers of their tensors are written and loaded together: as one state
-in which each tensor has a row for each of them.
+Checkpoints and vectorized steps use this, because torch has a fixed cost per tensor and per optimizer.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from itertools import groupby
 from typing import Any
 
@@ -27,7 +27,7 @@ def stacked(states: Mapping[int, Any]) -> list[tuple[list[int], Any]]:
         clients = [*alike]
         most = max(1, MOST_BYTES // max(1, bytes_of(states[clients[0]])))
         for some in (clients[start : start + most] for start in range(0, len(clients), most)):
-            groups.append((some, together([states[client] for client in some], copies)))
+            groups.append((some, stack([states[client] for client in some], partial(stack_on_host, copies))))
     return groups
 
 
@@ -47,18 +47,24 @@ def bytes_of(value: Any) -> int:
     return int(value.nbytes) if is_plain_tensor(value) else sum(map(bytes_of, inner_of(value)))
 
 
-def together(values: Sequence[Any], copies: dict[int, Tensor]) -> Any:
-    """One value for several of the same kind. A tensor that clients share is kept once, in ``copies`` by id."""
+def stack(values: Sequence[Any], stack_tensors: Callable[[list[Tensor]], Tensor] = torch.stack) -> Any:
+    """One value for several with the same :func:`kind_of`."""
     first = values[0]
     if is_plain_tensor(first):
-        if any(value is not first for value in values):
-            return torch.stack([*values]).detach().cpu()
-        if id(first) not in copies:
-            copies[id(first)] = on_host(first).unsqueeze(0)
-        return copies[id(first)].expand(len(values), *first.shape)
+        return stack_tensors([*values])
     if type(first) in MAPPINGS:
-        return type(first)((key, together([value[key] for value in values], copies)) for key in first)
-    return type(first)(together(same, copies) for same in zip(*values)) if type(first) in (list, tuple) else first
+        return type(first)((key, stack([value[key] for value in values], stack_tensors)) for key in first)
+    return type(first)(stack(same, stack_tensors) for same in zip(*values)) if type(first) in (list, tuple) else first
+
+
+def stack_on_host(copies: dict[int, Tensor], tensors: list[Tensor]) -> Tensor:
+    """A tensor that clients share is kept once, in ``copies`` by id."""
+    first = tensors[0]
+    if any(tensor is not first for tensor in tensors):
+        return torch.stack(tensors).detach().cpu()
+    if id(first) not in copies:
+        copies[id(first)] = on_host(first).unsqueeze(0)
+    return copies[id(first)].expand(len(tensors), *first.shape)
 
 
 def on_host(tensor: Tensor) -> Tensor:
@@ -66,18 +72,18 @@ def on_host(tensor: Tensor) -> Tensor:
     return tensor.detach().to(HOST, copy=tensor.untyped_storage().nbytes() > tensor.nbytes)
 
 
-def parts_of(value: Any, rows: Collection[int]) -> list[Any]:
-    """What some clients have of a stacked value, each in memory of its own."""
+def parts_of(value: Any, rows: Collection[int], unbind: Callable[[Tensor], Any] = torch.unbind_copy) -> list[Any]:
+    """Some clients' parts of a stacked value; by default each has its own memory."""
     if is_plain_tensor(value) and value.dim():
-        return [*torch.unbind_copy(rows_at(value, [*rows]))]  # type: ignore[misc,func-returns-value]
+        return [*unbind(rows_at(value, [*rows]))]
     if type(value) in MAPPINGS:
         mappings = [type(value)() for _ in rows]
         for key, inner in value.items():
-            for mapping, part in zip(mappings, parts_of(inner, rows)):
+            for mapping, part in zip(mappings, parts_of(inner, rows, unbind)):
                 mapping[key] = part
         return mappings
     if type(value) in (list, tuple):
-        inner = [parts_of(part, rows) for part in value]
+        inner = [parts_of(part, rows, unbind) for part in value]
         return [type(value)(parts) for _, *parts in zip(rows, *inner)]
     if type(value) in CONSTANTS:
         return [value] * len(rows)

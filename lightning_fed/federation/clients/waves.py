@@ -1,224 +1,137 @@
-"""Waves: several clients of a rank that the module embodies at once.
+"""Vectorized groups: several clients of a rank that are bound to the module at once.
 
-Shapes: M = clients of a wave.
-
-While a wave is bound, every trainable parameter has the shape ``[M, *shape]``, and so have its gradient and what the
-optimizer keeps for it. An optimizer whose arithmetic is elementwise then steps all clients of the wave, each as if
-alone.
+While a group of M clients is bound, every trainable parameter has the shape ``[M, *shape]``, and so have its gradient
+and its optimizer state. An elementwise optimizer then steps each client as if it were alone.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from operator import attrgetter, itemgetter
+from itertools import groupby
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
-from lightning_fed._lightning import apply_to_collection
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.optimizer_state import ADDED, OptimizerState
+from lightning_fed.federation.clients.stacked_states import kind_of, parts_of, stack
 from lightning_fed.federation.clients.training_states import COUNTS
 
 
 @dataclass
-class WaveState:
-    """What the clients of a wave keep beside their rows, stacked.
+class GroupState:
+    """What the clients of a group keep beside their rows.
 
     Attributes:
-        optimizers: a ``state`` for each optimizer, in which tensors of a parameter's shape have become ``[M, *shape]``;
-            none if the clients' gradients meet before any optimizer steps.
-        added: what each optimizer has added to its parameter groups; the same for all clients of a wave.
-        gradients: between the minibatches of one accumulated step.
+        optimizers: the stacked ``state`` of each optimizer; empty if the algorithm exchanges gradients.
+        gradients: stacked, between the minibatches of an accumulated step.
     """
 
     optimizers: list[OptimizerState]
-    added: list[dict[Any, dict[str, Any]]]
     gradients: list[Tensor | None] | None
 
 
-class Waves:
-    """Makes the module a wave of clients, and keeps what waves have stacked for as long as they stay the same.
-
-    Args:
-        bank: the clients of this rank.
-    """
+class ClientGroups:
+    """Binds groups of clients, and keeps their states stacked until somebody needs that of a single client."""
 
     def __init__(self, bank: ClientBank) -> None:
         self.bank = bank
-        bank.training.before_lookup, bank.training.before_reset = self.dissolve, self.forget
-        self._states: dict[tuple[int, ...], WaveState] = {}
-        self._wave_of: dict[int, tuple[int, ...]] = {}
+        bank.training.before_lookup, bank.training.before_reset = self._dissolve, self._forget
+        self._shapes = {id(each): template.shape for each, template in zip(bank.parameters, bank.rows.templates)}
+        self._states: dict[tuple[int, ...], GroupState] = {}
+        self._group_of: dict[int, tuple[int, ...]] = {}
 
-    # ------------------------------------------------------------------------------------------- who goes together
+    def sizes(self, clients: Sequence[int]) -> list[int]:
+        """The lengths of the runs of clients whose optimizer states can be stacked."""
+        self.bank.put_away()  # the optimizers hold the bound client's entries until then
+        if tuple(clients) in self._states:
+            return [len(clients)]
+        return [len([*run]) for _, run in groupby(clients, key=self._kind_of)]
 
-    def split(self, clients: Sequence[int]) -> list[list[int]]:
-        """Cut a list of clients into waves: neighbours whose optimizers have taken equally many steps."""
-        self.bank.put_away()  # what the bound client's optimizers count is with them until then
-        if tuple(clients) in self._states or len(clients) == 1:
-            return [list(clients)]
-        waves: list[list[int]] = []
-        last = None
-        for client in clients:
-            marks = self._marks(client)
-            if waves and marks == last:
-                waves[-1].append(client)
-            else:
-                waves.append([client])
-            last = marks
-        return waves
-
-    def _marks(self, client: int) -> Any:
-        """What must be equal in a wave: what is kept for which parameter, and each count that is kept."""
+    def _kind_of(self, client: int) -> Any:
+        """What must be equal in a group: the structure of the state, and step counts."""
         if not self.bank.training.has_stepped(client):
             return None
         return [
-            [
-                (number, key, None if is_like(key, value, template) else comparable(value))
-                for number, (parameter, template) in enumerate(zip(self.bank.parameters, self.bank.rows.templates))
-                for key, value in state.get(parameter, {}).items()
-            ]
-            + [comparable(state.get(ADDED, {}))]
-            + [(name, shapes_of(state[name])) for name in names_in(state)]
-            for state in self.bank.training.of(client)
+            (kind_of(own), tree_map_only(Tensor, Tensor.tolist, common))
+            for own, common in map(self._separate, self.bank.training.of(client))
         ]
 
-    # ------------------------------------------------------------------------------------------------------ binding
-
-    def bind(self, clients: Sequence[int], steps_optimizers: bool = True) -> None:
-        """Make the module several clients at once.
-
-        Args:
-            clients: a list that :meth:`split` has made.
-            steps_optimizers: also make the optimizers theirs.
-        """
+    @contextmanager
+    def bound(self, clients: Sequence[int], *, steps_optimizers: bool, keeps_gradients: bool) -> Iterator[None]:
+        """Bind a group. Afterwards the module keeps the stacked shapes until a client is bound or shown."""
         bank, training = self.bank, self.bank.training
         for rows, matrix in zip(bank.matrices, bank.working_rows(clients)):
             rows.bind_stack(matrix)
         training.clear_gradients()
-        self._bound = state = self._state_of(clients, steps_optimizers)
+        state = self._state_of(tuple(clients), steps_optimizers)
         training.move(state.optimizers, bank.placement.compute)
         for optimizer, stacked in zip(training.optimizers, state.optimizers):
             optimizer.state = stacked
-        training.entries.put(state.added)
-        if state.gradients is not None:
-            for parameter, gradient in zip(bank.parameters, state.gradients):
-                parameter.grad = gradient if gradient is None else gradient.to(parameter.device)
-
-    def leave(self, keeps_gradients: bool) -> None:
-        """Put the wave away. The module still looks like it, until a client is bound or shown.
-
-        Args:
-            keeps_gradients: they are being accumulated.
-        """
-        bank, training, state = self.bank, self.bank.training, self._bound
-        state.gradients = training.offloaded([weight.grad for weight in bank.parameters]) if keeps_gradients else None
-        if state.optimizers:
-            state.added = training.detach()
+        training.entries.put([stacked.pop(ADDED, {}) for stacked in state.optimizers])
+        for parameter, gradient in zip(bank.parameters, state.gradients or ()):
+            parameter.grad = gradient if gradient is None else gradient.to(parameter.device)
+        try:
+            yield
+        finally:
+            state.gradients = training.offloaded([each.grad for each in bank.parameters]) if keeps_gradients else None
+            for stacked, added in zip(state.optimizers, training.detach() if state.optimizers else ()):
+                stacked.update({ADDED: added} if added else {})
             training.move(state.optimizers, bank.placement.storage)
-        training.clear_gradients()
-        bank.store_rows()
+            training.clear_gradients()
+            bank.store_rows()
 
-    # ------------------------------------------------------------------------------------ what waves have stacked
+    def _state_of(self, clients: tuple[int, ...], steps_optimizers: bool) -> GroupState:
+        if clients not in self._states:
+            training, optimizers = self.bank.training, []
+            gradients = [training.take_gradients(client) for client in clients]
+            for states in zip(*(training.take(client) if steps_optimizers else [] for client in clients)):
+                own, common = zip(*map(self._separate, states))
+                optimizers.append(self._join(stack(own), common[0]))
+            are_accumulating = all(each is not None for each in gradients)  # a group's clients begin together
+            self._states[clients] = GroupState(optimizers, stack(gradients) if are_accumulating else None)
+            self._group_of |= dict.fromkeys(clients, clients)
+        return self._states[clients]
 
-    def forget(self) -> None:
-        """Drop what waves have stacked, as when all optimizers are reset."""
-        self._states.clear()
-        self._wave_of.clear()
-
-    def dissolve(self, client: int) -> None:
-        """Give every client of this client's wave its own state again: views, nothing is copied."""
-        clients = self._wave_of.get(client)
-        if clients is None:
+    def _dissolve(self, client: int) -> None:
+        """Give every client of this client's group its own state again, as views of the stacked one."""
+        if (clients := self._group_of.get(client)) is None:
             return
-        state = self._states.pop(clients)
-        for number, member in enumerate(clients):
-            del self._wave_of[member]
-            own = [self._of_one(stacked, number) for stacked in state.optimizers]
-            for mine, added in zip(own, state.added):
-                if added:
-                    mine[ADDED] = {index: dict(entries) for index, entries in added.items()}
-            gradients = state.gradients and [None if g is None else g[number] for g in state.gradients]
-            self.bank.training.put_back(member, own, gradients)
+        state, rows = self._states.pop(clients), range(len(clients))
+        separated = [self._separate(stacked, len(clients)) for stacked in state.optimizers]
+        parts = parts_of(([own for own, _ in separated], state.gradients), rows, torch.unbind)
+        for member, (states, gradients) in zip(clients, parts):
+            del self._group_of[member]
+            joined = [self._join(own, common) for own, (_, common) in zip(states, separated)]
+            self.bank.training.put_back(member, joined, gradients)
 
-    def _state_of(self, clients: Sequence[int], steps_optimizers: bool) -> WaveState:
-        key = tuple(clients)
-        if key not in self._states:
-            gradients = [self.bank.training.take_gradients(client) for client in clients]
-            states = [self.bank.training.take(client) if steps_optimizers else [] for client in clients]
-            added = [state.pop(ADDED, {}) for state in states[0]]
-            for client in clients:
-                self._wave_of[client] = key
-            self._states[key] = WaveState(
-                [self._of_all(own) for own in zip(*states)], added, stack_gradients(gradients)
-            )
-        return self._states[key]
+    def _forget(self) -> None:
+        self._states.clear()
+        self._group_of.clear()
 
-    def _of_all(self, states: Sequence[OptimizerState]) -> OptimizerState:
-        """The ``state`` of an optimizer that steps several clients, from theirs."""
-        stacked: OptimizerState = defaultdict(dict)
-        for parameter, template in zip(self.bank.parameters, self.bank.rows.templates):
-            for key, value in states[0].get(parameter, {}).items():
-                own = [state[parameter][key] for state in states]
-                stacked[parameter][key] = torch.stack(own) if is_like(key, value, template) else copy_of(value)
-        for name in names_in(states[0]):
-            stacked[name] = together([state[name] for state in states])
-        return stacked
+    def _separate(self, state: OptimizerState, *stacked: int) -> tuple[dict[Any, Any], dict[Any, Any]]:
+        """A state's per-client part, and the counts and group entries that a group has in common.
 
-    def _of_one(self, stacked: OptimizerState, number: int) -> OptimizerState:
-        own: OptimizerState = defaultdict(dict)
-        for parameter, template in zip(self.bank.parameters, self.bank.rows.templates):
-            for key, value in stacked.get(parameter, {}).items():
-                is_stacked = isinstance(value, Tensor) and value.dim() == template.dim() + 1
-                own[parameter][key] = value[number] if is_stacked else copy_of(value)
-        for name in names_in(stacked):
-            own[name] = apply_to_collection(stacked[name], Tensor, itemgetter(number))  # views
-        return own
+        Parameters are replaced by their ids. Callbacks keep per-client state under a name.
+        """
+        own = {name: state[name] for name in state if isinstance(name, str) and name != ADDED}
+        common: dict[Any, Any] = {ADDED: state[ADDED]} if ADDED in state else {}
+        for parameter in (each for each in self.bank.parameters if each in state):
+            shape = (*stacked, *self._shapes[id(parameter)])
+            for key, value in state[parameter].items():
+                is_own = isinstance(value, Tensor) and value.shape == shape and key not in COUNTS
+                (own if is_own else common).setdefault(id(parameter), {})[key] = value
+        return own, common
 
-
-def stack_gradients(gradients: Sequence[list[Tensor | None] | None]) -> list[Tensor | None] | None:
-    """The gradients of a wave, from those that its clients have accumulated."""
-    own = [each for each in gradients if each is not None]
-    if not own or len(own) < len(gradients):  # the clients of a wave begin to accumulate together
-        return None
-    return [None if of_one[0] is None else torch.stack(of_one) for of_one in zip(*own)]
-
-
-def names_in(state: OptimizerState) -> list[str]:
-    """Under which names callbacks remember something in a client's optimizer state."""
-    return [name for name in state if isinstance(name, str) and name != ADDED]
-
-
-def shapes_of(value: Any) -> Any:
-    """What must be equal in a wave of what a callback remembers: all but the numbers in tensors."""
-    return apply_to_collection(value, Tensor, attrgetter("shape"))
-
-
-def together(values: Sequence[Any]) -> Any:
-    """What the clients of a wave remember, of equal structure, as one: its tensors are stacked."""
-    first = values[0]
-    if isinstance(first, dict):
-        return {key: together([value[key] for value in values]) for key in first}
-    if isinstance(first, list):
-        return [together(inner) for inner in zip(*values)]
-    return torch.stack(list(values)) if isinstance(first, Tensor) else first
-
-
-def is_like(key: Any, value: Any, parameter: Tensor) -> bool:
-    """Whether something that an optimizer keeps has a number for each of a parameter's."""
-    return isinstance(value, Tensor) and value.shape == parameter.shape and key not in COUNTS
-
-
-def comparable(value: Any) -> Any:
-    """A value that ``==`` can compare."""
-    if isinstance(value, dict):
-        return [(key, comparable(inner)) for key, inner in value.items()]
-    return value.tolist() if isinstance(value, Tensor) else value
-
-
-def copy_of(value: Any) -> Any:
-    """What an optimizer may change in place without changing the original."""
-    return value.clone() if isinstance(value, Tensor) else value
+    def _join(self, own: dict[Any, Any], common: dict[Any, Any]) -> OptimizerState:
+        """Inverse of :meth:`_separate`, with a copy of the common part."""
+        parameters = {id(parameter): parameter for parameter in self.bank.parameters}
+        state: OptimizerState = defaultdict(dict, {parameters.get(key, key): own[key] for key in own})
+        for key, entries in tree_map_only(Tensor, Tensor.clone, common).items():
+            state[parameters.get(key, key)].update(entries)
+        return state

@@ -15,7 +15,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.client_loaders import ClientLoaders, minibatches
 from lightning_fed.federation.data.training_data import WholeData, request_whole
 from lightning_fed.federation.plan.sources.loaders import is_map_style, members_of
-from lightning_fed.federation.steps.manual_optimization import call_closure
+from lightning_fed.federation.steps.direct_calls import call_closure
 from lightning_fed.module_state.snapshot import Snapshot
 from lightning_fed.second_pass import unlogged
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -41,11 +40,18 @@ class CallbackHooks:
     def call_per_client(self, callback: Callback, name: str, patches: Patches) -> None:
         """Call a hook in each client's turn, instead of once per Trainer step."""
         self.per_client[name].append((callback, getattr(callback, name)))
-        patches.wrap(callback, name, partial(self._unless_by_lightning, name))
+        self._intercept(callback, name, patches, is_skipped=True)
 
-    def _unless_by_lightning(self, name: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Ignore Lightning's call of a hook, but not one by another hook, such as ``on_validation_batch_start``."""
-        return None if self._module._current_fx_name == name else hook(*args, **kwargs)
+    def _intercept(self, callback: Callback, name: str, patches: Patches, is_skipped: bool) -> None:
+        """Skip Lightning's own call of a hook, or give it the transferred minibatch."""
+
+        def call(hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            if self._module._current_fx_name != name:  # by another hook, such as `on_validation_batch_start`
+                return hook(*args, **kwargs)
+            return None if is_skipped else hook(*args[:3], self._shown, *args[4:], **kwargs)
+
+        patches.hide_from_copies(callback)
+        patches.wrap(callback, name, call)
 
     def start(self, part: ClientBatch) -> None:
         """Call ``on_train_batch_start`` in a client's turn."""
@@ -75,14 +81,7 @@ class CallbackHooks:
         """Let a hook that runs once per Trainer step see minibatches after their transfer hooks."""
         if name == START:
             self._after_transfer.append(getattr(callback, name))
-            patches.wrap(callback, name, partial(self._unless_by_lightning, name))
-        else:
-            patches.wrap(callback, name, self._with_transferred)
-
-    def _with_transferred(self, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self._module._current_fx_name == END:
-            args = (*args[:3], self._shown, *args[4:])
-        return hook(*args, **kwargs)
+        self._intercept(callback, name, patches, is_skipped=name == START)
 
     def after_transfer(self, joint: JointBatch) -> None:
         """The transfer hooks have run for all clients."""

@@ -7,9 +7,8 @@ gives the same result unless the rest of ``training_step`` uses the new weights.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from functools import partial, update_wrapper
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -19,67 +18,58 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed._lightning.patches import patched
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.steps.direct_calls import call_closure
 from lightning_fed.federation.steps.joint_step import JointStep
-from lightning_fed.federation.steps.manual_optimization import StepsTaken, call_closure
+from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.manual_optimization import ManualSteps
+from lightning_fed.federation.steps.optimizer_trials import parameters_of
 
 SCHEDULED = ("lr", "betas", "momentum", "weight_decay")  # a scheduler may change them before the deferred step
 
 
 def joint_step_for(federation: Federation, module: LightningModule) -> JointStep:
     """The joint step that suits the algorithm and the module's kind of optimization."""
-    defers = federation.algorithm.gathers_gradients and not module.automatic_optimization
-    return (DeferringJointStep if defers else JointStep)(federation, module)
+    return JointStep(federation, module, DeferredSteps if federation.algorithm.gathers_gradients else ManualSteps)
 
 
-class DeferringJointStep(JointStep):
-    """Runs manual optimization with the optimizer steps deferred until the clients' gradients have been exchanged."""
+class DeferredSteps(ManualSteps):
+    """Defers the optimizer steps until the clients' gradients have been exchanged."""
 
-    def __init__(self, federation: Federation, module: LightningModule) -> None:
-        super().__init__(federation, module)
-        self._name = type(federation.algorithm).__name__
-        self._real_steps: dict[Optimizer, Callable[..., Any]] = {}
+    def __init__(self, local: LocalStep) -> None:
+        super().__init__(local)
+        self._name = type(local.federation.algorithm).__name__
         self._hyperparameters: dict[Optimizer, list[dict[str, Any]]] = {}  # when `step` was called
         self._gradients: dict[nn.Parameter, Tensor | None] = {}  # likewise, of the current client
-        self._taken, self._guards = StepsTaken(), ExitStack()
+        self._guards = ExitStack()
 
-    def run_manual(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if self.local.takes_second_pass or self.bank.training.scaler is not None:
+    def training_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Also hands over the gradients with which the client called ``step``."""
+        if self.local.passes.rule is not None or self.bank.training.scaler is not None:
             raise ValueError(
                 f"{self._name} supports manual optimization neither with a second pass (SAM) nor with "
                 "precision='16-mixed'. Use automatic optimization, or remove the rule and use 'bf16-mixed'."
             )
-        self._real_steps = {optimizer: optimizer.step for optimizer in self.module.trainer.optimizers}
-        with ExitStack() as stack:
-            for optimizer, real in self._real_steps.items():
-                stack.enter_context(patched(optimizer, "step", update_wrapper(partial(self._defer, optimizer), real)))
-            return super().run_manual(partial(self._gather, step), *args, **kwargs)
-
-    def _gather(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Run one client's ``training_step``, and hand over the gradients with which it called ``step``."""
-        self._taken, self._gradients = StepsTaken(), {}
+        self._gradients = {}
         with self._guards:
-            output = step(*args, **kwargs)
-        self._taken.check([*self._real_steps], self._name, self.module)
+            output = self.local.training_step(step, *args, **kwargs)
+        self.require_single_steps(self._name)
         assert self.local.gradient_step is not None and self.bank.bound is not None
         for parameter in self.bank.parameters:
             parameter.grad = self._gradients.pop(parameter, None)
         self.local.gradient_step.gather([self.bank.bound])
         return output
 
-    def _defer(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
+    def take_step(self, optimizer: Optimizer, step: Callable[..., Any], closure: Any) -> Any:
         with torch.enable_grad():
             loss = call_closure(closure)
-        held = {parameter for group in optimizer.param_groups for parameter in group["params"]}
+        held = {*parameters_of(optimizer)}
         parameters = [parameter for parameter in self.bank.parameters if parameter in held]
         if any(parameter in self._gradients for parameter in parameters):
             raise ValueError(
                 f"{self._name} updates each parameter once per minibatch, but {type(self.module).__name__}"
                 ".training_step has stepped one twice. Step it once, or use FedAvg or gossip."
             )
-        self._taken.add(optimizer)
         self._gradients |= {each: None if each.grad is None else each.grad.detach().clone() for each in parameters}
         self._hyperparameters[optimizer] = [*map(scheduled_values, optimizer.param_groups)]
         optimizer._opt_called = True  # type: ignore[attr-defined]  # or a scheduler would warn of the order
@@ -95,27 +85,19 @@ class DeferringJointStep(JointStep):
             "use of the weights, or use FedAvg or gossip."
         )
 
-    def _finish(self, joint: JointBatch) -> None:
+    def end_round(self) -> None:
         assert self.local.gradient_step is not None
-        self.local.part = None
-        if joint.is_last_of_round:
-            with self._earlier_hyperparameters():
-                self.local.gradient_step.step(None, self._step_optimizers)
-        super()._finish(joint)
+        with ExitStack() as undo:
+            for optimizer in self.module.trainer.optimizers:
+                for group, earlier in zip(optimizer.param_groups, self._hyperparameters.get(optimizer, ())):
+                    undo.callback(group.update, {key: group[key] for key in earlier})
+                    group.update(earlier)
+            self.local.gradient_step.step(None, self._step_optimizers)
 
     def _step_optimizers(self, closure: Callable[[], Any]) -> None:
-        for optimizer, step in self._real_steps.items():
+        for optimizer in self.module.trainer.optimizers:
             with self.bank.training.entries.watch(optimizer):
-                step(closure=closure)
-
-    @contextmanager
-    def _earlier_hyperparameters(self) -> Iterator[None]:
-        with ExitStack() as stack:
-            for optimizer in self._real_steps:
-                for group, earlier in zip(optimizer.param_groups, self._hyperparameters.get(optimizer, ())):
-                    stack.callback(group.update, {key: group[key] for key in earlier})
-                    group.update(earlier)
-            yield
+                optimizer.step(closure=closure)
 
 
 def scheduled_values(group: dict[str, Any]) -> dict[str, Any]:

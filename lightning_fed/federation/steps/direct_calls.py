@@ -15,12 +15,28 @@ from torch.autograd import Variable
 from torch.optim import SGD, Optimizer
 from torch.optim import optimizer as torch_optimizer
 
+from lightning_fed._lightning import ClosureResult
+
 Closure = Callable[[], Any]
+Outcome = tuple[Tensor | None, dict[str, Any]]  # the loss of a `training_step`, and its other outputs
+
+
+def loss_and_extra(output: Any, accumulate: int) -> Outcome:
+    """Split the output of a ``training_step`` as Lightning does, which divides the loss by ``accumulate``."""
+    if isinstance(output, Tensor) and accumulate == 1:
+        return output, {}
+    result = ClosureResult.from_training_step_output(output, accumulate)
+    return result.closure_loss, result.extra
+
+
+def call_closure(closure: Any = None, *args: Any, **kwargs: Any) -> Any:
+    """Replaces a ``step`` that must not change anything."""
+    return closure() if callable(closure) else None
 
 
 def backpropagate(loss: Tensor) -> None:
     """``loss.backward()``, which for one number on a CPU need neither find out what it is nor tell other threads."""
-    if type(loss) is not Tensor or loss.dim() or not loss.is_floating_point() or loss.device.type != "cpu":
+    if type(loss) is not Tensor or loss.dim() or not loss.is_floating_point() or not loss.is_cpu:
         loss.backward()
         return
     gradient = torch.ones_like(loss)

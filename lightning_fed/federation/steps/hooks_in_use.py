@@ -68,12 +68,6 @@ def overridden_in_callbacks(module: LightningModule, hooks: tuple[str, ...]) -> 
     ]
 
 
-def entrywise_callbacks(module: LightningModule) -> list[EntrywiseCallback]:
-    """Those of the Trainer, which the engine calls itself where it leaves out Lightning's dispatch."""
-    callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
-    return [callback for callback in callbacks if isinstance(callback, EntrywiseCallback)]
-
-
 def has_transfer_hooks(owner: Any) -> bool:
     """Whether a module or a data module, which may be None, takes part in moving minibatches to the device."""
     return owner is not None and any(is_in_use(hook, owner) for hook in TRANSFER)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -16,9 +16,9 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.rounds.ends import finish_joint_step
-from lightning_fed.federation.steps.direct_calls import backpropagate
-from lightning_fed.federation.steps.local_step import LocalStep, Outcome
-from lightning_fed.federation.steps.manual_optimization import StepsTaken, followed
+from lightning_fed.federation.steps.direct_calls import Outcome, backpropagate, loss_and_extra
+from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
 from lightning_fed.federation.steps.phase_settings import PhaseSettings
 from lightning_fed.federation.steps.vectorized.clients_per_step import ClientsPerStep
@@ -31,16 +31,14 @@ missing_losses = WarningCache()  # warns once
 class JointStep:
     """Runs the joint steps of a fit.
 
-    Args:
-        federation: whose clients.
-        module: the user's module, in a Trainer.
-
     Attributes:
         local: runs one client's minibatch.
         runs_clients: whether the clients' steps of automatic optimization are running.
     """
 
-    def __init__(self, federation: Federation, module: LightningModule) -> None:
+    def __init__(
+        self, federation: Federation, module: LightningModule, manual: type[ManualSteps] = ManualSteps
+    ) -> None:
         self.federation, self.module, self.bank = federation, module, federation.bank
         self._trainer = module.trainer
         self.local = LocalStep(federation, module)
@@ -50,35 +48,25 @@ class JointStep:
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         is_profiled = type(self._profiler) is not PassThroughProfiler
         self._is_plain = not self.local.hooks_in_use and self.bank.training.scaler is None and not is_profiled
-        self._manual_steps = 1
+        self._manual, self._manual_steps = manual(self.local), 1
         self.runs_clients = False
-        self._step: Callable[..., Any] | None = None
-        self._stepping: Optimizer | None = None
         self._outcome: Outcome | None = None
         self.hooks = ModuleHooks(self.local)
         setting = federation.policy.clients_per_step
         self.clients_per_step = ClientsPerStep(setting, self.local.device)
         self._vectorized = None if setting == 1 else VectorizedStep(self.local)
         if self._vectorized is not None:
-            self._check_vectorized()
+            try:
+                check_vectorized(self.local)
+            except CannotVectorize as error:
+                self._stop_vectorizing(error, ValueError)
 
     @property
     def is_going_on(self) -> bool:
         """Whether some clients may have made a step that others have not."""
         return self.local.joint is not None
 
-    def _check_vectorized(self) -> None:
-        """Find out before the first step whether clients can be trained together.
-
-        Raises:
-            ValueError: naming what stands against it.
-        """
-        try:
-            check_vectorized(self.local)
-        except CannotVectorize as error:
-            self._give_up_waves(error, ValueError)
-
-    def _give_up_waves(self, error: CannotVectorize, refusal: type[Exception]) -> None:
+    def _stop_vectorizing(self, error: CannotVectorize, refusal: type[Exception]) -> None:
         """Train clients one by one after all, if that was left open; else raise the refusal."""
         if self.clients_per_step.is_decided:
             setting = self.federation.policy.clients_per_step
@@ -105,9 +93,13 @@ class JointStep:
         assert joint is not None
         lightning = self.hooks.of_client(lightning)
         number = self.clients_per_step.begin(len(joint.parts))
-        with self.federation.state.on_compute_device(), self._phases.applied(joint.phase), self._running_clients():
-            outcomes, left = self._run_waves(joint, number, optimizer, step) if number > 1 else ([], joint.parts)
-            outcomes += self._run_one_by_one(joint, left, optimizer, closure, step, lightning)
+        self.runs_clients = True
+        try:
+            with self.federation.state.on_compute_device(), self._phases.applied(joint.phase):
+                outcomes, left = self._run_groups(joint, number, optimizer, step) if number > 1 else ([], joint.parts)
+                outcomes += self._run_one_by_one(joint, left, optimizer, closure, step, lightning)
+        finally:
+            self.runs_clients = False
         self.clients_per_step.end(len(joint.parts))
         if joint.parts:
             self._result = mean_result(outcomes)
@@ -119,56 +111,42 @@ class JointStep:
         if isinstance(closure, Closure):
             closure._result = result
 
-    @contextmanager
-    def _running_clients(self) -> Iterator[None]:
-        self.runs_clients = True
-        try:
-            yield
-        finally:
-            self.runs_clients = False
-
     def check_nested_step(self) -> None:
         """Check that the module may step its optimizer itself during automatic optimization.
 
         Raises:
             ValueError: if the strategy needs the backward pass or the number of steps.
         """
-        if not self.local.backpropagates_plainly or self.federation.reckons is not None:
+        if not self.local.passes.is_plain or self.federation.reckons is not None:
             raise ValueError(
                 f"{type(self.module).__name__} calls optimizer.step() itself during automatic optimization, which "
                 f"bypasses the gradient handling of {type(self._trainer.strategy).__name__}. Return the loss from "
                 "training_step instead, or use plain FedAvg or gossip with one rank per client."
             )
 
-    def _run_waves(
+    def _run_groups(
         self, joint: JointBatch, clients_per_step: int, optimizer: Optimizer, step: Callable[..., Any]
     ) -> tuple[list[Outcome], list[ClientBatch]]:
-        """Waves of clients; returns also the minibatches that remain, of clients without company."""
+        """Train vectorized groups; also returns the minibatches of the clients that are in none."""
         assert self._vectorized is not None
         outcomes: list[Outcome] = []
         parts, left = joint.parts, set(range(len(joint.parts)))
-        wave_step = self.local.of_algorithm(self.local.lean(step))
+        step = self.local.of_algorithm(self.local.lean(step))
         try:
-            for wave in list(self._vectorized.waves(joint, clients_per_step)):
-                if len(wave) > 1:
-                    with self._profiler.profile(self._action):
-                        outcomes.append(self._vectorized.run(joint, wave, optimizer, wave_step))
-                    left.difference_update(wave)
-                    self._end_wave([parts[number] for number in wave], outcomes[-1][0])
+            for group in [group for group in self._vectorized.groups(joint, clients_per_step) if len(group) > 1]:
+                with self._profiler.profile(self._action):
+                    outcomes.append(self._vectorized.run(joint, group, optimizer, step))
+                left.difference_update(group)
+                losses = outcomes[-1][0]
+                for member, number in enumerate(group if self.hooks.see_ends else ()):
+                    with self.local.turn(parts[number]):
+                        self.hooks.end({} if losses is None else {"loss": losses[member]}, parts[number])
         except CannotVectorize as error:
-            self._give_up_waves(error, RuntimeError)
+            self._stop_vectorizing(error, RuntimeError)
         finally:
-            if self.bank.bound is None and parts:  # the module still looks like a wave
+            if self.bank.bound is None and parts:  # the module still has stacked shapes
                 self.bank.show(parts[-1].client)
         return outcomes, [parts[number] for number in sorted(left)]
-
-    def _end_wave(self, parts: Sequence[ClientBatch], losses: Tensor | None) -> None:
-        """Let the module know that these clients have done their minibatches, one after the other."""
-        if not self.hooks.see_ends:
-            return
-        for part, loss in zip(parts, [None] * len(parts) if losses is None else losses):
-            with self.local.turn(part):
-                self.hooks.end({} if loss is None else {"loss": loss}, part, self.local.batch_idx)
 
     def _run_one_by_one(
         self,
@@ -186,68 +164,52 @@ class JointStep:
                 missing_losses.warn("collate_fn has returned None, so the client skips this minibatch.")
                 parts = [part for part in parts if part.batch is not None]
         local, gradient_step = self.local, self.local.gradient_step
-        take_step = local.direct_steps.of(optimizer) if self._is_plain else None
-        self._step = local.lean(step)
+        take_step = local.direct_step(optimizer) if self._is_plain else lightning
+        step, see_ends = local.lean(step), self.hooks.see_ends
         for part in parts:
             with local.turn(part):
                 self.hooks.start(part)
-                steps = part.steps_optimizer and gradient_step is None
-                if take_step is not None:
-                    # What Lightning's closure and precision plugin do, without the hooks that nobody uses.
-                    self._stepping = optimizer if steps else None
-                    self._outcome = None
-                    take_step(closure=self._plain_closure) if steps else self._plain_closure()
-                    outcomes.append(self._checked(self._outcome, optimizer))
+                steps, self._outcome = part.steps_optimizer and gradient_step is None, None
+                if self._is_plain:
+                    plain = partial(self._plain_closure, step, optimizer if steps else None)
+                    take_step(closure=plain) if steps else plain()
+                elif isinstance(closure, Closure):
+                    closure._result = None
+                    take_step(closure) if steps else closure()
+                    result: ClosureResult | None = closure._result
+                    self._outcome = None if result is None else (result.loss, result.extra)
                 else:
-                    if isinstance(closure, Closure):
-                        closure._result = None
-                    lightning(closure) if steps else closure()
-                    if isinstance(closure, Closure):
-                        result = closure._result
-                        outcome = None if result is None else (result.loss, result.extra)
-                        outcomes.append(self._checked(outcome, optimizer))
+                    take_step(closure) if steps else closure()
+                    self._outcome = None, {}
+                outcomes.append(self._take_outcome(optimizer))
                 if part.steps_optimizer and gradient_step is not None:
                     local.before_optimizer_step(optimizer)
                     gradient_step.gather([part.client])
                 elif part.steps_optimizer and self.bank.training.keep_gradients:
                     self.bank.training.clear_gradients()
-                if self.hooks.see_ends:
+                if see_ends:
                     loss, extra = outcomes[-1]
-                    self.hooks.end({} if loss is None else {"loss": loss, **extra}, part, local.batch_idx)
+                    self.hooks.end({} if loss is None else {"loss": loss, **extra}, part)
         return outcomes
 
-    def _checked(self, outcome: Outcome | None, optimizer: Optimizer) -> Outcome:
-        """What a client's closure has found.
-
-        Raises:
-            ValueError: if nobody has called it, so that nothing was trained.
-        """
-        if outcome is None:
-            name = type(optimizer).__name__
+    def _take_outcome(self, optimizer: Optimizer) -> Outcome:
+        if self._outcome is None:
             raise ValueError(
-                f"{name}.step has not called its closure, which computes the loss and its gradient, so nothing was "
-                "trained: call it in `step(closure)`, or step in manual optimization."
+                f"{type(optimizer).__name__}.step has not called its closure, which computes the loss and its "
+                "gradient, so nothing was trained: call it in `step(closure)`, or step in manual optimization."
             )
-        return outcome
+        return self._outcome
 
-    def _plain_closure(self) -> Tensor | None:
-        trainer, local, optimizer = self._trainer, self.local, self._stepping
-        with torch.enable_grad():
-            assert self._step is not None
-            output = local.training_step(self._step, *local.step_arguments)
-            loss: Tensor | None
-            if isinstance(output, Tensor) and trainer.accumulate_grad_batches == 1:
-                loss, extra = output, {}
-            else:
-                result = ClosureResult.from_training_step_output(output, trainer.accumulate_grad_batches)
-                loss, extra = result.closure_loss, result.extra
+    def _plain_closure(self, step: Callable[..., Any], optimizer: Optimizer | None) -> Tensor | None:
+        """What Lightning's closure and precision plugin do, without the hooks that nobody overrides."""
+        trainer, local = self._trainer, self.local
+        with nullcontext() if torch.is_grad_enabled() else torch.enable_grad():
+            output = local.training_step(step, *local.step_arguments)
+            loss, extra = loss_and_extra(output, trainer.accumulate_grad_batches)
             if not self.bank.training.keep_gradients:
                 self.bank.training.clear_gradients()
             if loss is not None:
-                if local.backpropagates_plainly:
-                    backpropagate(loss)
-                else:
-                    local.backward(partial(backpropagate, loss))
+                backpropagate(loss) if local.passes.is_plain else local.backward(partial(backpropagate, loss))
         if optimizer is not None:
             local.before_optimizer_step(optimizer)
             local.call_entrywise(optimizer)
@@ -271,19 +233,19 @@ class JointStep:
         for number, part in enumerate(joint.parts):
             for tracker, start in trackers:  # every client sees the same global_step
                 tracker.ready = tracker.completed = start
-            optimizers, self.local.steps_taken = self._trainer.optimizers, StepsTaken()
-            with state.on_compute_device(), self.local.turn(part), followed(optimizers, self.local.follow_step):
+            with state.on_compute_device(), self.local.turn(part), self._manual.intercepted():
                 self.hooks.start(part)
                 with self._phases.applied(joint.phase):
-                    output = self.local.training_step(step, *args, **kwargs)
-                if self.federation.reckons is not None:
-                    self.local.steps_taken.check(optimizers, self.federation.reckons, self.module)
-                self.hooks.end(output, part, self.local.batch_idx)
+                    output = self._manual.training_step(step, *args, **kwargs)
+                self.hooks.end(output, part)
             if number == 0:
                 self._manual_steps = progress.total.ready - trackers[0][1]
         # global_step advances as if for one client, also on a rank whose clients have no work left in this round.
         for tracker, start in trackers:
             tracker.ready = tracker.completed = start + self._manual_steps
+        self.local.part = None
+        if joint.is_last_of_round:
+            self._manual.end_round()
         self._finish(joint)
         return output
 

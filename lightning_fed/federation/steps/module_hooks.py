@@ -25,9 +25,6 @@ HOOKS = START, END, "optimizer_step"
 class ModuleHooks:
     """Stands between Lightning and the hooks that a module overrides, during one fit.
 
-    Args:
-        local: runs the clients' turns.
-
     Attributes:
         transfer: the hooks that come first.
         callbacks: their hooks precede the module's, as in Lightning.
@@ -112,14 +109,14 @@ class ModuleHooks:
                 "ends for all clients of a rank: return None from training_step to leave out a minibatch."
             )
 
-    def end(self, outputs: Any, part: ClientBatch, batch_idx: int) -> None:
+    def end(self, outputs: Any, part: ClientBatch) -> None:
         """A client has taken its step; before it communicates."""
         if self.see_ends:
             with self.named(END), self._counted():
                 if self.callbacks.per_client[END]:
                     self.callbacks.end(outputs, part)
                 if END in self._own:
-                    self._own[END](outputs, part.batch, batch_idx)
+                    self._own[END](outputs, part.batch, self._local.batch_idx)
 
     @contextmanager
     def named(self, hook: str) -> Iterator[None]:

@@ -5,7 +5,7 @@ Each client's code steps them, beginning with what they were for the first one. 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
@@ -24,13 +24,15 @@ class SchedulerSteps:
 
     Args:
         module: in whose Trainer they are, or in whose attributes.
+        is_paused: tells whether a step is being repeated, in which schedulers do not advance.
 
     Attributes:
         repeats: how far each scheduler step of this joint step advances the schedule.
     """
 
-    def __init__(self, module: LightningModule) -> None:
-        self._module = module
+    def __init__(self, module: LightningModule, is_paused: Callable[[], bool]) -> None:
+        self._module, self._is_paused = module, is_paused
+        self._has_begun = False  # a resumed fit may begin within a round
         self._schedulers: list[Any] = []
         self._states: list[dict[str, Any]] = []
         self._client: int | None = None
@@ -41,7 +43,7 @@ class SchedulerSteps:
         self._active: list[int] = []  # clients in each optimizer step of the round, with schedule_by="client_steps"
         self.repeats = 1
 
-    def begin_round(self) -> None:
+    def _begin_round(self) -> None:
         """Look for schedulers: hooks may have made some."""
         known = [config.scheduler for config in self._module.trainer.lr_scheduler_configs]
         known += [value for value in vars(self._module).values() if isinstance(value, LRScheduler)]
@@ -49,10 +51,12 @@ class SchedulerSteps:
         for scheduler in known:
             found |= {id(each): each for each in (scheduler, *getattr(scheduler, "_schedulers", ()))}
         self._schedulers = list(found.values())
-        self._active = []
+        self._active, self._has_begun = [], True
 
     def begin_step(self, federation: Federation, joint: JointBatch) -> None:
         """Count the clients of all ranks that take this step, if they advance the schedule."""
+        if joint.index == 0 or not self._has_begun:
+            self._begin_round()
         if federation.policy.schedule_by == "client_steps":
             self._active = self._active or active_clients(federation.sampler, joint.round).sum(axis=1).tolist()
             self.repeats = self._active[joint.index // federation.sampler.work.accumulate]
@@ -78,6 +82,8 @@ class SchedulerSteps:
             yield
 
     def _step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
+        if self._is_paused():
+            return
         step = partial(type(scheduler).step, scheduler, *args, **kwargs)
         if self._is_stepping:  # by an enclosing scheduler, whose own step is the one to replay
             step()

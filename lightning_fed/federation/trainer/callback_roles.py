@@ -117,12 +117,10 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         # Lightning's own call at the end of a step is that of a single client, and follows the schedulers.
         is_alone = name == END and federation.num_clients == 1
         if not is_alone and hook.runs_per_client(between.keeps_weights, federation.algorithm.hides_clients):
-            fit.patches.hide_from_copies(callback)
             hooks.callbacks.call_per_client(callback, name, fit.patches)
             continue
         may_wait = name == END or "save_checkpoint" not in hook.names
         if hooks.transfer.are_in_use and may_wait and ("parts" in hook.names or hook.reads_batch):
-            fit.patches.hide_from_copies(callback)
             hooks.callbacks.call_after_transfer(callback, name, fit.patches)
         keeps_weights = bool(hook.names) and not isinstance(callback, ONCE_PER_STEP) and between.keeps_weights(callback)
         reads_weights = hook.reads_weights and not hook.names & OF_A_CLIENT

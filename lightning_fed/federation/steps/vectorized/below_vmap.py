@@ -1,4 +1,4 @@
-"""Access to the tensors of all clients of a wave, while ``torch.func.vmap`` shows a step those of one."""
+"""Access to the tensors of all clients of a vectorized group, while ``torch.func.vmap`` shows a step those of one."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch._functorch.pyfunctorch import VmapInterpreter, retrieve_current_functorch_interpreter
 from torch._functorch.vmap import lazy_load_decompositions, vmap_increment_nesting
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 _functorch: Any = torch._C._functorch
 
@@ -24,18 +24,16 @@ class Below:
         _functorch.push_dynamic_layer_stack(self._layer)
 
 
-def for_each_client(function: Callable[..., Sequence[Tensor]], tensors: Sequence[Tensor]) -> list[Tensor]:
-    """``torch.func.vmap(function, randomness="error")(*tensors)``, without finding out at every step what it is given.
+def for_each_client(function: Callable[..., Any], arguments: Sequence[Any]) -> Any:
+    """A faster ``torch.func.vmap(function, randomness="error")(*arguments)`` that passes on other values than tensors.
 
-    Args:
-        function: of one client's tensors; returns tensors.
-        tensors: each ``[M, ...]``.
+    The first argument is a tensor ``[M, ...]``; the others, and the result, may be nested containers.
     """
     lazy_load_decompositions()
-    num_clients = len(tensors[0])
-    with vmap_increment_nesting(num_clients, "error") as level:
-        outputs = function(*(_functorch._add_batch_dim(tensor, 0, level) for tensor in tensors))
-        return [_functorch._remove_batch_dim(output, level, num_clients, 0) for output in outputs]
+    size = len(arguments[0])
+    with vmap_increment_nesting(size, "error") as level:
+        own = tree_map_only(Tensor, lambda each: _functorch._add_batch_dim(each, 0, level), [*arguments])
+        return tree_map_only(Tensor, lambda each: _functorch._remove_batch_dim(each, level, size, 0), function(*own))
 
 
 class Raw:

@@ -1,82 +1,49 @@
-"""The minibatches of a wave as one batch, whose tensors have the clients as their first dimension."""
+"""Finds the minibatches of a joint step that can be stacked, and stacks them with the clients as first dimension."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import suppress
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
+from torch.utils._pytree import tree_flatten, tree_map
 
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize
 
-TENSOR = object()
+
+def stackable_parts(joint: JointBatch) -> list[list[int]]:
+    """The numbers of the parts, grouped by the shapes of their minibatches and by whether the optimizer steps."""
+    groups: dict[Any, list[int]] = {}
+    for number, part in enumerate(joint.parts):
+        shapes = None if joint.stacked is not None else shapes_of(part.batch)
+        groups.setdefault((part.steps_optimizer, shapes), []).append(number)
+    return list(groups.values())
 
 
-@dataclass
-class StackedBatch:
-    """Minibatches of one structure and one size.
-
-    Attributes:
-        leaves: the tensors, each ``[M, ...]``.
-        structure: how a minibatch is made of its leaves; None if it is the list of them.
-        shared: for each leaf of a minibatch the value that all clients have there, or ``TENSOR``.
-    """
-
-    leaves: list[Tensor]
-    structure: TreeSpec | None
-    shared: list[Any]
-
-    @classmethod
-    def of(cls, joint: JointBatch, numbers: Sequence[int]) -> StackedBatch:
-        """Stack some parts of a joint step.
-
-        Raises:
-            CannotVectorize: if they hold something else than tensors that differs between them.
-        """
-        if joint.stacked is not None:
-            first, last = numbers[0], numbers[-1]
-            chosen = slice(first, last + 1) if last - first == len(numbers) - 1 else list(numbers)
-            return cls([tensor[chosen] for tensor in joint.stacked], None, [])
-        flat = [tree_flatten(joint.parts[number].batch) for number in numbers]
-        stacked, shared = [], []
-        for values in zip(*(leaves for leaves, _ in flat)):
-            if isinstance(values[0], Tensor):
-                stacked.append(torch.stack(values))
-                shared.append(TENSOR)
-            elif are_equal(values):
-                shared.append(values[0])
-            else:
-                raise CannotVectorize(
-                    f"the minibatches hold {type(values[0]).__name__} objects, which differ between clients and are "
-                    "not tensors"
-                )
-        return cls(stacked, flat[0][1], shared)
-
-    @staticmethod
-    def kind_of(batch: Any) -> Any:
-        """What must be equal in minibatches that are stacked."""
-        leaves, structure = tree_flatten(batch)
-        return structure, tuple((leaf.shape, leaf.dtype) if isinstance(leaf, Tensor) else None for leaf in leaves)
-
-    def of_one(self, leaves: Sequence[Tensor]) -> Any:
-        """A minibatch, made of one client's leaves."""
-        if self.structure is None:
-            return list(leaves)
-        mine = iter(leaves)
-        return tree_unflatten([next(mine) if value is TENSOR else value for value in self.shared], self.structure)
-
-    def first(self) -> Any:
-        """The first client's minibatch."""
-        return self.of_one([leaf[0] for leaf in self.leaves])
+def shapes_of(batch: Any) -> Any:
+    leaves, structure = tree_flatten(batch)
+    return structure, tuple((leaf.shape, leaf.dtype) if isinstance(leaf, Tensor) else None for leaf in leaves)
 
 
-def are_equal(values: Sequence[Any]) -> bool:
-    """Whether values are known to be equal; arrays, and objects that hold tensors, cannot tell."""
-    try:
-        return all(type(value) is type(values[0]) and bool(value == values[0]) for value in values)
-    except (RuntimeError, ValueError):
-        return False
+def stacked_batch(joint: JointBatch, numbers: Sequence[int]) -> Any:
+    """One batch for some parts of a joint step."""
+    if joint.stacked is None:
+        return tree_map(stack_leaves, *(joint.parts[number].batch for number in numbers))
+    first, last = numbers[0], numbers[-1]
+    chosen = slice(first, last + 1) if last - first == len(numbers) - 1 else list(numbers)
+    return [tensor[chosen] for tensor in joint.stacked]
+
+
+def stack_leaves(*values: Any) -> Any:
+    """Stack tensors. Any other value must be the same for all clients."""
+    if isinstance(values[0], Tensor):
+        return torch.stack(values)
+    with suppress(RuntimeError, ValueError):  # arrays, and objects that hold tensors, cannot be compared
+        if all(type(value) is type(values[0]) and bool(value == values[0]) for value in values):
+            return values[0]
+    raise CannotVectorize(
+        f"the minibatches hold {type(values[0]).__name__} objects, which differ between clients and are not tensors"
+    )

@@ -1,229 +1,192 @@
-"""The local step of many clients at once: one program under ``torch.func.vmap`` for the clients of a wave.
-
-Shapes: M = clients of a wave, P = trainable parameters, B = samples of a minibatch.
-"""
+"""The local step of a vectorized group: one call of ``training_step`` under ``torch.func.vmap`` for M clients."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import accumulate, pairwise
+from operator import itemgetter
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
+from torch.utils._pytree import tree_leaves, tree_map_only
+from torchmetrics import Metric
 
-from lightning_fed._lightning import ClosureResult
-from lightning_fed.federation.clients.waves import Waves
+from lightning_fed.federation.clients.waves import ClientGroups
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
-from lightning_fed.federation.steps.direct_calls import backpropagate
-from lightning_fed.federation.steps.local_step import LocalStep, Outcome
+from lightning_fed.federation.steps.direct_calls import Outcome, backpropagate, loss_and_extra
+from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.vectorized.below_vmap import for_each_client
-from lightning_fed.federation.steps.vectorized.logs import WaveLogs
 from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize, Trial, explain
-from lightning_fed.federation.steps.vectorized.stacked_batch import StackedBatch
+from lightning_fed.federation.steps.vectorized.stacked_batch import stackable_parts, stacked_batch
 from lightning_fed.federation.steps.vectorized.stacked_functions import ClientGenerators, StackedFunctions
 from lightning_fed.module_state.snapshot import Snapshot
+from lightning_fed.second_pass import logging_by
 from lightning_fed.sharpness import beside
 
 Place = tuple[dict[str, Any], str]  # where a module holds a tensor: a dictionary and a name in it
+LogCall = tuple[Any, Callable[[Any], None]]  # a logged value, and the rest of the call of `self.log`
 
 
 class VectorizedStep:
-    """Runs waves of clients.
+    """Trains groups of clients; ``local`` trains them one by one."""
 
-    Args:
-        local_step: which runs clients one by one.
-    """
-
-    def __init__(self, local_step: LocalStep) -> None:
-        self.local_step = local_step
-        self.module, self.bank = local_step.module, local_step.bank
-        self._waves = Waves(self.bank)
+    def __init__(self, local: LocalStep) -> None:
+        self.local, self.module, self.bank = local, local.module, local.bank
+        self._groups = ClientGroups(self.bank)
         self._tensors = [tensor for rows in self.bank.matrices for tensor in rows.tensors]
         self._places = [list(places_of(tensor, self.module)) for tensor in self._tensors]
-        self._parts: Sequence[ClientBatch] = []
-        self._batch: StackedBatch | None = None
-        self._logs = WaveLogs(local_step.logs)
-        self._step: Callable[..., Any] | None = None
         self._is_tried = False
         self._retries = 2
 
-    # ------------------------------------------------------------------------------------------------------- waves
-
-    def waves(self, joint: JointBatch, clients_per_step: int) -> Iterator[list[int]]:
-        """Which parts of a joint step go together, as numbers of parts.
-
-        Args:
-            joint: the joint step.
-            clients_per_step: at most so many together.
-        """
-        for group in groups_of(joint):
-            for start in range(0, len(group), clients_per_step):
-                numbers = group[start : start + clients_per_step]
-                if self.local_step.gradient_step is not None:
-                    yield numbers
-                    continue
-                first = 0
-                for wave in self._waves.split([joint.parts[number].client for number in numbers]):
-                    yield numbers[first : first + len(wave)]
-                    first += len(wave)
+    def groups(self, joint: JointBatch, clients_per_step: int) -> Iterator[list[int]]:
+        """The numbers of the parts of a joint step that train together."""
+        for alike in stackable_parts(joint):
+            for numbers in (alike[at : at + clients_per_step] for at in range(0, len(alike), clients_per_step)):
+                clients = [joint.parts[number].client for number in numbers]
+                sizes = self._groups.sizes(clients) if self.local.gradient_step is None else [len(clients)]
+                yield from (numbers[start:stop] for start, stop in pairwise([0, *accumulate(sizes)]))
 
     def run(self, joint: JointBatch, numbers: Sequence[int], optimizer: Optimizer, step: Callable[..., Any]) -> Outcome:
-        """The local step of one wave.
-
-        Args:
-            joint: the joint step.
-            numbers: the wave, as :meth:`waves` has named it.
-            optimizer: the only one.
-            step: the ``training_step``.
-
-        Returns:
-            what the clients' steps have returned.
+        """The local step of one group. Returns the losses ``[M]``, and the last client's other outputs.
 
         Raises:
-            CannotVectorize: naming what stands against it. Rows and buffers are then as they were.
+            CannotVectorize: naming the obstacle. Rows and buffers are then unchanged.
         """
-        self._parts, self._step = [joint.parts[number] for number in numbers], step
-        self._batch = StackedBatch.of(joint, numbers)
-        clients = [part.client for part in self._parts]
-        local_step, bank = self.local_step, self.bank
-        steps, gradient_step = self._parts[0].steps_optimizer, local_step.gradient_step
-        trial = None if self._is_tried else Trial(local_step, joint, self._parts, step)
-        self._waves.bind(clients, steps_optimizers=gradient_step is None)
-        try:
-            with torch.enable_grad():
-                outputs, recompute = self._first_pass()
+        parts, batch = [joint.parts[number] for number in numbers], stacked_batch(joint, numbers)
+        local, clients, steps = self.local, [part.client for part in parts], parts[0].steps_optimizer
+        evaluate, accumulates = partial(self._evaluate, step, parts, batch), self.bank.training.keep_gradients
+        trial = None if self._is_tried else Trial(local, joint, parts, step)
+        with self._groups.bound(
+            clients, steps_optimizers=local.gradient_step is None, keeps_gradients=accumulates and not steps
+        ):
+            try:
+                with torch.enable_grad():
+                    (losses, extra, logged), recompute = self._first_pass(evaluate, batch)
+                    if trial is not None:
+                        self._is_tried = trial.compare(losses, may_retry=self._retries > 0)
+                        self._retries -= losses is not None
+                    self._log(logged, batch, clients)
+                    if losses is not None:  # each client's parameters are in its own loss alone
+                        local.passes.run(partial(backpropagate, losses.sum()), clients, recompute)
+                if steps:
+                    self._step_optimizer(optimizer, clients, parts[0])
+            except CannotVectorize:
                 if trial is not None:
-                    self._is_tried = trial.compare(outputs.loss, may_retry=self._retries > 0)
-                    self._retries -= outputs.loss is not None
-                self._logs.publish(self._batch, clients)
-                if outputs.loss is not None:
-                    backward = partial(self._backward, outputs.loss)
-                    local_step.apply_second_pass(backward, clients, bank.rows.bound, recompute)
-            if steps:
-                local_step.correct_gradients(optimizer, clients, self._parts[0])
-                if gradient_step is not None:
-                    gradient_step.gather(clients)
-                else:
-                    local_step.call_entrywise(optimizer)
-                    self._clip(optimizer)
-                    local_step.direct_steps.of(optimizer, for_wave=True)(closure=nothing)
-        except CannotVectorize:
-            if trial is not None:
-                trial.restore()
-            raise
-        finally:
-            self._waves.leave(keeps_gradients=bank.training.keep_gradients and not steps)
-        return outputs.outcome()
+                    trial.restore()
+                raise
+        return None if losses is None else losses.detach(), tree_map_only(Tensor, lambda each: each[-1].detach(), extra)
 
-    # -------------------------------------------------------------------------------------------------- evaluation
-
-    def _evaluate(self, logs: WaveLogs) -> Outputs:
-        """The wave's losses, at its present parameters.
-
-        Raises:
-            CannotVectorize: if vmap, or the step under it, fails.
-        """
-        assert self._batch is not None
-        generators = ClientGenerators(self._seeds, self.local_step.device)
+    def _evaluate(self, step: Callable[..., Any], parts: Sequence[ClientBatch], batch: Any) -> Any:
+        """The losses at the present parameters, the step's other outputs, and its calls of ``self.log``."""
+        local = self.local
         # Views of rows are not contiguous, and batch_norm under vmap would update a copy of such a buffer.
         given = [tensor if tensor.requires_grad else tensor.contiguous() for tensor in self._tensors]
-        context = self.local_step.context_of([part.client for part in self._parts])
-        outputs = Outputs(self.module.trainer.accumulate_grad_batches)
-        logs.begin()
+        context = local.context_of([part.client for part in parts])
 
-        def of_one_client(*own: Tensor) -> list[Tensor]:
-            tensors, told, leaves = own[: len(given)], own[len(given) :], own[len(given) + len(context) :]
-            assert self._batch is not None and self._step is not None
-            with self._swapped(tensors), self._telling(dict(zip(context, told))), logs.recording():
-                found = outputs.take(self._step(self._batch.of_one(leaves), *self.local_step.step_arguments))
-                replacements = outputs.find_replaced(self._places, tensors)
-            return [*found, *logs.tensors, *replacements]
+        def of_one_client(*arguments: Any) -> Any:
+            *tensors, own_context, own_batch = arguments
+            with self._as_one_client(tensors, own_context) as logged:
+                output = step(own_batch, *local.step_arguments)
+                now = [owner[name] for (owner, name), *_ in self._places]
+            loss, extra = loss_and_extra(output, self.module.trainer.accumulate_grad_batches)
+            if loss is not None and loss.numel() != 1:
+                raise ValueError(f"training_step has returned a loss of shape {tuple(loss.shape)} instead of a scalar")
+            replaced = {number: tensor for number, tensor in enumerate(now) if tensor is not tensors[number]}
+            return loss.reshape(()) if loss is not None and loss.dim() else loss, extra, logged, replaced
 
         try:
-            with StackedFunctions(len(self._parts), generators):
-                tensors = for_each_client(of_one_client, [*given, *context.values(), *self._batch.leaves])
+            with StackedFunctions(len(parts), ClientGenerators(lambda: [*map(local.seed_of, parts)], local.device)):
+                *outputs, replaced = for_each_client(of_one_client, [*given, context, batch])
         except CannotVectorize:
             raise
         except Exception as error:
             raise explain(error, self.module) from error
-        outputs.fill(tensors)
-        logs.fill(tensors[outputs.size : outputs.size + len(logs.tensors)])
-        for number, value in zip(outputs.replaced, tensors[outputs.size + len(logs.tensors) :]):
-            given[number] = value.detach()
-        for tensor, value in zip(self._tensors, given):
-            if value is not tensor:
-                tensor.copy_(value)
+        for number, tensor in enumerate(self._tensors):
+            if (value := replaced.get(number, given[number])) is not tensor:
+                tensor.copy_(value.detach())
         return outputs
 
     @contextmanager
-    def _telling(self, context: dict[str, Tensor]) -> Iterator[None]:
-        """Inside, the module has what the algorithm tells this client."""
-        attributes = self.module.__dict__
-        before = attributes.get("client_context")
-        if context:
-            attributes["client_context"] = context
+    def _as_one_client(self, tensors: Sequence[Tensor], context: dict[str, Tensor]) -> Iterator[list[LogCall]]:
+        """Inside, the module has these tensors and this ``client_context``, and ``self.log`` appends to a list."""
+        entries = [(owner, name, tensor) for places, tensor in zip(self._places, tensors) for owner, name in places]
+        entries += [(vars(self.module), "client_context", context)] if context else []
+        originals = [(owner, name, owner.get(name)) for owner, name, _ in entries]
+        logged: list[LogCall] = []
+        for owner, name, value in entries:
+            owner[name] = value
+        self.local.logs.of_wave = True
         try:
-            yield
+            with logging_by(self.module, partial(self._record, logged)):
+                yield logged
         finally:
-            if context:
-                attributes["client_context"] = before
+            self.local.logs.of_wave = False
+            for owner, name, value in originals:
+                owner[name] = value
 
-    @contextmanager
-    def _swapped(self, tensors: Sequence[Tensor]) -> Iterator[None]:
-        """Inside, the module holds other tensors."""
-        for places, tensor in zip(self._places, tensors):
-            for owner, name in places:
-                owner[name] = tensor
-        try:
-            yield
-        finally:
-            for places, original in zip(self._places, self._tensors):
-                for owner, name in places:
-                    owner[name] = original
+    def _record(self, logged: list[LogCall], /, name: str, value: Any, *args: Any, **settings: Any) -> None:
+        if isinstance(value, Metric):
+            raise CannotVectorize(
+                f"self.log({name!r}, ...) logs a {type(value).__name__}, whose state would mix the vectorized "
+                "clients: log a tensor (for example from torchmetrics.functional)"
+            )
+        if isinstance(settings.get("batch_size"), Tensor):
+            raise CannotVectorize(
+                f"self.log({name!r}, ..., batch_size=...) is given a tensor, which would cover all vectorized "
+                "clients: pass an int"
+            )
+        if isinstance(value, Tensor):
+            value = value.detach().reshape(()) if value.numel() == 1 else value.detach()
+        logged.append((value, lambda values: self.local.logs.log(name, values, *args, **settings)))
 
-    def _seeds(self) -> list[int]:
-        return [self.local_step.seed_of(part) for part in self._parts]
+    def _log(self, logged: list[LogCall], batch: Any, clients: Sequence[int]) -> None:
+        if logged:
+            with self.local.logs.capture(tree_map_only(Tensor, itemgetter(0), batch), clients=clients):
+                for values, log in logged:
+                    log(values)
 
     # --------------------------------------------------------------------------------------------------- gradients
 
-    def _backward(self, losses: Tensor) -> Tensor:
-        backpropagate(losses.sum())  # each client's parameters are in its own loss alone
-        return losses.detach()
-
-    def _snapshot(self) -> Snapshot:
+    def _snapshot(self, batch: Any) -> Snapshot:
         """All that a vectorized step may change: buffers and minibatches."""
-        assert self._batch is not None
         snapshot = Snapshot()
-        snapshot.add((self.bank.buffers.bound, self.bank.counters.bound, *self._batch.leaves))
+        snapshot.add((self.bank.buffers.bound, self.bank.counters.bound, *filter(torch.is_tensor, tree_leaves(batch))))
         return snapshot
 
-    def _first_pass(self) -> tuple[Outputs, Callable[[], Any]]:
+    def _first_pass(self, evaluate: Callable[[], Any], batch: Any) -> tuple[Any, Callable[[], None] | None]:
         """Evaluate the minibatches; also returns the function that repeats this for SAM."""
-        if not self.local_step.takes_second_pass:
-            return self._evaluate(self._logs), nothing
-        before, start = self._snapshot(), self.bank.rows.bound.clone()
-        outputs = self._evaluate(self._logs)
-        return outputs, partial(self._recompute, before, start.sub_(self.bank.rows.bound))
+        if self.local.passes.rule is None:
+            return evaluate(), None
+        before, start = self._snapshot(batch), self.bank.rows.bound.clone()
+        return evaluate(), partial(self._recompute, evaluate, batch, before, start.sub_(self.bank.rows.bound))
 
     @torch.enable_grad()
-    def _recompute(self, before: Snapshot, undo_writes: Tensor) -> None:
+    def _recompute(self, evaluate: Callable[[], Any], batch: Any, before: Snapshot, undo_writes: Tensor) -> None:
         """Evaluate the same minibatches at the present rows, leaving no other trace."""
-        after = self._snapshot()
+        after = self._snapshot(batch)
         before.restore()
         self.bank.sync()
         after.add(self.bank.rows.bound)
         self.bank.rows.bound.add_(undo_writes)  # zero, unless the step writes its own weights
         self.bank.sync()
         self.bank.training.clear_gradients()
-        losses = self._evaluate(WaveLogs(self.local_step.logs, is_quiet=True)).loss
-        assert losses is not None
-        self._backward(losses)
+        backpropagate(evaluate()[0].sum())
         self.bank.sync()
         after.restore()
+
+    def _step_optimizer(self, optimizer: Optimizer, clients: Sequence[int], part: ClientBatch) -> None:
+        local = self.local
+        local.correct_gradients(optimizer, clients, part)
+        if local.gradient_step is not None:
+            local.gradient_step.gather(clients)
+            return
+        local.call_entrywise(optimizer)
+        self._clip(optimizer)
+        local.direct_step(optimizer, may_flatten=False)(closure=lambda: None)
 
     @torch.no_grad()
     def _clip(self, optimizer: Optimizer) -> None:
@@ -245,78 +208,6 @@ class VectorizedStep:
         factors = (limit / (torch.linalg.vector_norm(norms, dim=0) + 1e-6)).clamp(max=1.0)  # as torch clips
         for gradient in gradients:
             gradient.mul_(beside(factors, gradient))
-
-
-def nothing() -> None:
-    """The closure of an optimizer whose gradients are there."""
-
-
-class Outputs:
-    """What the training steps of a wave have returned.
-
-    Args:
-        accumulate: minibatches an optimizer step, by which losses are divided.
-
-    Attributes:
-        loss: of each client ``[M]``, with its graph; None if the step has left its minibatch out.
-        size: how many tensors were found in the output.
-        replaced: the numbers of module tensors that the step has replaced by new ones.
-    """
-
-    def __init__(self, accumulate: int) -> None:
-        self.accumulate = accumulate
-        self.loss: Tensor | None = None
-        self.size = 0
-        self.replaced: list[int] = []
-        self._extra: list[Any] = []
-        self._structure: TreeSpec | None = None
-
-    def take(self, output: Any) -> list[Tensor]:
-        """The tensors of a client's output, the loss first."""
-        loss, extra = output, {}
-        if not isinstance(output, Tensor):
-            result = ClosureResult.from_training_step_output(output)
-            loss, extra = result.closure_loss, result.extra
-        if loss is None:
-            return []
-        if loss.numel() != 1:
-            raise ValueError(f"training_step has returned a loss of shape {tuple(loss.shape)} instead of a scalar")
-        self._extra, self._structure = tree_flatten(extra)
-        tensors = [value for value in self._extra if isinstance(value, Tensor)]
-        self.size = 1 + len(tensors)
-        return [loss.reshape(()) if loss.dim() else loss, *tensors]
-
-    def find_replaced(self, places: Sequence[Sequence[Place]], tensors: Sequence[Tensor]) -> list[Tensor]:
-        """What the module now holds instead of some of the tensors that it was given."""
-        now = [owner[name] for (owner, name), *_ in places]
-        self.replaced = [number for number, tensor in enumerate(tensors) if now[number] is not tensor]
-        return [now[number] for number in self.replaced]
-
-    def fill(self, tensors: Sequence[Tensor]) -> None:
-        """Take the same tensors of all clients."""
-        if self.size:
-            self.loss = tensors[0] if self.accumulate == 1 else tensors[0] / self.accumulate
-            found = iter(tensors[1 : self.size])
-            self._extra = [next(found) if isinstance(value, Tensor) else value for value in self._extra]
-
-    def outcome(self) -> Outcome:
-        """The losses of all clients, and what else the last one has returned."""
-        if self.loss is None or self._structure is None:
-            return None, {}
-        last = [value[-1].detach() if isinstance(value, Tensor) else value for value in self._extra]
-        return self.loss.detach(), tree_unflatten(last, self._structure)
-
-
-def groups_of(joint: JointBatch) -> list[list[int]]:
-    """The parts of a joint step, as numbers, whose minibatches are alike and equally advanced."""
-    parts = joint.parts
-    if joint.stacked is not None and len({part.steps_optimizer for part in parts}) == 1:
-        return [list(range(len(parts)))]
-    groups: dict[Any, list[int]] = {}
-    for number, part in enumerate(parts):
-        kind = None if joint.stacked is not None else StackedBatch.kind_of(part.batch)
-        groups.setdefault((part.steps_optimizer, kind), []).append(number)
-    return list(groups.values())
 
 
 def places_of(tensor: Tensor, module: nn.Module) -> Iterator[Place]:

@@ -1,0 +1,200 @@
+"""The backward pass of a local step: the average over a client's ranks, and the second pass of a rule such as SAM."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.randomness import seed_generators
+from lightning_fed.federation.steps.dense_gradients import make_dense
+from lightning_fed.federation.steps.direct_calls import backpropagate, call_closure, loss_and_extra
+from lightning_fed.federation.steps.replicas import average_over_replicas
+from lightning_fed.federation.steps.rules import LocalGradient, LocalRule
+from lightning_fed.second_pass import random_state, restore_random_state
+from lightning_fed.sharpness.replay import Recording, Replay, backward_with_hooks
+
+
+class Reached(BaseException):
+    """Ends a repeated manual step after the wanted backward pass. ``except Exception`` must not catch it."""
+
+
+class Backward:
+    """Computes the gradients of the bound client or vectorized group.
+
+    Attributes:
+        rule: the one that takes a second pass, if any.
+        is_plain: nothing follows a backward pass before the optimizer's step.
+        weight: this rank's share of the current minibatch, and ``seed`` that of its random numbers.
+        was_called: the module backpropagates through Lightning.
+    """
+
+    def __init__(self, federation: Federation, module: LightningModule, uses_hooks: bool) -> None:
+        self._federation, self._module, self._bank = federation, module, federation.bank
+        self._uses_hooks = uses_hooks
+        self.rule: LocalRule | None = None
+        self.is_plain, self.was_called = True, module.automatic_optimization
+        self.weight, self.seed = 1.0, 0
+        self._replay: Replay | None = None
+        self._first: tuple[Callable[[], Any], Recording] | None = None
+        self.manual: ManualReplay | None = None
+
+    def begin_step(self) -> None:
+        """Look for the rule, which a callback may have added."""
+        federation = self._federation
+        self.rule = next((rule for rule in federation.rules if rule.takes_second_pass), None)
+        is_local = federation.ranks.replicas is None and not federation.algorithm.gathers_gradients
+        self.is_plain = is_local and self.rule is None
+
+    def is_repeating(self) -> bool:
+        """Whether a step with manual optimization is running for the second time."""
+        return self.manual is not None and self.manual.is_repeating
+
+    def record(self, step: Callable[[], Any], batch: Any) -> Any:
+        """Run a ``training_step`` so that the rule can repeat it."""
+        is_manual = not self._module.automatic_optimization
+        self._replay = self._replay or Replay(self._module, self._bank.parameters)
+        self._first = step, self._replay.record(batch, with_random=is_manual or self._uses_hooks)
+        self.manual = ManualReplay(self._replay, *self._first) if is_manual else None
+        try:
+            return step()
+        finally:
+            self.manual = None
+
+    def run(
+        self, backward: Callable[[], Any], clients: Sequence[int], recompute: Callable[[], None] | None = None
+    ) -> Any:
+        """Backpropagate, and let the rule replace the gradient. A vectorized group passes its own ``recompute``."""
+        bank, manual, self.was_called = self._bank, self.manual, True
+        if manual is not None and manual.count_backward():
+            bank.training.clear_gradients()
+            backward()
+            self._finish()
+            raise Reached
+        if self.rule is None or self.is_repeating():
+            loss = backward()
+            if self.rule is None and not self.is_plain:
+                self._finish()
+            return loss
+
+        def recompute_at_row() -> None:
+            bank.sync()
+            (recompute or self._recompute)()
+
+        accumulated = [parameter.grad for parameter in bank.parameters]
+        bank.training.clear_gradients()
+        loss = backward()
+        self._finish()
+        if self._replay is not None and recompute is None:
+            self._replay.settle()
+            bank.rows.take_over()
+        # The rule restores the weights exactly, so graphs that a manual step still holds remain valid.
+        with torch.autograd._unsafe_preserve_version_counter(tuple(bank.parameters) if manual else ()):
+            self.rule.after_backward(LocalGradient(clients, bank.rows.bound, bank.parameters, recompute_at_row))
+        bank.sync()
+        for parameter, earlier in zip(bank.parameters, accumulated):
+            if earlier is not None:
+                parameter.grad = earlier if parameter.grad is None else parameter.grad + earlier
+        return loss
+
+    @torch.enable_grad()
+    def evaluate(self, step: Callable[[], Any]) -> None:
+        """Replace the gradients with those of a ``training_step`` of automatic optimization."""
+        self._bank.training.clear_gradients()
+        loss, _ = loss_and_extra(step(), self._module.trainer.accumulate_grad_batches)
+        if loss is None:
+            return
+        if self._uses_hooks or self._bank.training.scaler is not None:
+            backward_with_hooks(self._module, loss)
+        else:
+            backpropagate(loss)
+        self._finish()
+
+    def _recompute(self) -> None:
+        """Repeat the last step and its backward pass at the present row, leaving no other trace."""
+        if self.manual is not None:
+            self._bank.training.clear_gradients()
+            self.manual.repeat(type(self.rule).__name__)
+            return
+        assert self._replay is not None and self._first is not None
+        step, recording = self._first
+        with self._replay.rewound(recording):
+            if recording.random is None:
+                seed_generators(self.seed, self._federation.ranks.device)
+            self.evaluate(step)
+        self._bank.rows.take_over()
+
+    def _finish(self) -> None:
+        """Make the gradients dense, and those of the client's whole minibatch."""
+        federation, bank = self._federation, self._bank
+        make_dense(bank.parameters, bank.training.optimizers)
+        if federation.shard_checks is not None:  # FSDP has averaged them
+            federation.shard_checks.after_backward()
+        elif federation.ranks.replicas is not None:
+            average_over_replicas(bank.parameters, self.weight, federation.ranks.replicas)
+
+
+class ManualReplay:
+    """Repeats a ``training_step`` with manual optimization from inside its first pass.
+
+    Such a step returns no loss, so all of it runs again, up to the backward pass whose gradient is wanted. Optimizers
+    do not step then: each step is replaced by its recorded result, so every line sees the weights that it first saw.
+    """
+
+    def __init__(self, replay: Replay, step: Callable[[], Any], recording: Recording) -> None:
+        self._replay, self._step, self._recording, self._module = replay, step, recording, replay.module
+        self._progress = self._module.trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.total
+        self._global_step = self._progress.completed
+        self._flags = [weight.requires_grad for weight in replay.weights]
+        self._results: list[tuple[list[Tensor], dict[str, Any]]] = []
+        self._passes = self._repeated_passes = 0
+        self.is_repeating = False
+
+    def count_backward(self) -> bool:
+        """Count a backward pass, and tell whether it is the one that is being repeated."""
+        self._passes += not self.is_repeating
+        self._repeated_passes += self.is_repeating
+        return self.is_repeating and self._repeated_passes == self._passes
+
+    def record_step(self) -> None:
+        """An optimizer has stepped in the first pass."""
+        self._results.append((self._replay.copy_weights(), random_state(self._module)))
+
+    def replay_step(self, closure: Any = None, **kwargs: Any) -> Any:
+        """Replaces an optimizer's ``step`` in the second pass."""
+        loss = call_closure(closure)
+        if (result := next(self._remaining, None)) is not None:
+            self._set_weights(result[0])
+            restore_random_state(result[1])
+        return loss
+
+    def _replay_counted_step(self, *args: Any, **kwargs: Any) -> Any:
+        loss = self.replay_step(*args, **kwargs)
+        self._progress.completed += 1
+        return loss
+
+    def repeat(self, rule: str) -> None:
+        """Run the step again up to its latest backward pass."""
+        with Patches() as undo, suppress(Reached), torch.enable_grad():
+            undo.callback(torch.clear_autocast_cache)
+            undo.callback(setattr, self._progress, "completed", self._progress.completed)
+            undo.callback(setattr, self, "is_repeating", False)
+            self._set_weights = undo.enter_context(self._replay.rewound(self._recording))
+            self._remaining, self._repeated_passes, self.is_repeating = iter(self._results), 0, True
+            self._progress.completed = self._global_step
+            for weight, flag in zip(self._replay.weights, self._flags):
+                weight.requires_grad_(flag)
+            for wrapper in self._module.trainer.strategy._lightning_optimizers:  # which would call hooks
+                undo.set(wrapper, "step", self._replay_counted_step)
+            self._step()
+            raise RuntimeError(
+                f"{type(self._module).__name__}.training_step has called manual_backward {self._passes} times, but "
+                f"fewer times when {rule} repeated the step on the same minibatch. Make the number of calls depend "
+                "only on the minibatch and batch_idx."
+            )
