@@ -1,7 +1,10 @@
 """Poisson cohorts, adaptive clipping and DIFF2 against their equations."""
 
+import gc
 import math
+import pickle
 import warnings
+import weakref
 from contextlib import nullcontext
 
 import numpy as np
@@ -17,6 +20,7 @@ from lightning_fed import AdaptiveClipping, DIFF2Strategy, FedAvgStrategy, UserL
 from lightning_fed.callbacks import FederationMonitor
 from lightning_fed.data import ClientLoaders, FederatedDataset
 from lightning_fed.privacy import PoissonSample, Secret
+from lightning_fed.strategies.server.aggregation import EarlierFits
 from lightning_fed.strategies.server.diff2_noise import smoothness_for
 from lightning_fed.testing import check_algorithm
 
@@ -325,3 +329,21 @@ def test_a_later_fit_draws_new_noise_from_a_secret_seed():
     np.testing.assert_allclose(first, SECRET.noise(0, len(first)), atol=1e-5)
     assert abs(np.corrcoef(first, second)[0, 1]) < 0.2 and second.std() == pytest.approx(1, abs=0.2)
     np.testing.assert_allclose(noise_of_two_fits(), noise, atol=1e-5)
+
+
+def test_a_strategy_does_not_keep_the_modules_of_earlier_fits_alive():
+    strategy, first = private_strategy(), Classifier(norm=False)
+    fit_privately(strategy, first, 1)
+    fit_privately(strategy, Classifier(norm=False), 1)
+    first = weakref.ref(first)
+    gc.collect()
+    assert first() is None
+
+
+def test_the_rounds_of_earlier_modules_survive_pickling():
+    fits, first = EarlierFits(), nn.Linear(1, 1)
+    fits.switch_to(first, 0)
+    fits.switch_to(nn.Linear(1, 1), 3)
+    fits, first = pickle.loads(pickle.dumps((fits, first)))
+    fits.switch_to(first, 1)
+    assert fits.rounds == 3

@@ -8,6 +8,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -84,12 +85,20 @@ class EarlierFits:
 
     module: nn.Module | None = None
     rounds: int = 0
-    totals: dict[nn.Module | None, int] = field(default_factory=dict)  # of each module that the strategy has left
+    totals: WeakKeyDictionary[nn.Module, int] = field(default_factory=WeakKeyDictionary)  # of the earlier modules
 
     def switch_to(self, module: nn.Module, current_round: int) -> None:
         """Add the current fit's rounds to its module's total, and continue from the total of ``module``."""
-        self.totals[self.module] = self.rounds + current_round
+        if self.module is not None:
+            self.totals[self.module] = self.rounds + current_round
         self.module, self.rounds = module, self.totals.get(module, 0)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "totals": dict(self.totals)}  # weak references cannot be pickled
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        totals = {module: rounds for module, rounds in state["totals"].items() if module is not None}
+        vars(self).update(state, totals=WeakKeyDictionary(totals))
 
 
 class PrivateMean(Aggregation):
