@@ -2,8 +2,7 @@
 
 An algorithm writes :meth:`ServerStrategy.server_step`, and perhaps ``correct``; see
 docs/development/adding-an-algorithm.md. The rest is done here: download, the choice of the cohort, weights, clipping,
-robust and private aggregation, the server's
-optimizer, float buffers, the consensus model, checkpoints.
+robust and private aggregation, the server's optimizer, float buffers, the consensus model, checkpoints.
 
 Shapes: N = clients, C = clients on this rank that have rows, P = numbers in a row.
 """
@@ -23,39 +22,22 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_fed._lightning import (
-    LightningModule,
-    LRSchedulerCallable,
-    OptimizerCallable,
-    Trainer,
-    TrainerFn,
-    rank_zero_warn,
-)
+from lightning_fed._lightning import LightningModule, LRSchedulerCallable, OptimizerCallable, Trainer, TrainerFn
 from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.attacks import Attack
-from lightning_fed.checks import check_callables, check_counts, check_kinds, check_numbers, given
+from lightning_fed.checks import check_callables, check_kinds, check_numbers, given
 from lightning_fed.compression import Layer
 from lightning_fed.constraints import Member, check_company, members_of, shown, without_own_row
-from lightning_fed.federation.algorithm import Local
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.clients.state import declared, state_dtype
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.inner_products import inner_products
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping
-from lightning_fed.federation.extensions.sample_privacy.checks import reject
-from lightning_fed.federation.extensions.sharding.module import check_optimizers
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
-from lightning_fed.federation.rounds.learning_rates import StepWeight, mean_rates, per_element
-from lightning_fed.federation.rounds.momentum import bypass_momentum, check_sgd
-from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.privacy import (
-    UserLevelPrivacy,
-    announce,
-    check_buffers,
-    check_frozen,
-    check_schedulers,
-)
+from lightning_fed.privacy import UserLevelPrivacy
+from lightning_fed.strategies.server import checks
 from lightning_fed.strategies.server.aggregation import Aggregation, EarlierFits, PrivateMean, RobustMean, WeightedMean
+from lightning_fed.strategies.server.local_work import LocalWorkMixin
 from lightning_fed.strategies.server.server_model import ServerModel, optimizer_settings
 from lightning_fed.strategies.server.step_check import StepCheck
 from lightning_fed.strategies.weights.client_weights import ClientWeights, weights_named
@@ -63,14 +45,7 @@ from lightning_fed.strategies.weights.client_weights import ClientWeights, weigh
 OWN_COHORTS = {"uniform_cohorts": "set cohort_size instead"}
 
 
-def allows_momentum(part: ServerStrategy | ClientWeights) -> bool:
-    """Whether it has declared so, and no subclass has replaced the correction that the declaration was made for."""
-    names = ("allows_momentum", "correct")
-    nearest = next(vars(each) for each in (part, *type(part).__mro__) if any(name in vars(each) for name in names))
-    return bool(nearest.get("allows_momentum"))
-
-
-class ServerStrategy(FederatedStrategy):
+class ServerStrategy(LocalWorkMixin):
     """Base class of strategies with a virtual server and a global model ``self.x``, such as FedAvg and SCAFFOLD.
 
     Args:
@@ -132,21 +107,11 @@ class ServerStrategy(FederatedStrategy):
         check_callables(**given(server_optimizer=server_optimizer, server_scheduler=server_scheduler))
         if server_scheduler is not None and server_optimizer is None:
             raise ValueError(f"server_scheduler={shown(server_scheduler)} needs a server_optimizer: set one.")
-        check_counts(**given(cohort_size=cohort_size))
-        check_numbers("(0, 1]", **given(cohort_fraction=cohort_fraction))
         check_numbers("(0, inf)", **given(max_update_norm=max_update_norm))
         check_kinds(UserLevelPrivacy, **given(privacy=privacy))
         check_kinds(RobustMix, **given(robust=robust))
         check_kinds(Attack, **given(attack=attack))
-        sampled = cohort_size is not None or cohort_fraction is not None
-        if participation is not None and (sampled or isinstance(participation, (FullParticipation, UniformSample))):
-            raise ValueError(
-                f"participation={type(participation).__name__} duplicates the client sampling of cohort_size or "
-                "cohort_fraction. Use one of those two for uniform sampling, or participation alone for another rule."
-            )
-        if participation is None:
-            sample = UniformSample if privacy is None else privacy.participation
-            participation = sample(cohort_size, cohort_fraction) if sampled else FullParticipation()
+        participation = checks.participation_for(cohort_size, cohort_fraction, participation, privacy)
         super().__init__(participation=participation, **federation)
         if weighting is None:
             weighting = "uniform" if self.needs_uniform_weights else "samples"
@@ -158,19 +123,7 @@ class ServerStrategy(FederatedStrategy):
         self.robust = robust
         self.attack = attack
         check_company(self.company())
-        if privacy is not None:
-            privacy.check_algorithm(type(self).__name__, self.declares("is_plain_average"), sampled)
-        if self.sample_privacy is not None:
-            reject(
-                (not isinstance(weighting, str), f"weighting={weighting!r}, which may read data", "Use 'samples'"),
-                (privacy is not None, "user-level privacy in the same run", "Remove one of them"),
-            )
-        if self.federation.policy.shard_client:
-            if not isinstance(weighting, str):
-                raise ValueError(
-                    f"weighting={weighting!r} may read whole models: use a name, or set shard_client=False."
-                )
-            check_optimizers([server_optimizer([torch.zeros(1, requires_grad=True)])] if server_optimizer else [])
+        checks.check_options(self, is_sampled=cohort_size is not None or cohort_fraction is not None)
 
     def company(self) -> list[Member]:
         """The constraints that the compatibility check applies to the options."""
@@ -237,51 +190,6 @@ class ServerStrategy(FederatedStrategy):
         here = torch.zeros(len(self.federation.rows), 1, dtype=self.x.dtype, device=self.federation.rows.device)
         here[self.federation.contributing_slots] = 1
         return here
-
-    @property
-    def steps(self) -> Tensor:
-        """K_k, local steps that each client with a row takes in a round; ``[C, 1]``."""
-        steps = self.federation.steps_of(self.exchange.present)
-        return torch.tensor(steps, dtype=self.x.dtype, device=self.federation.rows.device).unsqueeze(1)
-
-    @property
-    def mean_steps(self) -> float:
-        """K, the weighted mean of the contributors' local step counts."""
-        steps, weights = np.zeros(self.num_clients), self.aggregation_weights()
-        steps[self.cohort] = self.federation.local_steps
-        return float(steps @ weights)
-
-    @property
-    def rates(self) -> Tensor:
-        """eta, this round's mean local learning rate for each parameter element; ``[P]``, never 0."""
-        rates = mean_rates(self.federation, self.cohort)
-        if rates.ndim > 1 and (rates != rates[0]).any():
-            rank_zero_warn(
-                f"{type(self).__name__} reads `rates`, but under a per-step scheduler clients of unequal size have "
-                "different mean learning rates. Use `rate_sums` instead of `steps * rates`."
-            )
-        return per_element(self.federation, np.atleast_2d(rates).mean(axis=0))
-
-    def client_rates(self, weight: StepWeight | None = None) -> Tensor:
-        """Each client's mean rate, broadcastable to ``[C, P]``; its step k of K counts with ``weight(k / K)``."""
-        return per_element(self.federation, mean_rates(self.federation, self.exchange.present, weight))
-
-    @property
-    def rate_sums(self) -> Tensor:
-        """The sum of the learning rates that each client has applied, K_k eta if constant; ``[C, P]``, never 0."""
-        return self.steps * self.client_rates()
-
-    @property
-    def mean_rate_sum(self) -> Tensor:
-        """The weighted mean of the contributors' :attr:`rate_sums`, ``[P]``."""
-        rates = mean_rates(self.federation, self.cohort)
-        if rates.ndim > 1:
-            rates = (self.aggregation_weights()[self.cohort] * self.federation.local_steps) @ rates / self.mean_steps
-        return self.mean_steps * per_element(self.federation, rates)
-
-    def past_momentum(self, term: Tensor, local: Local) -> Tensor:
-        """What to add to the gradients so that each local step moves by ``eta * term``, whatever SGD's momentum."""
-        return bypass_momentum(self.federation, term, local.step)
 
     def updates(self, rows: Tensor) -> Tensor:
         """The client updates y_k - x, ``[C, P]``, with x rounded to the dtype in which clients received it."""
@@ -442,25 +350,10 @@ class ServerStrategy(FederatedStrategy):
     @override
     def setup(self, trainer: Trainer) -> None:
         super().setup(trainer)
-        if trainer.state.fn != TrainerFn.FITTING:
-            return
-        self.federation.reckons = None
-        for name, part in ((type(self).__name__, self), (f"weighting={self.client_weights!r}", self.client_weights)):
-            if part.needs_plain_steps:
-                self.federation.reckons = name
-                check_sgd(self.optimizers, name, allows_momentum(part))
-        if self.privacy is not None:
-            buffers = self.bank.buffers.width, self.bank.counters.width
-            check_frozen(self.bank.named_parameters())
-            check_buffers(*buffers, self.float_buffers, self.on_nonfinite)
-            check_schedulers(
-                self.lr_scheduler_configs,
-                has_fixed_steps=self.local_steps is not None or self.num_clients == 1,
-                counts_clients=self.federation.policy.schedule_by == "client_steps" and self.participation.may_be_empty,
-            )
-            rounds = (trainer.max_epochs or 0) * int(self.rounds_per_epoch)  # -1: nobody knows
-            rounds += self._earlier_fits.rounds if rounds > 0 else 0
-            announce(self.privacy, rounds, self.cohort_size, self.num_clients)
+        if trainer.state.fn == TrainerFn.FITTING:
+            checks.check_plain_steps(self)
+            if self.privacy is not None:
+                checks.check_private_fit(self, trainer, self._earlier_fits.rounds)
 
     @override
     def on_train_end(self) -> None:

@@ -1,0 +1,80 @@
+"""Checks the options of a server strategy against each other and against the fit."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from lightning_fed._lightning import Trainer
+from lightning_fed.checks import check_counts, check_numbers, given
+from lightning_fed.federation.extensions.sample_privacy.checks import reject
+from lightning_fed.federation.extensions.sharding.module import check_optimizers
+from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
+from lightning_fed.federation.rounds.momentum import check_sgd
+from lightning_fed.privacy import UserLevelPrivacy, announce, check_buffers, check_frozen, check_schedulers
+
+
+def participation_for(
+    size: int | None, fraction: float | None, rule: Participation | None, privacy: UserLevelPrivacy | None
+) -> Participation:
+    """The client sampling that ``cohort_size``, ``cohort_fraction`` and ``participation`` ask for."""
+    check_counts(**given(cohort_size=size))
+    check_numbers("(0, 1]", **given(cohort_fraction=fraction))
+    sampled = size is not None or fraction is not None
+    if rule is None:
+        sample = UniformSample if privacy is None else privacy.participation
+        return sample(size, fraction) if sampled else FullParticipation()
+    if sampled or isinstance(rule, (FullParticipation, UniformSample)):
+        raise ValueError(
+            f"participation={type(rule).__name__} duplicates the client sampling of cohort_size or cohort_fraction. "
+            "Use one of those two for uniform sampling, or participation alone for another rule."
+        )
+    return rule
+
+
+def check_options(strategy: Any, is_sampled: bool) -> None:
+    """Raise a ValueError for options that privacy or sharding does not support."""
+    weighting, privacy, server_optimizer = strategy.weighting, strategy.privacy, strategy.server_optimizer
+    if privacy is not None:
+        privacy.check_algorithm(type(strategy).__name__, strategy.declares("is_plain_average"), is_sampled)
+    if strategy.sample_privacy is not None:
+        reject(
+            (not isinstance(weighting, str), f"weighting={weighting!r}, which may read data", "Use 'samples'"),
+            (privacy is not None, "user-level privacy in the same run", "Remove one of them"),
+        )
+    if strategy.federation.policy.shard_client:
+        if not isinstance(weighting, str):
+            raise ValueError(f"weighting={weighting!r} may read whole models: use a name, or set shard_client=False.")
+        check_optimizers([server_optimizer([torch.zeros(1, requires_grad=True)])] if server_optimizer else [])
+
+
+def check_plain_steps(strategy: Any) -> None:
+    """Require plain SGD, and one step per minibatch, if the algorithm or its weighting relies on that."""
+    strategy.federation.reckons, weights = None, strategy.client_weights
+    for name, part in ((type(strategy).__name__, strategy), (f"weighting={weights!r}", weights)):
+        if part.needs_plain_steps:
+            strategy.federation.reckons = name
+            check_sgd(strategy.optimizers, name, allows_momentum(part))
+
+
+def allows_momentum(part: object) -> bool:
+    """Whether it has declared so, and no subclass has replaced the correction that the declaration was made for."""
+    names = ("allows_momentum", "correct")
+    nearest = next(vars(each) for each in (part, *type(part).__mro__) if any(name in vars(each) for name in names))
+    return bool(nearest.get("allows_momentum"))
+
+
+def check_private_fit(strategy: Any, trainer: Trainer, earlier_rounds: int) -> None:
+    """Reject what user-level privacy would not cover, and announce the budget that the fit will spend."""
+    buffers = strategy.bank.buffers.width, strategy.bank.counters.width
+    check_frozen(strategy.bank.named_parameters())
+    check_buffers(*buffers, strategy.float_buffers, strategy.on_nonfinite)
+    check_schedulers(
+        strategy.lr_scheduler_configs,
+        has_fixed_steps=strategy.local_steps is not None or strategy.num_clients == 1,
+        counts_clients=strategy.federation.policy.schedule_by == "client_steps" and strategy.participation.may_be_empty,
+    )
+    rounds = (trainer.max_epochs or 0) * int(strategy.rounds_per_epoch)  # -1: nobody knows
+    rounds += earlier_rounds if rounds > 0 else 0
+    announce(strategy.privacy, rounds, strategy.cohort_size, strategy.num_clients)
