@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor
@@ -53,18 +53,9 @@ class CallbackHooks:
         patches.hide_from_copies(callback)
         patches.wrap(callback, name, call)
 
-    def start(self, part: ClientBatch) -> None:
-        """Call ``on_train_batch_start`` in a client's turn."""
-        self._call(START, part)
-
-    def end(self, outputs: Any, part: ClientBatch) -> None:
-        """Call ``on_train_batch_end`` in a client's turn, with the step's output in the form that Lightning gives."""
-        if not isinstance(outputs, Mapping):
-            outputs = {"loss": outputs.detach()} if isinstance(outputs, Tensor) else {}
-        self._call(END, part, outputs)
-
-    def _call(self, name: str, part: ClientBatch, *outputs: Any) -> None:
-        if part.batch is None:  # Lightning calls no hook either
+    def call(self, name: str, part: ClientBatch, *outputs: Any) -> None:
+        """Call the callbacks' hooks in a client's turn."""
+        if part.batch is None or not self.per_client[name]:  # without a batch, Lightning calls no hook either
             return
         module, self.is_calling = self._module, True
         try:

@@ -34,7 +34,7 @@ class GradientStep:
 
     @torch.no_grad()
     def gather(self, clients: Sequence[int]) -> None:
-        """Take the gradient of the bound client, or of the bound wave, unscaled, into its row.
+        """Take the gradient of the bound client, or of the bound group, unscaled, into its row.
 
         Args:
             clients: who is bound.

@@ -1,4 +1,4 @@
-"""Which of Lightning's hooks are overridden: others need not be called, and waves of clients cannot serve some."""
+"""Which of Lightning's hooks are overridden: others need not be called, and vectorized groups cannot serve some."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def is_in_use(hook: str, owner: Any, parent: type | None = None) -> bool:
 
 
 class EngineCallback(Callback):
-    """A callback that does nothing of its own in a federation's local steps, so that waves need not serve its hooks.
+    """A callback that does nothing of its own in a federation's local steps, so that groups need not serve its hooks.
 
     The engine's own companion, and callbacks that become local rules.
     """
@@ -26,7 +26,7 @@ class EngineCallback(Callback):
 class EntrywiseCallback(Callback):
     """A callback whose ``on_before_optimizer_step`` changes gradients entry by entry.
 
-    So it serves a wave of M clients as well, whose parameters and gradients are ``[M, *shape]``. What it remembers it
+    So it serves a group of M clients as well, whose parameters and gradients are ``[M, *shape]``. What it remembers it
     keeps in ``optimizer.state`` under a name, as numbers and tensors of a parameter's shape in dicts and lists: there
     each client has its own.
     """

@@ -6,9 +6,11 @@ projection) then belongs to the client whose step it was.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
+
+from torch import Tensor
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import Patches
@@ -90,16 +92,16 @@ class ModuleHooks:
         if part.client in self._pending:
             self._pending.remove(part.client)
             self._check_answers([False, self._start(part)])
-            seed_generators(self._local.seed_of(part), self._local.device)
+            seed_generators(self._local.passes.seed, self._local.device)
 
     def _start(self, part: ClientBatch) -> bool:
         """Call a client's ``on_train_batch_start`` hooks, and tell whether the module's ends the epoch."""
         local = self._local
         with self.named(START):
             if self.callbacks.per_client[START]:
-                seed_generators(derive_seed(Stream.BATCH_START, local.seed_of(part)), local.device)
-                self.callbacks.start(part)
-                seed_generators(local.seed_of(part), local.device)
+                seed_generators(derive_seed(Stream.BATCH_START, local.passes.seed), local.device)
+                self.callbacks.call(START, part)
+                seed_generators(local.passes.seed, local.device)
             return START in self._own and self._own[START](part.batch, local.batch_idx) == -1
 
     def _check_answers(self, ends_epoch: list[bool]) -> None:
@@ -113,8 +115,8 @@ class ModuleHooks:
         """A client has taken its step; before it communicates."""
         if self.see_ends:
             with self.named(END), self._counted():
-                if self.callbacks.per_client[END]:
-                    self.callbacks.end(outputs, part)
+                as_mapping = {"loss": outputs.detach()} if isinstance(outputs, Tensor) else {}
+                self.callbacks.call(END, part, outputs if isinstance(outputs, Mapping) else as_mapping)
                 if END in self._own:
                     self._own[END](outputs, part.batch, self._local.batch_idx)
 

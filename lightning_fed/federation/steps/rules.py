@@ -1,8 +1,8 @@
 """What a client does at a local step beyond the optimizer of the user: SAM, a proximal term.
 
 A rule sees one client, one minibatch and the client's own row; it knows nothing of ranks, rounds or the Trainer. A rule
-that works on waves also sees M clients at once, whose tensors have one dimension more, the first.
-Shapes: P = numbers in a row, M = clients of a wave.
+may also see a vectorized group of M clients, whose tensors have one more dimension, the first.
+Shapes: P = numbers in a row, M = clients of a group.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from lightning_fed.sharpness import ascent, beside, check_ball
 
 @dataclass
 class LocalGradient:
-    """The gradient of one client's minibatch, just computed; or those of a wave.
+    """The gradient of one client's minibatch, just computed; or those of a group.
 
     Attributes:
         clients: whose it is.
-        row: the client's parameters ``[P]``, or ``[M, P]`` of a wave; the module's parameters are views into it.
+        row: the client's parameters ``[P]``, or ``[M, P]`` of a group; the module's parameters are views into it.
         parameters: the trainable parameters, whose ``.grad`` holds this minibatch's gradient (and no other's).
         recompute: evaluate the same minibatch again at the present ``row`` and put its gradient into ``.grad``. Logs,
             metrics and buffers stay as they are, and the same dropout masks are drawn.
@@ -49,7 +49,7 @@ class LocalRule(ABC):
     every rule's :meth:`correct` in the order of the list, then the algorithm's own, then clipping.
 
     Attributes:
-        works_on_waves: :meth:`after_backward` may be given a wave, and treat its clients apart (``clients_per_step``).
+        works_on_waves: :meth:`after_backward` may be given a group, and treat its clients apart (``clients_per_step``).
         supports_sharding: it is correct for DTensor parameters, and rows that are shards (``shard_client``).
     """
 

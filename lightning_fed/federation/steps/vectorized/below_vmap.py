@@ -36,34 +36,22 @@ def for_each_client(function: Callable[..., Any], arguments: Sequence[Any]) -> A
         return tree_map_only(Tensor, lambda each: _functorch._remove_batch_dim(each, level, size, 0), function(*own))
 
 
-class Raw:
-    """An argument as it is below vmap: a tensor of all clients, or a value that they share."""
-
-    def __init__(self, value: Any, is_stacked: bool) -> None:
-        self.value, self.is_stacked = value, is_stacked
-
-    def of(self, number: int) -> Any:
-        """One client's."""
-        return self.value[number] if self.is_stacked else self.value
-
-
-def raw(vmap: VmapInterpreter, value: Any) -> Raw:
-    """Take an argument out of vmap; clients come first."""
+def unwrapped(vmap: VmapInterpreter, value: Any) -> Tensor | None:
+    """The tensor of all clients, ``[M, ...]``; None for a value that they share."""
     if not isinstance(value, Tensor) or not _functorch.is_batchedtensor(value):
-        return Raw(value, False)
+        return None
     tensor, dimension = _functorch._unwrap_batched(value, vmap.level())
-    return Raw(tensor.movedim(dimension, 0) if dimension else tensor, dimension is not None)
+    return None if dimension is None else tensor.movedim(dimension, 0) if dimension else tensor
 
 
 def all_stacked(vmap: VmapInterpreter, *values: Any) -> list[Any] | None:
     """The tensors of all clients, and None for absent arguments; None if clients share one of them."""
-    arguments = [raw(vmap, value) for value in values]
-    are_own = all(argument.is_stacked or argument.value is None for argument in arguments)
-    return [argument.value for argument in arguments] if are_own else None
+    tensors = [unwrapped(vmap, value) for value in values]
+    return tensors if all(tensor is not None or value is None for tensor, value in zip(tensors, values)) else None
 
 
 def batched(vmap: VmapInterpreter, value: Any) -> Any:
-    """Inverse of :func:`raw` for a stacked tensor."""
+    """Inverse of :func:`unwrapped`."""
     return _functorch._add_batch_dim(value, 0, vmap.level()) if isinstance(value, Tensor) else value
 
 

@@ -1,4 +1,4 @@
-"""Hides from the user's step that convolutions of a wave return their clients' channels interleaved in memory.
+"""Hides from the user's step that vectorized convolutions return their clients' channels interleaved in memory.
 
 The layout decides whether ``view`` and ``flatten`` share memory, and in which order dropout draws its mask. So only
 functions to which it makes no difference get such a tensor. Any other gets a copy in the layout of one client alone,

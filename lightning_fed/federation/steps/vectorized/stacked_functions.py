@@ -16,9 +16,9 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch._functorch.pyfunctorch import VmapInterpreter
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_map
+from torch.utils._pytree import tree_flatten, tree_map, tree_unflatten
 
-from lightning_fed.federation.steps.vectorized.below_vmap import Below, Raw, _functorch, batched, current_vmap, raw
+from lightning_fed.federation.steps.vectorized.below_vmap import Below, _functorch, batched, current_vmap, unwrapped
 from lightning_fed.federation.steps.vectorized.interleaved import accepts_interleaved, as_alone, mark_like, mark_of
 from lightning_fed.federation.steps.vectorized.stacked_layers import STACKED_FUNCTIONS, is_interleaved
 
@@ -35,7 +35,7 @@ SPECIAL_FUNCTIONS = STACKED_FUNCTIONS.keys() | RANDOM_FUNCTIONS | ATTENTION_FUNC
 
 
 class ClientGenerators:
-    """The random streams of a wave's clients, each as if that client ran alone.
+    """The random streams of a group's clients, each as if that client ran alone.
 
     Args:
         seeds: one a client, asked for when the first number is drawn.
@@ -51,7 +51,7 @@ class ClientGenerators:
 
     @contextmanager
     def of_client(self, number: int) -> Iterator[None]:
-        """Inside, torch draws from the streams of the wave's client ``number``."""
+        """Inside, torch draws from the streams of the group's client ``number``."""
         if self._states is None:
             self._states = [self._initial_states(seed) for seed in self._seeds()]
         before = [generator.get_state() for generator in self._generators]
@@ -69,10 +69,10 @@ class ClientGenerators:
 
 
 class StackedFunctions(TorchFunctionMode):
-    """A context around ``torch.func.vmap``, inside which functions know that they serve a wave of clients.
+    """A context around ``torch.func.vmap``, inside which functions know that they serve a vectorized group.
 
     Args:
-        num_clients: of the wave.
+        num_clients: of the group.
         generators: the clients' random streams.
     """
 
@@ -96,7 +96,7 @@ class StackedFunctions(TorchFunctionMode):
         result = self._call(func, args, kwargs)
         if keeps_layout and isinstance(result, Tensor) and (func is F.conv2d or mark_of(args[0])):
             self._vmap = self._vmap or current_vmap()
-            if is_interleaved(raw(self._vmap, result).value):
+            if (stacked := unwrapped(self._vmap, result)) is not None and is_interleaved(stacked):
                 mark_like(result, args[0])
                 self._has_interleaved = True
         return result
@@ -127,11 +127,13 @@ class StackedFunctions(TorchFunctionMode):
                 f"{func.__name__} fills a tensor that was made inside the step with one value for all clients: draw a "
                 "new tensor (torch.randn, torch.rand_like, ...) instead of filling an empty one."
             )
-        raw_args, raw_kwargs = tree_map(partial(raw, vmap), (args, kwargs))
+        leaves, structure = tree_flatten((args, kwargs))
+        tensors = [unwrapped(vmap, leaf) for leaf in leaves]
         outputs = []
         with Below():
             for number in range(self.num_clients):
-                own_args, own_kwargs = tree_map(partial(Raw.of, number=number), (raw_args, raw_kwargs))
+                own = [leaf if tensor is None else tensor[number] for leaf, tensor in zip(leaves, tensors)]
+                own_args, own_kwargs = tree_unflatten(own, structure)
                 with self.generators.of_client(number):
                     outputs.append(func(*own_args, **own_kwargs))
             stacked = None if in_place else tree_map(lambda *values: stack(values), *outputs)

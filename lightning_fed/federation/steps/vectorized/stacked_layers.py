@@ -1,7 +1,7 @@
-"""Layers for a whole wave, where vmap's general rule is slow, knows no mixed precision, or is wrong.
+"""Layers for a vectorized group, where vmap's general rule is slow, knows no mixed precision, or is wrong.
 
 Each function returns NotImplemented for arguments that it leaves to vmap.
-Shapes: M = clients of a wave, B = samples of a minibatch, C = channels.
+Shapes: M = clients of a group, B = samples of a minibatch, C = channels.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch._functorch.pyfunctorch import VmapInterpreter
 
-from lightning_fed.federation.steps.vectorized.below_vmap import Below, all_stacked, batched, raw
+from lightning_fed.federation.steps.vectorized.below_vmap import Below, all_stacked, batched, unwrapped
 
 
 class _StackedLinear(torch.autograd.Function):
@@ -111,11 +111,10 @@ def stacked_conv2d(
 
 def stacked_pooling(pool: Callable[..., Any], vmap: VmapInterpreter, input: Any, *args: Any, **kwargs: Any) -> Any:
     """Pooling that keeps the layout of :func:`stacked_conv2d`."""
-    x = raw(vmap, input)
-    if not x.is_stacked or not is_interleaved(x.value):
+    if (x := unwrapped(vmap, input)) is None or not is_interleaved(x):
         return NotImplemented
     with Below():
-        y = apart(pool(side_by_side(x.value), *args, **kwargs), len(x.value))
+        y = apart(pool(side_by_side(x), *args, **kwargs), len(x))
     return batched(vmap, y)
 
 
@@ -158,12 +157,9 @@ def stacked_cross_entropy(
     label_smoothing: float = 0.0,
 ) -> Any:
     """``F.cross_entropy`` of each client's logits ``[B, classes]`` and labels ``[B]``; NotImplemented for others."""
-    logits, labels = raw(vmap, input), raw(vmap, target)
+    x, y = unwrapped(vmap, input), unwrapped(vmap, target)
     plain = weight is None and size_average is None and reduce is None and reduction == "mean"
-    if not plain or not logits.is_stacked or not labels.is_stacked:
-        return NotImplemented
-    x, y = logits.value, labels.value
-    if x.dim() != 3 or y.dim() != 2 or y.is_floating_point():
+    if not plain or x is None or y is None or x.dim() != 3 or y.dim() != 2 or y.is_floating_point():
         return NotImplemented
     with Below():
         losses = F.cross_entropy(
