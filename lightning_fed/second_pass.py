@@ -1,4 +1,4 @@
-"""Evaluates a minibatch again without side effects, as SAM's second pass requires."""
+"""Evaluates a minibatch again without side effects, as SAM's second pass, trial steps and monitors require."""
 
 from __future__ import annotations
 
@@ -25,51 +25,49 @@ from lightning_fed.module_state.snapshot import Snapshot
 
 
 @contextmanager
-def untraced(module: LightningModule) -> Iterator[None]:
+def isolated(module: LightningModule, *, attributes: bool = True, freezes_metrics: bool = False) -> Iterator[None]:
+    """Run a block without logging, and undo its effects on buffers, metrics and the global random generators.
+
+    Args:
+        module: the user's.
+        attributes: also restore everything else that can be reached from it, except the values of parameters.
+        freezes_metrics: skip the updates of metrics instead of undoing them, which is faster; see :func:`frozen`.
+    """
+    state, parts = Snapshot(), [*module.modules()]
+    metrics = [part for part in parts if isinstance(part, Metric)]
+    for value in (
+        [module] if attributes else [*(part._buffers for part in parts), *([] if freezes_metrics else metrics)]
+    ):
+        state.add(value)
+    with isolate_rng(include_cuda=on_gpu(module)), ExitStack() as stack:
+        stack.callback(state.restore)
+        for part in parts:
+            if isinstance(part, LightningModule):
+                stack.enter_context(unlogged(part))
+        for metric in metrics if freezes_metrics else ():
+            stack.enter_context(frozen(metric))
+        yield
+
+
+def untraced(module: LightningModule) -> AbstractContextManager[None]:
     """Run a block without affecting ``self.log``, metrics, buffers or random generators.
 
     Buffers are restored, including BatchNorm statistics and buffers that the module replaces. Metrics that are not
     submodules and direct calls to loggers are not covered.
     """
-    with ExitStack() as stack:
-        stack.enter_context(isolate_rng(include_cuda=on_gpu(module)))
-        stack.enter_context(restored_buffers(module))
-        for part in module.modules():
-            if isinstance(part, LightningModule):
-                stack.enter_context(unlogged(part))
-            elif isinstance(part, Metric):
-                stack.enter_context(frozen(part))
-        yield
+    return isolated(module, attributes=False, freezes_metrics=True)
 
 
-@contextmanager
-def unlogged(module: LightningModule) -> Iterator[None]:
+def unlogged(module: LightningModule) -> AbstractContextManager[None]:
     """``self.log`` logs nothing."""
     # Dynamo would trace a function that it has not seen, and compile the user's step anew.
     is_compiled = getattr(module, "_compiler_ctx", None) is not None
-    with logging_by(module, uncompiled_ignore_log() if is_compiled else ignore_log):
-        yield
+    return logging_by(module, uncompiled_ignore_log() if is_compiled else ignore_log)
 
 
 def logging_by(module: LightningModule, log: Callable[..., None]) -> AbstractContextManager[None]:
     """``self.log`` is another function inside."""
     return patched(module, "log", log)
-
-
-@contextmanager
-def restored_buffers(module: LightningModule) -> Iterator[None]:
-    """All buffers are afterwards what they were, the same tensors with the same values."""
-    places = [(part._buffers, name) for part in module.modules() for name in part._buffers]
-    buffers = [owner[name] for owner, name in places]
-    saved = [None if buffer is None else buffer.clone() for buffer in buffers]
-    try:
-        yield
-    finally:
-        with torch.no_grad():
-            for (owner, name), buffer, before in zip(places, buffers, saved):
-                owner[name] = buffer
-                if buffer is not None and before is not None:
-                    buffer.copy_(before)
 
 
 @contextmanager

@@ -16,14 +16,8 @@ from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import patched
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
-from lightning_fed.isolation.shared_values import (
-    MODULE_ATTRIBUTE,
-    Name,
-    checksum_of,
-    checksum_of_tensor,
-    shared_values,
-    thinned,
-)
+from lightning_fed.isolation.shared_values import MODULE_ATTRIBUTE, Name, checksum_of, shared_values, thinned
+from lightning_fed.module_state.checksums import crc32
 
 SAMPLED_NUMBERS = 4096
 SEARCHED_STEPS = 3  # after each of which, and after a client's last one, shared values are recorded
@@ -73,7 +67,7 @@ class Recorder:
     ) -> None:
         self._federation, self._module, self._clients, self._emit = federation, module, clients, emit
         self._first = federation.joint_index
-        self._weights = dict.fromkeys(clients, checksum_of_tensor(federation.bank.consensus[0]))
+        self._weights = dict.fromkeys(clients, crc32(federation.bank.consensus[:1]))
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -115,7 +109,7 @@ class Recorder:
         vectors = [rows.bound if is_bound else rows.matrix[slot] for rows in (bank.rows, bank.buffers)]
         if gradients is not None:
             vectors[0] = gradients[slot]
-        checksums = [*map(checksum_of_tensor, vectors)]
+        checksums = [crc32([vector]) for vector in vectors]
         is_trained = checksums[0] != self._weights[client] if gradients is None else bool(vectors[0].any())
         self._weights[client] = checksums[0]
         sample = torch.cat([as_real(thinned(vector.detach(), SAMPLED_NUMBERS)) for vector in vectors])

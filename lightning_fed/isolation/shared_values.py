@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import random
-import sys
 import zlib
 from argparse import Namespace
 from collections import deque
@@ -20,13 +18,11 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed.module_state.checksums import crc32
+from lightning_fed.module_state.generators import is_generator, position_bytes
+from lightning_fed.module_state.objects import LIBRARIES
 
 MAX_VALUES, MAX_ENTRIES, MAX_NUMBERS = 20_000, 200, 1 << 16
-LIBRARIES = {
-    *sys.stdlib_module_names,
-    *("lightning", "lightning_fabric", "lightning_fed", "pytorch_lightning"),
-    *("numpy", "torch", "torchmetrics", "tqdm", "wandb"),
-} - {"__main__"}
 PLAIN = (type(None), bool, int, float, complex, str, bytes, np.generic, itertools.count)
 TORCH_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
 HOLDERS = (SimpleNamespace, Namespace, Dataset)
@@ -69,34 +65,21 @@ def checksum_of(value: Any) -> Any:
     """A summary of the value itself, without what it refers to; None if it has none."""
     if isinstance(value, PLAIN):
         return hash(value) if isinstance(value, (str, bytes, int)) else repr(value)
-    if isinstance(value, torch.Generator):
-        value = value.get_state()
+    if is_generator(value):
+        return zlib.crc32(position_bytes(value))
     if isinstance(value, Tensor):
         is_plain = type(value) in (Tensor, nn.Parameter) and value.layout == torch.strided and value.is_cpu
         with suppress(RuntimeError, NotImplementedError):  # such as one that has escaped from vmap
-            return checksum_of_tensor(thinned(value.detach(), MAX_NUMBERS)) if is_plain else None
+            return crc32([thinned(value.detach(), MAX_NUMBERS)]) if is_plain else None
         return None
     if isinstance(value, np.ndarray):
         return None if value.dtype.hasobject else zlib.crc32(value.flat[:: value.size // MAX_NUMBERS + 1].tobytes())
-    if isinstance(value, np.random.Generator):
-        return repr(value.bit_generator.state)
-    if isinstance(value, np.random.RandomState):
-        return repr(value.get_state())
-    if type(value) is random.Random:
-        return hash(value.getstate()[1])
     return len(value) if isinstance(value, (dict, list, tuple, set, deque)) else None
 
 
 def thinned(tensor: Tensor, most: int) -> Tensor:
     """At most so many evenly spaced entries."""
     return tensor.reshape(-1)[:: tensor.numel() // most + 1]
-
-
-def checksum_of_tensor(tensor: Tensor) -> int:
-    """Of all bits of a dense tensor."""
-    flat = tensor.detach().reshape(-1)
-    flat = flat if flat.stride(0) == 1 else flat.clone(memory_format=torch.contiguous_format)
-    return zlib.crc32(flat.view(torch.uint8).numpy().data)
 
 
 def is_users(package: Any) -> bool:

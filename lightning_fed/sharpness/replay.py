@@ -16,6 +16,7 @@ from torch import Tensor
 from torchmetrics import Metric
 
 from lightning_fed._lightning import Callback, LightningModule, is_overridden, rank_zero_warn
+from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.snapshot import Snapshot, Usage, is_writable, untracked
 from lightning_fed.second_pass import frozen, random_state, restore_random_state, unlogged
 
@@ -67,7 +68,7 @@ class Replay:
         self._dense = [*filter(is_writable, weights)]
         self._max_frozen = MAX_FROZEN_RATIO * sum(weight.numel() for weight in self._dense)
         self._writes_weights: bool | None = None if module.automatic_optimization else True  # None: not known yet
-        self._unsettled: tuple[Recording, list[tuple[int, int]]] | None = None
+        self._unsettled: tuple[Recording, list[tuple[int, ...]]] | None = None
         self._unperturbed: list[Tensor] = []
         self._found: Snapshot | None = None  # the module's objects, while steps replace none of them
 
@@ -81,7 +82,7 @@ class Replay:
             random_state(self.module) if with_random else None,
             [metric._update_count for metric in self._scores],
         )
-        self._unsettled = recording, self._stamps()
+        self._unsettled = recording, [*map(mark, self._dense)]
         return recording
 
     def settle(self) -> None:
@@ -142,20 +143,17 @@ class Replay:
             snapshot.add_tensor(parameter, id(parameter) if is_large else None, expect_constant=is_large)
         return snapshot
 
-    def _stamps(self) -> list[tuple[int, int]]:
-        return [(weight._version, weight.data_ptr()) for weight in self._dense]
-
     def _learn(self) -> None:
         """Find out what the last recorded step has written."""
         if self._unsettled is None:
             return
-        (recording, stamps), self._unsettled = self._unsettled, None
+        (recording, marks), self._unsettled = self._unsettled, None
         if missed := recording.state.learn():
             rank_zero_warn(
                 f"A training step has written a tensor of shape {list(missed[0].shape)} that was assumed constant, so "
                 "SAM's second pass repeats the write in this one step. Register the tensor as a buffer to avoid this."
             )
-        if stamps != self._stamps():
+        if marks != [*map(mark, self._dense)]:
             self._writes_weights = True
         elif self._writes_weights is None:  # writes through `.data` show only in the values, which are compared once
             self._writes_weights = not all(map(torch.equal, self._dense, recording.weights or ()))

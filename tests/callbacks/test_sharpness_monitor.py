@@ -20,7 +20,8 @@ from torchmetrics import CatMetric, Metric
 
 from lightning_fed import GossipStrategy
 from lightning_fed.callbacks import SharpnessMonitor
-from lightning_fed.callbacks.geometry.loss_monitor import fixed_batches, restored_metric
+from lightning_fed.callbacks.geometry.loss_monitor import fixed_batches
+from lightning_fed.second_pass import isolated
 
 # Cheap, and on all samples at once.
 Quick = partial(SharpnessMonitor, every_n_epochs=1, batch_size=200, trace_samples=2, iterations=5)
@@ -165,7 +166,9 @@ def test_metrics_forget_what_they_were_told() -> None:
         metric.update(torch.tensor(1.0))
         metric.compute()
     states = [total.total, kept.value]
-    with restored_metric(total), restored_metric(kept):
+    module = pl.LightningModule()
+    module.total, module.kept = total, kept
+    with isolated(module, attributes=False):
         for metric in (total, kept):
             metric(torch.tensor(2.0))
             metric.update(torch.tensor(3.0))

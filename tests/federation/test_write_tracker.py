@@ -17,7 +17,7 @@ def test_a_write_through_data_is_noticed_also_in_compiled_code(backend, request)
 
     step = torch.compile(step, backend=backend, fullgraph=True) if backend else step
     for count in (1, 2):
-        tracker.track("teacher", teacher, on_host=True)
-        assert teacher.sum() == 3 * (count - 1) and tracker.is_clean("teacher", teacher)
+        accesses = tracker.track(teacher)
+        assert teacher.sum() == 3 * (count - 1) and tracker.accesses(teacher) == accesses
         assert step(torch.ones(3)).tolist() == [2 * count] * 3
-        assert not tracker.is_clean("teacher", teacher)
+        assert tracker.accesses(teacher) > accesses

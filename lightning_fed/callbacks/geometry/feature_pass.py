@@ -16,11 +16,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_fed._lightning import DistributedSamplerWrapper, LightningModule, Trainer, isolate_rng
+from lightning_fed._lightning import DistributedSamplerWrapper, LightningModule, Trainer
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.second_pass import restored_modes, unlogged
+from lightning_fed.second_pass import isolated, restored_modes
 
 DEFAULT_BATCH_SIZE = 128
 Pool = Callable[[Any], Tensor]
@@ -150,16 +150,10 @@ def is_due(trainer: Trainer, every_n_epochs: int) -> bool:
 def undisturbed(trainer: Trainer, module: LightningModule) -> Iterator[None]:
     """The module in evaluation mode without gradients, in a federation as the consensus model; a collective call.
 
-    Afterwards everything is as before: training flags, buffers, random generators (of Python, NumPy, PyTorch on CPU and
-    CUDA), and the client that the module was. ``self.log`` does nothing within.
+    Afterwards everything is as before: training flags, buffers, metrics, the global random generators, and the client
+    that the module was. ``self.log`` does nothing within.
     """
-    with ExitStack() as stack:
-        stack.enter_context(restored_modes(module))
-        stack.enter_context(as_consensus(trainer))
-        stack.enter_context(kept_buffers(module))
-        stack.enter_context(isolate_rng())
-        stack.enter_context(torch.no_grad())
-        stack.enter_context(unlogged(module))
+    with restored_modes(module), as_consensus(trainer), isolated(module, attributes=False), torch.no_grad():
         module.eval()
         yield
 
@@ -178,24 +172,6 @@ def as_consensus(trainer: Trainer) -> Iterator[None]:
     finally:
         if bound is not None:
             strategy.bank.bind_client(bound)
-
-
-@contextmanager
-def kept_buffers(module: nn.Module) -> Iterator[None]:
-    """Undo what a forward pass does to buffers even in evaluation mode."""
-    before = [
-        (owner, name, buffer, buffer.clone())
-        for owner in module.modules()
-        for name, buffer in owner._buffers.items()
-        if buffer is not None
-    ]
-    try:
-        yield
-    finally:
-        for owner, name, buffer, value in before:
-            owner._buffers[name] = buffer
-            if not torch.equal(buffer, value):
-                buffer.copy_(value)
 
 
 # ------------------------------------------------------------------------------------------------------- which layers

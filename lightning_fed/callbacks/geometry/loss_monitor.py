@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, Subset
-from torchmetrics import Metric
 
 from lightning_fed._lightning import (
     Callback,
@@ -21,7 +20,6 @@ from lightning_fed._lightning import (
     MixedPrecision,
     SingleDeviceStrategy,
     Trainer,
-    isolate_rng,
 )
 from lightning_fed.callbacks.geometry.feature_pass import (
     as_consensus,
@@ -35,7 +33,7 @@ from lightning_fed.checks import check_callables, check_choice, check_counts, ch
 from lightning_fed.curvature import Loss
 from lightning_fed.federation.plan.randomness import seed_generators
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.second_pass import on_gpu, restored_buffers, restored_modes, training_loss, unlogged
+from lightning_fed.second_pass import isolated, restored_modes, training_loss
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -227,39 +225,15 @@ def untouched(trainer: Trainer, module: LightningModule, mode: str) -> Iterator[
 
     Neither in buffers, metrics, logs, training flags and random generators, nor in which client the module is.
     """
-    with ExitStack() as stack:
-        stack.enter_context(restored_modes(module))
-        stack.enter_context(as_consensus(trainer))
-        stack.enter_context(isolate_rng(include_cuda=on_gpu(module)))
-        stack.enter_context(restored_buffers(module))
-        # A compiled step has no second derivative.
-        stack.enter_context(torch.compiler.set_stance("force_eager"))
-        for part in module.modules():
-            if isinstance(part, LightningModule):
-                stack.enter_context(unlogged(part))
-            elif isinstance(part, Metric):
-                stack.enter_context(restored_metric(part))
+    with (
+        restored_modes(module),
+        as_consensus(trainer),
+        isolated(module, attributes=False),
+        torch.compiler.set_stance("force_eager"),  # a compiled step has no second derivative
+    ):
         if mode == "eval":
             module.eval()
         yield
-
-
-@contextmanager
-def restored_metric(metric: Metric) -> Iterator[None]:
-    """Undo updates. (A metric that is only silenced returns its last value, but before the first step it has none.)"""
-    about = {name: metric.__dict__[name] for name in ("_update_count", "_computed", "_forward_cache")}
-    values: dict[str, Any] = {name: getattr(metric, name) for name in metric._defaults}
-    saved: dict[str, Any] = metric._copy_state_dict()
-    try:
-        yield
-    finally:
-        metric.__dict__.update(about)
-        for name, value in values.items():
-            setattr(metric, name, value)
-            if isinstance(value, list):
-                value[:] = saved[name]
-            elif not torch.equal(value, saved[name]):
-                value.copy_(saved[name])
 
 
 def fixed_batches(trainer: Trainer, data: str, num_batches: int, batch_size: int | None) -> list[Any]:

@@ -13,9 +13,9 @@ from typing import Any
 from torch import Tensor, nn
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed.federation.clients.seal import fingerprint
 from lightning_fed.federation.clients.values import CONSTANTS
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
+from lightning_fed.module_state.checksums import fingerprint
 
 Prints = dict[str, list[int | bytes]]  # fingerprints of what is kept, by ``Class.attribute``
 

@@ -13,6 +13,7 @@ import torch
 
 from lightning_fed._lightning import get_filesystem
 from lightning_fed.federation.clients.stacked_states import is_plain_tensor
+from lightning_fed.module_state.checksums import crc32
 
 WEIGHTS_CHECKSUM = "weights_checksum"  # in the federation header
 CHUNK_BYTES = 2**24
@@ -20,13 +21,8 @@ CHUNK_BYTES = 2**24
 
 def weights_checksum(weights: Mapping[str, Any]) -> int:
     """CRC-32 of the values of a ``state_dict``, which tells whether they were edited after saving."""
-    checksum = 0
-    for value in weights.values():
-        if is_plain_tensor(value) and value.numel() and not value.is_quantized and not value.is_meta:
-            flat = value.detach().cpu().resolve_conj().flatten()
-            dense = flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)
-            checksum = zlib.crc32(dense.view(torch.uint8).numpy().data, checksum)
-    return checksum
+    tensors = filter(is_plain_tensor, weights.values())
+    return crc32(tensor for tensor in tensors if tensor.numel() and not tensor.is_quantized and not tensor.is_meta)
 
 
 def has_intact_records(path: Path) -> bool:

@@ -1,4 +1,4 @@
-"""What a client is: its row, buffers, optimizer state, and the swap that makes the module one of them.
+"""A client's row, buffers, optimizer state and module attributes, and how they are bound to the module.
 
-On the ground floor: nothing here communicates. Change rows through the bank, which knows whom the module embodies.
+Nothing here communicates. Change rows through the bank, which tracks the bound client.
 """

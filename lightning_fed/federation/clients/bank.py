@@ -1,4 +1,4 @@
-"""The clients of one rank: their rows, buffers, optimizer states, and which of them the module embodies at present.
+"""The clients of one rank: their rows, buffers and optimizer states, and which of them is bound to the module.
 
 Shapes: C = clients on this rank that have rows at present, P = trainable parameters, B = float buffer numbers, I =
 integers in buffers.
@@ -20,13 +20,13 @@ from lightning_fed.federation.clients.mixed_rows import rows_for
 from lightning_fed.federation.clients.own_values import OwnValues
 from lightning_fed.federation.clients.placement import Placement, moved
 from lightning_fed.federation.clients.rows import ModuleBuffers, Rows, names_like, trainable_parameters
-from lightning_fed.federation.clients.seal import Seal
 from lightning_fed.federation.clients.sharded_rows import ShardedRows
 from lightning_fed.federation.clients.sharding import Sharding
 from lightning_fed.federation.clients.stacked_states import parts_of
 from lightning_fed.federation.clients.training_states import TrainingStates
 from lightning_fed.federation.clients.unit_vectors import UnitVectors
 from lightning_fed.federation.clients.values import HOST, copied
+from lightning_fed.module_state.checksums import Checksum
 from lightning_fed.module_state.tensor_subclasses import local_part
 
 
@@ -107,7 +107,7 @@ class ClientBank:
         self._initial_counters = self.counters.gather().to(self.placement.storage)
         self.consensus = [rows.gather() for rows in self.matrices]
         self.unit_vectors = UnitVectors(self.buffer_layers, self.consensus[1])
-        self._seal = Seal([])
+        self._checksum = Checksum([])
         in_rows = [tensor for rows in self.matrices for tensor in rows.tensors]
         self.own = OwnValues(module, in_rows, self.rows.width, shared=shared)
         self.bound: int | None = None
@@ -289,7 +289,7 @@ class ClientBank:
             for rows, vector in zip(self.matrices, self.consensus):
                 rows.bind(vector)
             self.own.show()
-        if self._seal.vectors is not self.consensus:
+        if self._checksum.vectors is not self.consensus:
             self.seal()
 
     def clear_probe_gradients(self) -> None:
@@ -306,13 +306,13 @@ class ClientBank:
         self.training.detach()
 
     def seal(self) -> None:
-        """Remember what the consensus model is, to see whether user code has written into it."""
-        self._seal = Seal(self.consensus)
+        """Take a checksum of the consensus model, to detect writes by user code."""
+        self._checksum = Checksum(self.consensus)
 
     def is_written(self) -> bool:
-        """Whether the consensus model has changed since it was sealed."""
+        """Whether the consensus model has changed since its last checksum."""
         self.sync()
-        return self._seal.is_broken()
+        return bool(self._checksum.has_changed())
 
     def bind_nothing(self) -> None:
         """Put the bound client away, and drop the views of all rows."""
@@ -369,7 +369,7 @@ class ClientBank:
         self._initial_counters = self._initial_counters.to(self.placement.storage)
         for rows in self.matrices:
             rows.to(device)
-        self.consensus[:] = [vector.to(device) for vector in self.consensus]  # the list that is sealed
+        self.consensus[:] = [vector.to(device) for vector in self.consensus]  # the list that the checksum refers to
 
     @torch.no_grad()
     def export(self) -> None:

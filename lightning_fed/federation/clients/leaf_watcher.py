@@ -7,17 +7,17 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from lightning_fed.federation.clients.object_graph import LARGE
 from lightning_fed.federation.clients.places import Place
-from lightning_fed.federation.clients.values import copied, equal, mark
-from lightning_fed.federation.clients.write_tracker import WriteTracker, is_plain, summary_of
-from lightning_fed.module_state.snapshot import LARGE_BYTES
+from lightning_fed.federation.clients.values import SMALL_BYTES, copied, equal
+from lightning_fed.federation.clients.write_tracker import WriteTracker, is_plain
+from lightning_fed.module_state.checksums import checksum, mark
 
 MOST = 4  # times the numbers of a row: so many frozen ones are copied to find, and undo, a change in them
-SMALL_BYTES = 2**14  # of a host tensor that is quicker to compare than to track
 
 
 @dataclass(eq=False, slots=True)
@@ -29,10 +29,9 @@ class Watch:
         has_copy: False for the parameters of a large base model, whose baseline is only a checksum.
         places: those that hold it.
         baseline: a copy, or the checksum.
-        mark: of a tensor, when the baseline was taken.
-        dtype: likewise.
-        is_cheap: it is compared by value after every step.
-        is_tracked: the :class:`WriteTracker` knows it.
+        mark: when the baseline was taken; empty for what is compared by value after every step.
+        dtype: of a tensor, when the baseline was taken.
+        accesses: the :class:`WriteTracker`'s count at that time; None if the tensor cannot be tracked.
         is_read: steps access its ``data`` without writing, so only thorough checks take an access for a change.
     """
 
@@ -42,13 +41,8 @@ class Watch:
     baseline: Any = None
     mark: tuple[int, ...] = ()
     dtype: Any = None
-    is_cheap: bool = False
-    is_tracked: bool = False
+    accesses: int | None = None
     is_read: bool = False
-
-    @property
-    def key(self) -> str:
-        return str(id(self.value))
 
     @property
     def data(self) -> Any:
@@ -58,6 +52,11 @@ class Watch:
     def is_on_host(self) -> bool:
         """Whether comparing it with a copy makes nobody wait for a device."""
         return self.has_copy and getattr(self.value, "is_cpu", True)
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether it counts as unchanged while its mark and its accesses are, even in thorough checks."""
+        return self.accesses is not None and not self.is_on_host
 
     def differs(self) -> bool:
         if not self.has_copy and self.dtype != self.value.dtype:  # a cast changes the checksum, but trains nothing
@@ -89,58 +88,52 @@ class LeafWatcher:
         for place, leaf in leaves:
             if id(leaf) not in self.watches:
                 has_copy = self._copies_frozen if id(leaf) in self._frozen else id(leaf) not in too_many
-                self.watches[id(leaf)] = earlier.pop(id(leaf)) if id(leaf) in earlier else Watch(leaf, has_copy)
+                self.watches[id(leaf)] = earlier.get(id(leaf)) or Watch(leaf, has_copy)
                 self.watches[id(leaf)].places = []
             self.watches[id(leaf)].places.append(place)
-        for watch in earlier.values():
-            self._tracker.track(watch.key, None)
 
     def refresh(self, thorough: bool) -> None:
         """Take a new baseline of whatever may have changed. Never waits for a device."""
         for watch in self.watches.values():
-            if watch.is_tracked and not self._is_clean(watch, thorough):
-                self._take_baseline(watch)
-            elif watch.is_tracked and not watch.is_on_host:
-                continue
-            elif watch.baseline is None or (
-                self._may_differ(watch, thorough) and (not watch.is_on_host or watch.differs())
-            ):
+            if watch.is_trusted:
+                is_outdated = not self._is_clean(watch, thorough)
+            elif watch.baseline is None or (watch.mark and not self._is_clean(watch, thorough)):
+                is_outdated = True
+            else:
+                is_outdated = self._may_differ(watch, thorough) and (not watch.is_on_host or watch.differs())
+            if is_outdated:
                 self._take_baseline(watch)
 
     def _take_baseline(self, watch: Watch) -> None:
         value, place = watch.value, watch.places[0]
-        is_one_of_many = place.key is None and len(place.store) > LARGE
         if isinstance(value, Tensor):
-            watch.is_cheap = watch.is_on_host and is_plain(value) and value.nbytes <= SMALL_BYTES
-            watch.mark, watch.dtype = mark(value), value.dtype
-        else:
-            watch.is_cheap = getattr(value, "nbytes", 0) <= LARGE_BYTES
-        summary = self._tracker.track(watch.key, None if watch.is_cheap else value, on_host=True)
-        watch.is_cheap, watch.is_tracked = watch.is_cheap and not is_one_of_many, summary is not None
-        if watch.has_copy:
-            watch.baseline = copied(watch.data)
-        else:
-            watch.baseline = summary_of(watch.data) if summary is None else summary
+            is_one_of_many = place.key is None and len(place.store) > LARGE
+            is_cheap = watch.is_on_host and is_plain(value) and value.nbytes <= SMALL_BYTES and not is_one_of_many
+            is_tracked = not is_cheap and is_plain(value) and not value.is_inference()
+            watch.mark, watch.dtype = () if is_cheap else mark(value), value.dtype
+            watch.accesses = self._tracker.track(value) if is_tracked else None
+        watch.baseline = copied(watch.data) if watch.has_copy else summary_of(watch.data)
 
     def _is_clean(self, watch: Watch, thorough: bool) -> bool:
-        if watch.is_tracked and (thorough or not watch.is_read):
-            return self._tracker.is_clean(watch.key, watch.value)
-        return not watch.mark or watch.mark == mark(watch.value)
+        """Whether no write to a tensor has been recorded."""
+        if not watch.mark or watch.mark != mark(watch.value):
+            return False
+        is_counted = watch.accesses is not None and (thorough or not watch.is_read)
+        return not is_counted or watch.accesses == self._tracker.accesses(watch.value)
 
     def _may_differ(self, watch: Watch, thorough: bool) -> bool:
-        if watch.is_cheap or not self._is_clean(watch, thorough):
-            return True
-        return thorough and (watch.is_on_host or not watch.is_tracked or (watch.has_copy and not self._trusts_tracker))
+        is_doubted = thorough and (not watch.is_trusted or (watch.has_copy and not self._trusts_tracker))
+        return is_doubted or not self._is_clean(watch, thorough)
 
     def changed(self, thorough: bool) -> list[Watch]:
-        """Those that differ from their baselines. Only a ``thorough`` check reads the large arrays."""
+        """Those that differ from their baselines. A ``thorough`` check also finds unrecorded writes."""
         found = []
         for watch in self.watches.values():
             if watch.baseline is None or not self._may_differ(watch, thorough):
                 continue
             if watch.differs():
                 found.append(watch)
-            elif not watch.is_cheap and not self._is_clean(watch, thorough):
+            elif watch.mark and not self._is_clean(watch, thorough):
                 watch.is_read = not watch.is_on_host and watch.mark == mark(watch.value)
                 self._take_baseline(watch)
         self._trusts_tracker |= bool(self.watches)
@@ -152,18 +145,28 @@ class LeafWatcher:
         Raises:
             ValueError: if one has changed, because clients have then shared it.
         """
-        assumed = {watch.key: watch for watch in self.watches.values() if watch.is_tracked and not watch.is_on_host}
-        missed = self._tracker.missed_writes({key: watch.value for key, watch in assumed.items()})
+        assumed = [watch for watch in self.watches.values() if watch.is_trusted and self._is_clean(watch, True)]
+        before = [checksum(watch.baseline) if watch.has_copy else watch.baseline for watch in assumed]
+        flags = [checksum(watch.value) != old for watch, old in zip(assumed, before)]
+        are_changed = torch.stack([flag.to(flags[0].device) for flag in flags]).tolist() if flags else []  # one wait
+        missed = [watch.places[0].name for watch, is_changed in zip(assumed, are_changed) if is_changed]
         self.close()
         if missed:
             raise ValueError(
-                f"{assumed[missed[0]].places[0].name!r} was modified by an operation that torch does not record, such "
+                f"{missed[0]!r} was modified by an operation that torch does not record, such "
                 "as a custom kernel, so clients have shared it. Call torch.autograd.graph.increment_version(tensor) "
                 "after the write, or register the tensor as a persistent buffer."
             )
 
     def close(self) -> None:
         self._tracker.close()
+        for watch in self.watches.values():
+            watch.accesses = None if watch.accesses is None else -1  # no count equals it
+
+
+def summary_of(tensor: Tensor) -> Tensor:
+    """A scalar that changes with a tensor's values. Sparse tensors and subclasses have no bits to checksum."""
+    return checksum(tensor) if is_plain(tensor) else tensor.detach().double().sum()
 
 
 def is_watchable(leaf: Any) -> bool:

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Container, Iterator
 from dataclasses import replace
-from functools import cached_property
-from itertools import chain
-from operator import is_
 from types import MethodType
 from typing import Any
 
@@ -17,21 +14,14 @@ from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.clients.places import COLLECTIONS, CONTENTS, Link, Place
-from lightning_fed.federation.clients.values import (
-    ABSENT,
-    CONSTANTS,
-    contents_of,
-    is_constant,
-    is_leaf,
-    is_stable_key,
-    is_unchanged,
-)
-from lightning_fed.module_state.snapshot import MAX_DEPTH, attributes_of, is_ours, is_plain_object
+from lightning_fed.federation.clients.values import ABSENT, CONSTANTS, is_constant, is_leaf, is_stable_key
+from lightning_fed.module_state.objects import MAX_DEPTH, attributes_of, is_ours, is_plain_object
+from lightning_fed.module_state.references import References, contents_of
 from lightning_fed.module_state.tensor_subclasses import is_sharded
 
 # Attributes of torch and Lightning, and what an algorithm tells the client whose turn it is.
 NOT_OWN = {*vars(LightningModule()), "_flat_weights", "_flat_weight_refs", "_hparams_initial", "client_context"}
-LARGE = 4096  # entries of a collection, such as a vocabulary, that is too slow to compare after every step
+LARGE = 4096  # entries of a collection, such as a vocabulary, that is not searched for nested values
 BUFFERS = "_buffers"  # in the name of a buffer that a step has registered
 
 
@@ -52,7 +42,7 @@ class ObjectGraph:
         references: the same, and the paths to opaque objects such as functions.
         nodes: all those objects, by path.
         leaves: each parameter, tensor, array and generator outside the rows, with a place that holds it.
-        stores: the place of each small collection, and for each attribute dictionary a pattern of its places, whose
+        stores: the place of each collection, and for each attribute dictionary a pattern of its places, whose
             name is their prefix.
     """
 
@@ -66,7 +56,6 @@ class ObjectGraph:
         self.leaves: list[tuple[Place, Any]] = []
         self.stores: list[Place] = []
         self._aliases: dict[str, str] = {}  # the first path to an object, by each later one
-        self._large: list[tuple[Place, Any]] = []
         self._submodules: list[dict[str, Any]] = []
         self._queue: deque[tuple[Place, str, Any, int]] = deque()
         self._callbacks = {*map(id, getattr(getattr(module, "_trainer", None), "callbacks", ()))}
@@ -74,17 +63,8 @@ class ObjectGraph:
         while self._queue:
             self._add(*self._queue.popleft())
         self.references |= self.paths
-        self._layers = [place.store for place in self.stores if is_constant_layer(place)]
+        self._are_plain = [*map(is_plain_store, self.stores)]
         self.remember()
-
-    @cached_property
-    def _views(self) -> list[Collection[Any]]:
-        views = [view for place in self.stores if not is_constant_layer(place) for view in views_of(place)]
-        return views + [store.values() for store in self._submodules]
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Dictionary views cannot be copied, so a copy creates its own."""
-        return {name: value for name, value in vars(self).items() if name != "_views"}
 
     def _claim(self, path: str, value: Any) -> bool:
         """Register an object; False if it was found before."""
@@ -162,12 +142,10 @@ class ObjectGraph:
 
     def _add_collection(self, place: Place, depth: int) -> None:
         collection = place.store
-        if len(collection) <= LARGE or is_leaf(next(iter(views_of(place)[-1]))):
+        entries = dict.values(collection) if isinstance(collection, dict) else collection
+        if len(collection) <= LARGE or is_leaf(next(iter(entries))):
             self._queue += [(place, path, child, depth + 1) for path, child in place.children(collection)]
         if place.id in self._known:
-            return
-        if len(collection) > LARGE:
-            self._large.append((place, contents_of(collection)))
             return
         self.stores.append(place)
         if isinstance(collection, dict) and getattr(collection, "__dict__", collection) is not collection:
@@ -186,14 +164,13 @@ class ObjectGraph:
 
     def locate(self, name: str) -> Place | None:
         """The place with a name from a checkpoint, if its object or collection exists."""
-        places = [*self.stores, *(place for place, _ in self._large)]
         if name.endswith(CONTENTS):
             first = self._first_path(name.removesuffix(CONTENTS)) + CONTENTS
-            return next((replace(place, name=name) for place in places if place.name == first), None)
+            return next((replace(place, name=name) for place in self.stores if place.name == first), None)
         prefix, _, key = name.rpartition(".")
         is_buffer = prefix.rpartition(".")[2] == BUFFERS
         prefix = self._first_path(prefix.rpartition(".")[0] if is_buffer else prefix)
-        patterns = [place for place in places if place.name == prefix and place.key is not None]
+        patterns = [place for place in self.stores if place.name == prefix and place.key is not None]
         for pattern in reversed(patterns):
             if key in pattern.store or (is_buffer and pattern.is_registered) or not pattern.is_registered:
                 is_frozen = isinstance(pattern.store.get(key), nn.Parameter)
@@ -208,35 +185,23 @@ class ObjectGraph:
 
     def remember(self) -> None:
         """Take the present references as the baseline."""
-        self._sizes, self._references = [*map(len, self._views)], [*chain.from_iterable(self._views)]
-        self._layers_before = [*map(dict, self._layers)]
-        self._before = [place.get() if place.key is None else dict(place.store) for place in self.stores]
-        self._children = [*chain.from_iterable(store.values() for store in self._submodules)]
-
-    def is_unchanged(self, thorough: bool) -> bool:
-        """Whether everything holds the same objects. Only a ``thorough`` check reads the large collections."""
-        views = self._views
-        if [*map(len, views)] != self._sizes or not all(map(is_, chain.from_iterable(views), self._references)):
-            return False
-        is_large_changed = self._large and any(self._large_changes(thorough))
-        return not is_large_changed and is_unchanged(self._layers, self._layers_before)
-
-    def _large_changes(self, thorough: bool) -> Iterator[tuple[Place, Any]]:
-        for place, before in self._large:
-            if len(place.store) != len(before) or (thorough and not is_unchanged(before, place.store)):
-                yield place, before
+        self.baseline = References()
+        for place, is_plain in zip(self.stores, self._are_plain):
+            if is_plain:
+                self.baseline.add_plain(place.store, contents_of(place.store))
+            else:
+                self.baseline.add(place.store)
+        for store in self._submodules:
+            self.baseline.add(store)
 
     def has_other_submodules(self) -> bool:
-        now = [*chain.from_iterable(store.values() for store in self._submodules)]
-        return not are_same(now, self._children)
+        return not {id(store) for store, _ in self.baseline.changed()}.isdisjoint(map(id, self._submodules))
 
-    def changes(self, thorough: bool) -> Iterator[tuple[Place, Any]]:
+    def changes(self) -> Iterator[tuple[Place, Any]]:
         """The places that hold other objects than in the baseline, each with its value then."""
-        yield from self._large_changes(thorough)
-        for pattern, before in zip(self.stores, self._before):
-            now = pattern.store
-            if are_same(now, before) and (not isinstance(before, dict) or are_same(now.values(), before.values())):
-                continue
+        changed = {id(store): before for store, before in self.baseline.changed()}
+        for pattern in (place for place in self.stores if id(place.store) in changed):
+            now, before = pattern.store, changed[id(pattern.store)]
             if pattern.key is None:
                 yield pattern, before
                 continue
@@ -256,17 +221,12 @@ def is_searched(value: Any) -> bool:
     return (is_mutable or is_plain_object(value)) and not is_ours(type(value))
 
 
-def is_constant_layer(pattern: Place) -> bool:
-    """Whether these are the attributes of a torch layer, and all constants. Comparing those by value is faster."""
-    is_layer = type(pattern.owner).__module__.startswith("torch.") and pattern.store is vars(pattern.owner)
-    return is_layer and all(is_stable_key(pattern.store[key]) for key in keys_of(pattern, pattern.store))
-
-
-def views_of(place: Place) -> list[Collection[Any]]:
-    """Live views of the references in a store."""
-    if place.key is not None:
-        return [place.store.values()]
-    return [dict.keys(place.store), dict.values(place.store)] if isinstance(place.store, dict) else [place.store]
+def is_plain_store(place: Place) -> bool:
+    """Whether it is compared by value, for speed: a large collection, or a torch layer's constant attributes."""
+    if place.key is None:
+        return len(place.store) > LARGE
+    is_layer = type(place.owner).__module__.startswith("torch.") and place.store is vars(place.owner)
+    return is_layer and all(is_stable_key(place.store[key]) for key in keys_of(place, place.store))
 
 
 def keys_of(pattern: Place, store: Any) -> set[str]:
@@ -276,10 +236,6 @@ def keys_of(pattern: Place, store: Any) -> set[str]:
 def place_in(pattern: Place, key: str) -> Place:
     name = name_in(pattern.name, key)
     return Place(name, pattern.store, key, pattern.owner, pattern.link, pattern.is_frozen, pattern.is_registered)
-
-
-def are_same(these: Collection[Any], those: Collection[Any]) -> bool:
-    return len(these) == len(those) and all(map(is_, these, those))
 
 
 def name_in(prefix: str, key: str) -> str:

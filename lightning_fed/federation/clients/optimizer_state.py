@@ -11,8 +11,9 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lightning_fed.federation.clients.values import ABSENT, equal, is_unchanged, mark
-from lightning_fed.module_state.snapshot import are_identical
+from lightning_fed.federation.clients.values import ABSENT, equal, tensors_in
+from lightning_fed.module_state.checksums import mark
+from lightning_fed.module_state.references import has_same_entries, is_unchanged
 
 OptimizerState = defaultdict[Any, dict[Any, Any]]
 # In a client's optimizer state: for each parameter group, what the optimizer has added to its hyperparameters.
@@ -70,18 +71,11 @@ def plain_optimizer(optimizer: Optimizer) -> Optimizer:
     return Optimizer([{**group} for group in optimizer.param_groups] or [{"params": []}], {})
 
 
-def hidden_state(optimizer: Optimizer) -> dict[str, list[tuple[int, ...]]]:
-    """Marks of the tensors that an optimizer keeps in attributes other than ``state``; they change with the tensors."""
-    found = {name: marks_in(value) for name, value in vars(optimizer).items() if name not in KNOWN}
-    return {name: marks for name, marks in found.items() if marks}
-
-
-def marks_in(value: Any) -> list[tuple[int, ...]]:
-    """Marks of all tensors in a value but parameters, which every step changes."""
-    if isinstance(value, Tensor):
-        return [] if isinstance(value, nn.Parameter) else [mark(value)]
-    inner = value.values() if isinstance(value, dict) else value if isinstance(value, (list, tuple)) else ()
-    return [found for each in inner for found in marks_in(each)] if inner else []
+def hidden_state(*optimizers: Optimizer) -> set[tuple[str, tuple[int, ...]]]:
+    """The name and the mark of each tensor that optimizers keep outside their ``state``, other than parameters."""
+    attributes = [item for each in optimizers for item in vars(each).items() if item[0] not in KNOWN]
+    found = [(name, tensor) for name, value in attributes for _, tensor in tensors_in(value)]
+    return {(name, mark(tensor)) for name, tensor in found if not isinstance(tensor, nn.Parameter)}
 
 
 ATTRIBUTES = -1  # stands for an optimizer's own attributes, beside the numbers of its parameter groups
@@ -139,16 +133,13 @@ class GroupEntries:
             ValueError: if it keeps something for parameters where clients cannot be told apart.
         """
         wrapper, optimizer = optimizer, (with_inner([optimizer]) or [optimizer])[0]  # whose state is kept
-
-        def hidden() -> dict[str, list[tuple[int, ...]]]:
-            return hidden_state(wrapper) | ({} if wrapper is optimizer else hidden_state(optimizer))
-
-        before, hidden_before = {index: {**place} for index, place in places_of(optimizer).items()}, hidden()
+        owners = {wrapper, optimizer}
+        before, hidden = {index: {**place} for index, place in places_of(optimizer).items()}, hidden_state(*owners)
         yield
         replaced = set()
         for index, place in places_of(optimizer).items():
             old = before.get(index, {})
-            if len(place) == len(old) and are_identical(place.values(), old.values()):
+            if has_same_entries(place, old):
                 continue
             entries = [key for key, value in place.items() if is_entry(index, value)]
             if changed := [key for key in entries if key not in old or differs(place[key], old[key])]:
@@ -156,7 +147,7 @@ class GroupEntries:
                 begin = self._begin[number].setdefault(index, {})
                 begin.update({key: old.get(key, ABSENT) for key in changed if key not in begin})
                 replaced |= {key for key in changed if index == ATTRIBUTES}
-        written = {name for name, marks in hidden().items() if marks != hidden_before.get(name)} - replaced
+        written = {name for name, _ in hidden_state(*owners) - hidden} - replaced
         if self._are_shared and written:
             raise ValueError(
                 f"The optimizer {type(optimizer).__name__} keeps tensors in `{min(written)}`, outside of its `state`, "

@@ -58,7 +58,7 @@ class OwnValues:
     Attributes:
         places: those that are per client, by name.
         may_change: whether the module had tensors in no row, or room for them in a plain object, from the start.
-        looks: in this joint step, also compare the very large arrays and collections.
+        looks: in this joint step, also compare large tensors to which no write was recorded.
         keeps: turns may change clients. Else the module is looked at, and nothing remains of it.
     """
 
@@ -191,8 +191,8 @@ class OwnValues:
     def _remember(self) -> None:
         """Take the module as it is before anybody's turn for the baseline."""
         self._is_due = False
-        if self._is_stale or not self._graph.is_unchanged(self.looks):
-            self._follow([*self._graph.changes(self.looks)])
+        if self._is_stale or not self._graph.baseline.is_unchanged():
+            self._follow([*self._graph.changes()])
         self._leaves.refresh(self.looks)
 
     def _follow(self, changes: list[tuple[Place, Any]]) -> None:
@@ -212,14 +212,14 @@ class OwnValues:
                 was put in the place of another.
         """
         written = self._leaves.changed(self.looks) if self._leaves.watches else []
-        if not written and (not (had_turn or self._leaves.watches) or self._graph.is_unchanged(self.looks)):
+        if not written and (not (had_turn or self._leaves.watches) or self._graph.baseline.is_unchanged()):
             return
         if had_turn and self._graph.has_other_submodules() and {*map(id, self._module.modules())} != self._modules:
             raise ValueError(
                 f"A training step of {type(self._module).__name__} replaced a submodule, so the clients of a rank "
                 "would share the new one. Copy its weights into the existing submodule with load_state_dict."
             )
-        changes = [*self._graph.changes(self.looks)]
+        changes = [*self._graph.changes()]
         olds = {place.id: old for place, old in changes}
         found = [place for place, old in changes if self._is_state(place, old)]
         baselines = {key: watch.baseline for key, watch in self._leaves.watches.items() if watch.has_copy}

@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_fed.federation.clients.generators import generator_on
 from lightning_fed.federation.clients.values import HOST, entries_of, is_container, is_data_object, rebuilt
+from lightning_fed.module_state.generators import generator_on
 
 
 @dataclass

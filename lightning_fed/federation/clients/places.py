@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from lightning_fed.federation.clients.values import ABSENT, CONSTANTS, contents_of, paths_in, refill
-from lightning_fed.module_state.snapshot import Slots
+from lightning_fed.federation.clients.values import ABSENT, CONSTANTS, paths_in, refill
+from lightning_fed.module_state.objects import Slots
+from lightning_fed.module_state.references import contents_of
 
 COLLECTIONS = (dict, list, deque, set)
 CONTENTS = "[]"  # ends the name of a collection's contents, to tell it from the attribute that holds the collection

@@ -14,8 +14,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed.federation.clients.generators import GENERATORS, generator_at, is_generator, position_of
-from lightning_fed.federation.clients.object_classes import class_named, name_of, with_attributes
 from lightning_fed.federation.clients.values import (
     CONSTANTS,
     DICTIONARIES,
@@ -27,7 +25,8 @@ from lightning_fed.federation.clients.values import (
     is_object,
     rebuilt,
 )
-from lightning_fed.module_state.snapshot import MAX_DEPTH
+from lightning_fed.module_state.generators import GENERATORS, generator_at, is_generator, position_of
+from lightning_fed.module_state.objects import MAX_DEPTH, class_named, name_of, with_attributes
 from lightning_fed.module_state.tensor_subclasses import detach
 
 KIND = "kind of value"  # the key that marks an encoded value

@@ -12,17 +12,9 @@ from typing import Any
 
 from lightning_fed.federation.clients.object_graph import LARGE
 from lightning_fed.federation.clients.places import CONTENTS
-from lightning_fed.federation.clients.values import (
-    CONSTANTS,
-    contents_of,
-    entries_of,
-    is_buffer,
-    is_object,
-    is_unchanged,
-    paths_in,
-    refill,
-)
-from lightning_fed.module_state.snapshot import MAX_DEPTH
+from lightning_fed.federation.clients.values import CONSTANTS, entries_of, is_buffer, is_object, paths_in, refill
+from lightning_fed.module_state.objects import MAX_DEPTH
+from lightning_fed.module_state.references import contents_of, is_unchanged
 
 
 class Results:

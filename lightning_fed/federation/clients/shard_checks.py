@@ -11,9 +11,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lightning_fed.federation.clients.seal import checksum
 from lightning_fed.federation.clients.sharding import Sharding
 from lightning_fed.fsdp import sharded_parts
+from lightning_fed.module_state.checksums import checksum
 from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part
 
 OR_WHOLE = "or set shard_client=False"

@@ -1,8 +1,8 @@
-"""What an algorithm keeps from round to round: declared by name, and made, handed out, saved and forgotten here.
+"""Creates, saves and restores the state that an algorithm declares.
 
-An algorithm names attributes of its own in ``shared`` (equal on all ranks) and ``own`` (each client has its own). Own
-state outlives its client's absence: it is at home on the rank that hosts the client, ``[clients of the rank, ...]``,
-and the attribute holds the part of the clients that have rows at present, in the order of the rows.
+An algorithm names its attributes in ``shared`` (equal on all ranks) and ``own`` (one per client). Own state is stored
+on the client's home rank, ``[clients of the rank, ...]``, also while the client is idle. The attribute holds the part
+of the clients that have rows at present, in the order of the rows.
 
 Shapes: C = clients on this rank that have rows at present, P = numbers in a row that algorithms see.
 """
@@ -19,6 +19,8 @@ from torch import Tensor
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.models import ModelStore
 from lightning_fed.federation.clients.placement import host_mask, moved, placed
+from lightning_fed.federation.clients.values import tensors_in
+from lightning_fed.module_state.checksums import mark
 
 
 @runtime_checkable
@@ -99,7 +101,7 @@ class DeclaredState:
         """Hand out the own state of the clients that have rows now.
 
         Args:
-            stores: first bring home what was handed out before; not if what is at home is newer.
+            stores: first write back what was handed out before; not if the stored state is newer.
         """
         if stores:
             self.store()
@@ -109,7 +111,7 @@ class DeclaredState:
             setattr(self.algorithm, name, home if self._present is None else home[self._present])
 
     def store(self) -> None:
-        """Bring home what the algorithm has made of the own state that it was given.
+        """Write the cohort's own state back.
 
         Raises:
             ValueError: if it has another shape now.
@@ -133,9 +135,9 @@ class DeclaredState:
                 home[self._present] = value.to(home)
 
     def forget(self, client: int) -> None:
-        """Of a dropped client of this rank, what is not finite begins again.
+        """Reset the non-finite state of a dropped client of this rank.
 
-        The rest is from rounds in which it was not dropped, and shared state may be its mean over clients.
+        The rest is from earlier rounds and is kept, since shared state may be its mean over clients.
         """
         self.models.restart(client)
         for name, home in self._home.items():
@@ -165,13 +167,13 @@ class DeclaredState:
     def _uploaded(self, name: str, stored: Tensor, device: torch.device) -> Iterator[None]:
         """Replace one attribute with its counterpart on the device; download it afterwards only if it has changed."""
         lent = OnDevice(stored, device) if name in self.own else stored.to(device)
-        version = getattr(lent, "_version", None)
+        before = mark(lent) if isinstance(lent, Tensor) else None
         setattr(self.algorithm, name, lent)
         try:
             yield
         finally:
             now = getattr(self.algorithm, name)
-            is_unchanged = now is lent and getattr(now, "_version", None) == version
+            is_unchanged = now is lent and (before is None or mark(now) == before)
             setattr(self.algorithm, name, stored if is_unchanged else moved(now, stored.device))
 
     # ---------------------------------------------------------------------------------------------------- checkpoints
@@ -205,7 +207,7 @@ class DeclaredState:
 
     def remember(self) -> None:
         """The algorithm is set up: what changes from now on is state."""
-        self._marks = {place: (id(value), value._version) for place, value in self._undeclared()}
+        self._marks = {place: mark(value) for place, value in self._undeclared()}
 
     def check_complete(self) -> None:
         """Refuse to save an algorithm of which something would be lost.
@@ -213,7 +215,7 @@ class DeclaredState:
         Raises:
             ValueError: naming the attribute that has changed since the set-up, and is in no declaration.
         """
-        lost = [place for place, value in self._undeclared() if self._marks.get(place) != (id(value), value._version)]
+        lost = [place for place, value in self._undeclared() if self._marks.get(place) != mark(value)]
         if lost:
             name = type(self.algorithm).__name__
             raise ValueError(
@@ -224,7 +226,7 @@ class DeclaredState:
     def marks(self) -> dict[str, Any]:
         """By name, values that differ once a declared tensor has been written or replaced."""
         values = {name: getattr(self.algorithm, name) for name in (*self.shared, *self.own)}
-        return {name: (id(value), value._version) for name, value in values.items() if isinstance(value, Tensor)}
+        return {name: mark(value) for name, value in values.items() if isinstance(value, Tensor)}
 
     def _undeclared(self) -> Iterator[tuple[str, Tensor]]:
         """Tensors in attributes that are as wide as a row and not among what is saved."""
@@ -260,18 +262,6 @@ def check_names(kind: type, names: Sequence[str]) -> None:
                 f"{kind.__name__} declares {name!r} as its state, but the class already has an attribute of that name "
                 f"({type(getattr(kind, name)).__name__}). Choose another name."
             )
-
-
-def tensors_in(value: Any, place: str = "") -> Iterator[tuple[str, Tensor]]:
-    """The tensors in a value and its lists, tuples and dictionaries, with their places."""
-    if isinstance(value, Tensor):
-        yield place, value
-    elif isinstance(value, dict):
-        for key, inner in value.items():
-            yield from tensors_in(inner, f"{place}[{key!r}]")
-    elif isinstance(value, (list, tuple)):
-        for index, inner in enumerate(value):
-            yield from tensors_in(inner, f"{place}[{index}]")
 
 
 def place_of(tensor: Tensor) -> tuple[int, int]:

@@ -25,7 +25,7 @@ from lightning_fed.federation.clients.values import (
     paths_in,
     rebuilt,
 )
-from lightning_fed.module_state.snapshot import MAX_DEPTH
+from lightning_fed.module_state.objects import MAX_DEPTH
 
 
 def is_number(value: Any) -> bool:

@@ -6,6 +6,7 @@ Anything else, such as a function or a logger, is opaque: it is passed by refere
 from __future__ import annotations
 
 import copy
+import math
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Container, Iterable, Iterator, Mapping
 from enum import Enum
@@ -17,10 +18,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from lightning_fed.federation.clients.generators import is_generator, position_of
-from lightning_fed.federation.clients.object_classes import is_restorable, with_attributes
-from lightning_fed.module_state.snapshot import MAX_DEPTH, attributes_of, is_plain_object
-from lightning_fed.module_state.tensor_subclasses import clone, detach, local_part, plain_view
+from lightning_fed.module_state.checksums import mark
+from lightning_fed.module_state.generators import is_generator, position_of
+from lightning_fed.module_state.objects import MAX_DEPTH, attributes_of, is_plain_object, is_restorable, with_attributes
+from lightning_fed.module_state.references import is_unchanged
+from lightning_fed.module_state.tensor_subclasses import clone, detach, plain_view
 
 HOST = torch.device("cpu")
 ABSENT = object()  # there is no such attribute
@@ -31,6 +33,7 @@ MAPPINGS = {dict, OrderedDict}
 DICTIONARIES = {*MAPPINGS, defaultdict, Counter}
 SEQUENCES = {tuple, deque, list, set}
 SHORT = 64  # entries of a container
+SMALL_BYTES = 2**14  # of a tensor or an array that is quickest to compare directly
 
 
 def is_constant(value: Any) -> bool:
@@ -99,13 +102,6 @@ def refill(collection: Any, entries: Any) -> None:
     (kind.extend if kind in (list, deque) else kind.update)(collection, entries)
 
 
-def contents_of(collection: Any) -> Any:
-    """A shallow copy of a dictionary, list, deque or set, in the built-in type."""
-    if isinstance(collection, deque):
-        return deque(collection, collection.maxlen)
-    return next(kind for kind in (list, dict, set) if isinstance(collection, kind))(collection)
-
-
 def atoms_of(value: Any, common: Container[int] = ()) -> Iterator[Any]:
     """The constants, leaves and opaque objects in a value, without entering the objects whose ids are ``common``."""
     stack, seen = [value], set()
@@ -168,34 +164,15 @@ def copied(value: Any, memo: dict[int, Any] | None = None, common: Container[int
 
 def detached(value: Any) -> Any:
     """Without the graph of the step that has made it, which would live as long as the client."""
-    if isinstance(value, Tensor):
-        return detach(value) if value.requires_grad and is_leaf(value) else value
-    if is_container(value) and len(value) <= SHORT and any(detached(inner) is not inner for inner in tensors_in(value)):
+    if has_graph(value):
+        return detach(value)
+    if is_container(value) and len(value) <= SHORT and any(map(has_graph, inner_of(value))):
         return rebuilt(value, {key: detached(inner) for key, inner in entries_of(value).items()})
     return value
 
 
-def tensors_in(container: Any) -> list[Tensor]:
-    return [inner for inner in inner_of(container) if isinstance(inner, Tensor)]
-
-
-def is_unchanged(container: Any, before: Any) -> bool:
-    """Whether a list or a dictionary has the values of its earlier copy; what was written into one is not seen.
-
-    If they are the same objects, Python needs a few nanoseconds for each.
-    """
-    try:
-        return bool(container == before)
-    except Exception:  # several numbers in a tensor or an array have no one answer
-        return False
-
-
-def mark(tensor: Tensor | None) -> tuple[int, ...]:
-    """Differs if a tensor was replaced or written into."""
-    if tensor is None:
-        return ()
-    place = local_part(tensor).data_ptr() if tensor.layout == torch.strided else 0
-    return id(tensor), place, 0 if tensor.is_inference() else tensor._version
+def has_graph(value: Any) -> bool:
+    return isinstance(value, Tensor) and value.requires_grad and is_leaf(value)
 
 
 def strided_parts(tensor: Tensor) -> list[Tensor]:
@@ -223,7 +200,7 @@ def equal(one: Any, other: Any, parents: tuple[int, ...] = ()) -> bool:
             return one.is_meta and other.is_meta
         return all(map(equal_tensors, strided_parts(plain_view(one)), strided_parts(plain_view(other).to(one.device))))
     if isinstance(one, np.ndarray):
-        return (one.dtype, one.shape) == (other.dtype, other.shape) and one.tobytes() == other.tobytes()
+        return (one.dtype, one.shape) == (other.dtype, other.shape) and have_same_bytes(one, other)
     if is_generator(one):
         return equal(position_of(one), position_of(other))
     if not has_entries(one) or (is_container(one) and len(one) != len(other)):
@@ -241,6 +218,22 @@ def equal_tensors(one: Tensor, other: Tensor) -> bool:
     return (one.is_cpu and torch.equal(one, other)) or bool(((one == other) | (one.isnan() & other.isnan())).all())
 
 
-def marks_of(minibatch: Any) -> list[tuple[int, int]]:
+def have_same_bytes(one: np.ndarray, other: np.ndarray) -> bool:
+    if one.nbytes <= SMALL_BYTES or one.dtype.hasobject:
+        return one.tobytes() == other.tobytes()
+    word = f"u{math.gcd(one.nbytes, 8)}"  # compared in place
+    return np.array_equal(np.ravel(np.asarray(one)).view(word), np.ravel(np.asarray(other)).view(word))
+
+
+def tensors_in(value: Any, path: str = "") -> Iterator[tuple[str, Tensor]]:
+    """The tensors in a value and its lists, tuples and dictionaries, each after an expression for it."""
+    if isinstance(value, Tensor):
+        yield path, value
+    elif isinstance(value, (dict, list, tuple)):
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from tensors_in(inner, f"{path}[{key!r}]")
+
+
+def marks_of(minibatch: Any) -> list[tuple[int, ...]]:
     """Numbers that differ if tensors of a minibatch were replaced or written into."""
-    return [(id(value), value._version) for value in tree_leaves(minibatch) if isinstance(value, Tensor)]
+    return [mark(value) for value in tree_leaves(minibatch) if isinstance(value, Tensor)]

@@ -14,8 +14,8 @@ import torch
 
 from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
+from lightning_fed.module_state.generators import GENERATORS, position_of, set_position
 
-GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 # A LightningModule's generators are client state, and the global ones are seeded anyway.
 NOT_SEARCHED = (type, ModuleType, torch.Tensor, LightningModule, Trainer, random.SystemRandom)
 GLOBAL = (torch.default_generator, vars(np.random.mtrand)["_rand"], vars(random)["_inst"])
@@ -102,17 +102,12 @@ def seeded(generators: Sequence[Any], seed: int) -> AbstractContextManager[Any]:
     undo = ExitStack()
     for number, generator in enumerate(generators):
         own = derive_seed(Stream.OWN_GENERATOR, seed, number)
+        undo.callback(set_position, generator, position_of(generator))
         if isinstance(generator, torch.Generator):
-            undo.callback(generator.set_state, generator.get_state())
             generator.manual_seed(own)
         elif isinstance(generator, random.Random):
-            undo.callback(generator.setstate, generator.getstate())
             generator.seed(own)
-        elif isinstance(generator, np.random.RandomState):
-            undo.callback(generator.set_state, generator.get_state(legacy=False))
-            generator.set_state(np.random.RandomState(type(generator._bit_generator)(own)).get_state(legacy=False))
         else:
-            bits = generator.bit_generator
-            undo.callback(setattr, bits, "state", bits.state)
-            bits.state = type(bits)(own).state
+            kind = np.random.RandomState if isinstance(generator, np.random.RandomState) else np.random.Generator
+            set_position(generator, position_of(kind(type(generator._bit_generator)(own))))
     return undo

@@ -30,7 +30,7 @@ from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, has_p
 from lightning_fed.federation.rounds.lockstep import Lockstep
 from lightning_fed.federation.rounds.metric_states import MetricStates
 from lightning_fed.federation.rounds.site_logs import SiteLogs
-from lightning_fed.second_pass import logging_by
+from lightning_fed.second_pass import isolated, unlogged
 
 
 class RankShard(Sampler[int]):
@@ -126,11 +126,11 @@ class Evaluation:
             self._samples += batch_size_of(batch) if self.federation.ranks.are_sites else 0
             self.logs.publish_step()
         elif evaluate == "both" and self._has_idle_ranks(args):  # empty lists can be neither joined nor synchronized
-            unlogged = logging_by(self.module, self.logs.ignored)
-            with self.federation.bank.own.unnoticed(), unlogged, self._metrics.only_samples():
+            with self.federation.bank.own.unnoticed(), unlogged(self.module), self._metrics.only_samples():
                 step(batch, *args, **kwargs)
         elif evaluate == "both" and self._lockstep is not None and self._is_turn_of_host(args):
-            self._lockstep.without_effect(partial(step, batch, *args, **kwargs))
+            with isolated(self.module):
+                step(batch, *args, **kwargs)
         if evaluate != "consensus":
             with self._collected.unchanged() if evaluate == "both" else nullcontext():  # hooks see the consensus model
                 for client in (client for client in self.federation.exchange.clients if owner in (None, client)):

@@ -11,8 +11,7 @@ import torch.distributed as dist
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.clients.sharding import Sharding
-from lightning_fed.module_state.snapshot import Snapshot
-from lightning_fed.second_pass import unlogged
+from lightning_fed.second_pass import isolated
 
 END = sys.maxsize
 
@@ -41,12 +40,5 @@ class Lockstep:
                     f"Evaluation loader {loader} gives this rank no minibatch, but the ranks of a sharded client run "
                     "each step together. Set drop_last=False, or give each rank some data."
                 )
-            self.without_effect(self._last[loader])
-
-    def without_effect(self, step: Callable[[], Any]) -> None:
-        """Run a step of which no log, metric update or attribute remains."""
-        before = Snapshot()
-        before.add(self._module)
-        with unlogged(self._module):
-            step()
-        before.restore()
+            with isolated(self._module):
+                self._last[loader]()

@@ -15,7 +15,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lightning_fed._lightning import LRSchedulerCallable, OptimizerCallable
 from lightning_fed.federation.checkpoints.settings import plain
-from lightning_fed.federation.clients.values import mark
+from lightning_fed.module_state.checksums import mark
 
 
 class ServerModel:

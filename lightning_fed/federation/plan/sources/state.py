@@ -16,9 +16,9 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from lightning_fed.federation.plan.sources.loaders import is_map_style, members_of
+from lightning_fed.module_state.generators import GENERATORS, position_bytes
 from lightning_fed.module_state.tensor_subclasses import plain_view
 
-GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 MAX_ITEMS, MAX_ELEMENTS, MAX_DEPTH = 64, 4096, 6  # that a digest reads of a container, of an array, and of nesting
 
 
@@ -28,14 +28,8 @@ def digest(value: Any) -> str:
 
 
 def _content(value: Any, depth: int, seen: dict[int, Any]) -> Iterator[bytes]:
-    if isinstance(value, torch.Generator):
-        yield value.get_state().numpy().tobytes()
-    elif isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
-        yield repr(value.getstate()).encode()
-    elif isinstance(value, np.random.Generator):
-        yield repr(value.bit_generator.state).encode()
-    elif isinstance(value, np.random.RandomState):
-        yield repr(value.get_state()).encode()
+    if isinstance(value, GENERATORS) and not isinstance(value, random.SystemRandom):
+        yield position_bytes(value)
     elif isinstance(value, torch.Tensor):
         if value.layout == torch.strided and not value.is_nested:
             plain = plain_view(value)

@@ -1,4 +1,4 @@
-"""Random generators that a module keeps in its attributes: a client draws from its own, as if it were alone."""
+"""Reads and sets the states of the random generators of torch, NumPy and Python."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def is_generator(value: Any) -> bool:
 
 
 def position_of(generator: Any) -> Any:
-    """How far a generator has come: tensors, arrays, numbers and text."""
+    """A generator's state, as tensors, arrays, numbers and text."""
     if isinstance(generator, torch.Generator):
         return generator.get_state()
     if isinstance(generator, np.random.RandomState):
@@ -28,21 +28,27 @@ def position_of(generator: Any) -> Any:
     return generator.bit_generator.state if isinstance(generator, np.random.Generator) else generator.getstate()
 
 
+def set_position(generator: Any, position: Any) -> None:
+    """Inverse of :func:`position_of`."""
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = position
+    else:
+        (generator.setstate if isinstance(generator, random.Random) else generator.set_state)(position)
+
+
+def position_bytes(generator: Any) -> bytes:
+    """A generator's state in a form that can be hashed."""
+    position = position_of(generator)
+    return position.numpy().tobytes() if isinstance(position, torch.Tensor) else repr(position).encode()
+
+
 def generator_at(kind: type, position: Any, device: torch.device) -> Any:
     """A new generator with a saved state; that of a CUDA generator is restored on ``device``."""
     if kind is torch.Generator:
         return with_state(torch.Generator(device if len(position) == CUDA_STATE_BYTES else "cpu"), position)
-    if kind is random.Random:
-        made = random.Random()
-        made.setstate(position)
-        return made
-    numbers = getattr(np.random, position["bit_generator"])()
-    if kind is np.random.RandomState:
-        legacy = np.random.RandomState(numbers)
-        legacy.set_state(position)
-        return legacy
-    numbers.state = position
-    return np.random.Generator(numbers)
+    made = kind() if kind is random.Random else kind(getattr(np.random, position["bit_generator"])())
+    set_position(made, position)
+    return made
 
 
 def generator_on(generator: torch.Generator, device: torch.device) -> torch.Generator:

@@ -1,0 +1,132 @@
+"""Tells plain objects, whose state is their attributes, from those of libraries, and reads and creates them."""
+
+from __future__ import annotations
+
+import io
+import sys
+import threading
+from argparse import Namespace
+from collections.abc import Iterator, Mapping, MutableMapping
+from contextlib import suppress
+from enum import Enum
+from functools import lru_cache
+from types import MemberDescriptorType, SimpleNamespace
+from typing import Any
+
+# Packages whose code is not the user's.
+LIBRARIES = {
+    *(sys.stdlib_module_names - {"__main__"}),
+    *("lightning", "pytorch_lightning", "lightning_fabric", "lightning_fed"),
+    *("torch", "torchmetrics", "numpy", "tqdm", "wandb"),
+}
+# Packages whose objects are opaque.
+INFRASTRUCTURE = {
+    *(LIBRARIES - {"abc", "typing", "collections", "lightning_fed", "torchmetrics"}),
+    *("pandas", "matplotlib", "datasets", "omegaconf", "rich"),
+    *("mlflow", "comet_ml", "neptune", "clearml", "tensorboard", "tensorboardX", "optuna", "ray"),
+}
+CALLBACK_MODULES = ("lightning.pytorch.callbacks.callback", "pytorch_lightning.callbacks.callback")
+RESOURCES = (io.IOBase, threading.Thread, threading.Condition, type(threading.Lock()), type(threading.RLock()))
+MAX_DEPTH = 12  # of nested objects that are searched
+
+
+@lru_cache(maxsize=1024)
+def slots_of(kind: Any) -> dict[str, MemberDescriptorType]:
+    """The descriptors of the ``__slots__`` of a class and its bases."""
+    members = [item for base in kind.__mro__ if "__slots__" in vars(base) for item in vars(base).items()]
+    return {name: member for name, member in members if isinstance(member, MemberDescriptorType)}
+
+
+class Slots(MutableMapping[str, Any]):
+    """A live view of the attributes of an object with ``__slots__``, like ``vars`` of other objects."""
+
+    def __init__(self, owner: Any) -> None:
+        kind: Any = type(owner)
+        self._owner, self._slots, self._others = owner, slots_of(kind), vars(owner) if kind.__dictoffset__ else {}
+
+    def __getitem__(self, key: str) -> Any:
+        with suppress(AttributeError):
+            return self._slots[key].__get__(self._owner) if key in self._slots else self._others[key]
+        raise KeyError(key)
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        if key in self._slots:
+            self._slots[key].__set__(self._owner, value)
+        else:
+            self._others[key] = value
+
+    def __delitem__(self, key: str) -> None:
+        if key in self._slots:
+            self._slots[key].__delete__(self._owner)
+        else:
+            del self._others[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter([key for key in (*self._slots, *self._others) if key in self])
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+def attributes_of(owner: Any) -> MutableMapping[str, Any]:
+    """A live view of an object's attributes, which bypasses ``__setattr__``."""
+    kind: Any = type(owner)
+    return Slots(owner) if slots_of(kind) else vars(owner)
+
+
+@lru_cache(maxsize=1024)
+def is_plain_class(kind: Any) -> bool:
+    bases = [base for base in kind.__mro__[:-1] if base not in (SimpleNamespace, *Namespace.__mro__)]
+    if not any(map(is_ours, bases)):  # Lightning's base class of callbacks has no state, so a helper may derive from it
+        bases = [base for base in bases if base.__module__ not in CALLBACK_MODULES]
+    packages = {str(base.__module__).partition(".")[0] for base in bases}
+    return bool(kind.__dictoffset__ or slots_of(kind)) and not packages & INFRASTRUCTURE
+
+
+def is_plain_object(value: Any) -> bool:
+    """Whether an object's state is its attributes. Loggers, datasets and owners of files or threads are not plain."""
+    kind: Any = type(value)
+    return is_plain_class(kind) and not any(isinstance(inner, RESOURCES) for inner in [*attributes_of(value).values()])
+
+
+def is_ours(kind: type) -> bool:
+    """Whether it is a class of this package, whose objects may lead to the engine."""
+    return str(kind.__module__).startswith("lightning_fed.")
+
+
+@lru_cache(maxsize=1024)
+def is_restorable(kind: Any) -> bool:
+    """Whether an instance is fully described by its attributes, and making or dropping one runs no code."""
+    if not is_plain_class(kind) or is_ours(kind):
+        return False
+    bases = [base for base in kind.__mro__[:-1] if base is not SimpleNamespace]
+    return not any(vars(base).get(name) for base in bases for name in ("__new__", "__del__"))
+
+
+def name_of(kind: type) -> str:
+    """The same in a spawned rank, where the script's module has another name."""
+    return f"{str(kind.__module__).replace('__mp_main__', '__main__')}.{kind.__qualname__}"
+
+
+def with_attributes(kind: Any, attributes: Mapping[str, Any]) -> Any:
+    """An instance whose constructor has not run."""
+    instance: Any = kind.__new__(kind)
+    attributes_of(instance).update(attributes)
+    return instance
+
+
+def class_named(name: str) -> type:
+    """The latest definition of a restorable class or an enumeration, which may be local to a function.
+
+    Raises:
+        ValueError: if the program has not defined it.
+    """
+    kinds: list[type] = [object]
+    for kind in kinds:
+        children: list[type] = type.__subclasses__(kind)
+        kinds += [child for child in children if child.__base__ is kind]
+    for kind in reversed(kinds):
+        is_named = name.endswith(kind.__qualname__) and name_of(kind) == name
+        if is_named and (is_restorable(kind) or issubclass(kind, Enum)):
+            return kind
+    raise ValueError(f"A client's saved state has an object of the class {name}. Import that class before resuming.")
