@@ -332,10 +332,10 @@ def test_a_later_fit_draws_new_noise_from_a_secret_seed():
 
 
 def test_a_strategy_does_not_keep_the_modules_of_earlier_fits_alive():
-    strategy, first = private_strategy(), Classifier(norm=False)
-    fit_privately(strategy, first, 1)
-    fit_privately(strategy, Classifier(norm=False), 1)
-    first = weakref.ref(first)
+    strategy, modules = private_strategy(), [Classifier(norm=False), Classifier(norm=False)]
+    first = weakref.ref(modules[0])
+    while modules:
+        fit_privately(strategy, modules.pop(0), 1)
     gc.collect()
     assert first() is None
 
