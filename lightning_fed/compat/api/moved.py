@@ -35,6 +35,7 @@ MOVED = {
     "federation.clients": "federation.clients.bank",
     "federation.clients.generators": "module_state.generators",
     "federation.clients.object_classes": "module_state.objects",
+    "federation.clients.seal": "module_state.checksums",
     "federation.clients_per_step": "federation.steps.vectorized.clients_per_step",
     "federation.companion": "compat.api.engine federation.trainer.companion",
     "federation.compressed_channel": "federation.exchange.compressed_channel",

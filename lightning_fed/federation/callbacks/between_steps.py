@@ -17,11 +17,10 @@ from lightning_fed._lightning import Callback, LightningModule
 from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.callbacks.weights_kept_aside import WeightsKeptAside
 from lightning_fed.federation.clients.leaf_watcher import MOST
-from lightning_fed.federation.clients.seal import DeviceSeal, Seal, seal_of
-from lightning_fed.federation.clients.values import mark
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.consensus import refresh_consensus
 from lightning_fed.federation.steps.hooks_in_use import shows_batches
+from lightning_fed.module_state.checksums import Checksum, mark
 from lightning_fed.module_state.tensor_subclasses import is_sharded
 
 FIRST_STEPS = 3  # of an epoch, in which what callbacks keep of one step is compared with that of the next
@@ -39,7 +38,7 @@ class BetweenSteps:
         self.federation, self.module = federation, module
         self._is_seen = True  # there are callbacks that may look
         self._has_readers = self._has_averages = self._shows_consensus = False
-        self._sealed: tuple[int | None, Seal | DeviceSeal, list[tuple[int, ...]]] | None = None  # a client, as it was
+        self._sealed: tuple[int | None, Checksum, list[tuple[int, ...]]] | None = None  # a client, as it was
         self._was_written: Tensor | bool = False  # a GPU's answer is read at the end of the epoch or before a save
         self._kept_aside = WeightsKeptAside(module)
 
@@ -87,7 +86,7 @@ class BetweenSteps:
                     "persistent=False to keep it out of the saved weights."
                 )
             if not self.federation.consensus_is_shown:  # else what is written becomes every client's
-                self._sealed = None, seal_of(bank.consensus), []
+                self._sealed = None, Checksum(bank.consensus, waits=False), []
             return
         self._shows_consensus = self._needs_consensus() and not self.federation.consensus_is_shown
         if self._shows_consensus:
@@ -112,7 +111,7 @@ class BetweenSteps:
     def _seal_client(self) -> None:
         bank = self.federation.bank
         vectors = [rows.bound for rows in bank.matrices] + self._frozen()
-        self._sealed = bank.bound, seal_of(vectors), self._marks()
+        self._sealed = bank.bound, Checksum(vectors, waits=False), self._marks()
 
     def _look_aside(self, is_within_step: bool) -> None:
         federation, bank = self.federation, self.federation.bank
@@ -179,7 +178,7 @@ class BetweenSteps:
         _, seal, marks_then = self._sealed
         self.federation.bank.absorb()
         is_marked = bool(marks_then) and marks_then != self._marks()
-        self._was_written = is_marked or self._was_written | seal.is_broken()
+        self._was_written = is_marked or self._was_written | seal.has_changed()
         if self._was_written is True:
             self._raise_if_written()
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule, is_param_in_hook_signature
 from lightning_fed.federation.algorithm import Algorithm, Local
@@ -28,7 +27,7 @@ from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback, hooks
 from lightning_fed.federation.steps.optimizer_trials import parameters_of
 from lightning_fed.federation.steps.replicas import weigh_loss
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
-from lightning_fed.second_pass import frozen, logging_by
+from lightning_fed.second_pass import untraced
 
 
 class LocalStep:
@@ -65,7 +64,6 @@ class LocalStep:
         if self._privacy is not None:
             self._seed = self._privacy.seed
             self.logs.mute()
-        self._metrics = [metric for metric in module.modules() if isinstance(metric, Metric)]
         self.context_is_empty = precision_context_is_empty(self.precision)
         self.takes_batch_idx = is_param_in_hook_signature(module.training_step, "batch_idx", min_args=2)
         self.gradient_step = GradientStep(federation) if federation.algorithm.gathers_gradients else None
@@ -233,7 +231,7 @@ class LocalStep:
         """The gradient of one client's minibatch at its present row, of which nothing else remains."""
         self.enter(part)
         accumulated = [parameter.grad for parameter in self.bank.parameters]
-        with self.untraced():
+        with untraced(self.module):
             self.passes.evaluate(partial(step, part.batch, *self.step_arguments))
         gradient = [parameter.grad for parameter in self.bank.parameters]
         for parameter, earlier in zip(self.bank.parameters, accumulated):
@@ -241,21 +239,8 @@ class LocalStep:
         self.part = None
         return gradient
 
-    @contextmanager
-    def untraced(self) -> Iterator[None]:
-        """Neither ``self.log``, nor metrics, nor buffers notice what runs inside."""
-        bank = self.bank
-        bank.absorb()
-        rows = [matrix.bound for matrix in (bank.buffers, bank.counters)]
-        saved = [row.clone() for row in rows]
-        with ExitStack() as stack:
-            stack.enter_context(logging_by(self.module, self.logs.ignored))
-            for metric in self._metrics:
-                stack.enter_context(frozen(metric))
-            yield
-        bank.absorb()
-        for row, before in zip(rows, saved):
-            row.copy_(before)
+    def untraced(self) -> AbstractContextManager[None]:
+        return untraced(self.module)
 
     # ----------------------------------------------------------------------------------------------- optimizer steps
 
