@@ -228,3 +228,13 @@ def test_a_step_that_differs_when_it_runs_again_is_refused() -> None:
 
     with pytest.raises(RuntimeError, match=r"Moody\.training_step has called manual_backward 1 times, but fewer"):
         trained(Moody())
+
+
+class CountsItsSteps(PastLightning):
+    def on_train_batch_end(self, *args):
+        self.trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.total.completed += 1
+
+
+@pytest.mark.parametrize("strategy", [dfedsam, partial(FedAvgStrategy, num_clients=3)])
+def test_a_module_may_advance_global_step_itself(strategy):
+    assert trained(CountsItsSteps(), strategy())[2] == trained(Manual(), strategy())[2] > 0

@@ -25,6 +25,7 @@ from lightning_fed.federation.steps.vectorized.clients_per_step import ClientsPe
 from lightning_fed.federation.steps.vectorized.refusals import WAY_OUT, CannotVectorize, check_vectorized
 from lightning_fed.federation.steps.vectorized.step import VectorizedStep
 
+COUNTERS = "ready", "completed"  # of optimizer steps; the latter is `global_step`
 missing_losses = WarningCache()  # warns once
 
 
@@ -48,7 +49,7 @@ class JointStep:
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         is_profiled = type(self._profiler) is not PassThroughProfiler
         self._is_plain = not self.local.hooks_in_use and self.bank.training.scaler is None and not is_profiled
-        self._manual, self._manual_steps = manual(self.local), 1
+        self._manual, self._manual_steps = manual(self.local), [1] * 4  # see `run_manual`
         self.runs_clients = False
         self._outcome: Outcome | None = None
         self.hooks = ModuleHooks(self.local)
@@ -226,23 +227,25 @@ class JointStep:
     def run_manual(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Manual optimization: the user's ``training_step`` does everything, once for each client."""
         progress = self.module.trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress
-        trackers = [(tracker, tracker.ready) for tracker in (progress.total, progress.current)]
+        # A module that steps past Lightning may advance any of these itself.
+        counters = [(vars(each), name) for each in (progress.total, progress.current) for name in COUNTERS]
+        starts = [owner[name] for owner, name in counters]
         output, joint, state = None, self.local.joint, self.federation.state
         assert joint is not None
         joint.unstack()
         for number, part in enumerate(joint.parts):
-            for tracker, start in trackers:  # every client sees the same global_step
-                tracker.ready = tracker.completed = start
+            for (owner, name), start in zip(counters, starts):  # every client sees the same global_step
+                owner[name] = start
             with state.on_compute_device(), self.local.turn(part), self._manual.intercepted():
                 self.hooks.start(part)
                 with self._phases.applied(joint.phase):
                     output = self._manual.training_step(step, *args, **kwargs)
                 self.hooks.end(output, part)
             if number == 0:
-                self._manual_steps = progress.total.ready - trackers[0][1]
+                self._manual_steps = [owner[name] - start for (owner, name), start in zip(counters, starts)]
         # global_step advances as if for one client, also on a rank whose clients have no work left in this round.
-        for tracker, start in trackers:
-            tracker.ready = tracker.completed = start + self._manual_steps
+        for (owner, name), start, steps in zip(counters, starts, self._manual_steps):
+            owner[name] = start + steps
         self.local.part = None
         if joint.is_last_of_round:
             self._manual.end_round()
