@@ -33,6 +33,9 @@ MOVED = {
     "federation.checkpoint": "federation.checkpoints.saving federation.checkpoints.resuming",
     "federation.client_logs": "compat.api.engine federation.clients.logs second_pass",
     "federation.clients": "federation.clients.bank",
+    "federation.clients.generators": "module_state.generators",
+    "federation.clients.object_classes": "module_state.objects",
+    "federation.clients.seal": "module_state.checksums",
     "federation.clients_per_step": "federation.steps.vectorized.clients_per_step",
     "federation.companion": "compat.api.engine federation.trainer.companion",
     "federation.compressed_channel": "federation.exchange.compressed_channel",
@@ -84,6 +87,8 @@ MOVED = {
         "federation.steps.vectorized.stacked_functions federation.steps.vectorized.stacked_layers "
         "federation.steps.vectorized.below_vmap"
     ),
+    "federation.steps.direct_steps": "federation.steps.local_step",
+    "federation.steps.vectorized.logs": "federation.steps.vectorized.step",
     "federation.store_host": "federation.elastic.store_host",
     "federation.survivors": "federation.elastic.survivors",
     "federation.tables": "federation.plan.tables",
@@ -155,7 +160,7 @@ MOVED = {
     "replay": "sharpness.replay",
     "robust": "aggregation.robust",
     "sample": "cli.sample",
-    "snapshot": "module_state.snapshot",
+    "snapshot": "module_state.snapshot module_state.objects",
     "strategies.dfedsam": "strategies.gossip.dfedsam",
     "strategies.econtrol": "strategies.compressed.econtrol",
     "strategies.fedavg": "strategies.server.fedavg",
