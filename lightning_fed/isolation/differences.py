@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 
 from lightning_fed.isolation.recording import Record
-from lightning_fed.isolation.shared_values import MODULE_ATTRIBUTE, Name
+from lightning_fed.module_state.shared_values import MODULE_ATTRIBUTE, Name
 
 NAMED_VALUES = 5
 ROUNDING = 1e-5  # relative to the largest entry

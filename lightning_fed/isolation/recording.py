@@ -16,8 +16,8 @@ from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import patched
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
-from lightning_fed.isolation.shared_values import MODULE_ATTRIBUTE, Name, checksum_of, shared_values, thinned
 from lightning_fed.module_state.checksums import crc32
+from lightning_fed.module_state.shared_values import MODULE_ATTRIBUTE, Name, checksum_of, shared_values, thinned
 
 SAMPLED_NUMBERS = 4096
 SEARCHED_STEPS = 3  # after each of which, and after a client's last one, shared values are recorded
