@@ -24,10 +24,12 @@ from benchmarks.quiet import quieten
 from benchmarks.speed.workloads import WORKLOADS, Data, Workload, federated, make_data, pin_allocator
 from lightning_fed.federation.callbacks.weights_kept_aside import WeightsKeptAside
 from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.change_detector import ChangeDetector
 from lightning_fed.federation.clients.own_values import OwnValues
 
 GUARDS = {
-    OwnValues: ("_remember", "_find"),
+    ChangeDetector: ("refresh",),
+    OwnValues: ("_find",),
     ClientBank: ("absorb",),
     WeightsKeptAside: ("check",),
 }

@@ -1,14 +1,16 @@
-"""Checksums of the values that user code can reach. They only explain a difference, so the search has limits."""
+"""Checksums of the values that user code can reach. They only serve messages, so the search has limits."""
 
 from __future__ import annotations
 
+import gc
 import itertools
 import zlib
 from argparse import Namespace
 from collections import deque
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
+from operator import length_hint
 from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
@@ -23,6 +25,7 @@ from lightning_fed.module_state.generators import is_generator, position_bytes
 from lightning_fed.module_state.objects import LIBRARIES
 
 MAX_VALUES, MAX_ENTRIES, MAX_NUMBERS = 20_000, 200, 1 << 16
+NUMBERS = (int, float, np.number, Tensor, np.ndarray)
 PLAIN = (type(None), bool, int, float, complex, str, bytes, np.generic, itertools.count)
 TORCH_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
 HOLDERS = (SimpleNamespace, Namespace, Dataset)
@@ -38,26 +41,44 @@ def shared_values(module: LightningModule) -> dict[Name, Any]:
     trainer = module.trainer
     callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]
     dataset = getattr(trainer.train_dataloader, "dataset", None)
-    queue: deque[tuple[Name, Any]] = deque(
-        [
-            *((("the callback's attribute", type(callback).__name__), callback) for callback in callbacks),
-            ((MODULE_ATTRIBUTE, type(module).__name__), module),
-            (("the data module's attribute", "datamodule"), getattr(trainer, "datamodule", None)),
-            (("the dataset's attribute", "dataset"), getattr(dataset, "data_of_user", dataset)),
-            (("the collate function's attribute", "collate_fn"), getattr(dataset, "collate_of_user", None)),
-        ]
-    )
-    checksums: dict[Name, Any] = {}
-    seen: dict[int, Any] = {}
-    for _ in range(MAX_VALUES):
-        if not queue:
-            break
+    roots = [
+        *((("the callback's attribute", type(callback).__name__), callback) for callback in callbacks),
+        ((MODULE_ATTRIBUTE, type(module).__name__), module),
+        (("the data module's attribute", "datamodule"), getattr(trainer, "datamodule", None)),
+        (("the dataset's attribute", "dataset"), getattr(dataset, "data_of_user", dataset)),
+        (("the collate function's attribute", "collate_fn"), getattr(dataset, "collate_of_user", None)),
+    ]
+    return checksums_of(reachable(roots, MAX_VALUES))
+
+
+def outside_values(module: nn.Module) -> dict[Name, Any]:
+    """The same for a module's iterators, and the numbers and generators that its code keeps outside its attributes."""
+    tensors = {*map(id, (*module.parameters(), *module.buffers()))}
+
+    def is_outside(name: Name, value: Any) -> bool:
+        is_state = (isinstance(value, NUMBERS) or is_generator(value)) and id(value) not in tensors
+        return isinstance(value, Iterator) or (is_state and name[0] != MODULE_ATTRIBUTE)
+
+    found = reachable([((MODULE_ATTRIBUTE, type(module).__name__), module)], MAX_VALUES // 10)
+    return checksums_of(each for each in found if is_outside(*each))
+
+
+def reachable(roots: Iterable[tuple[Name, Any]], limit: int) -> Found:
+    """At most ``limit`` values, nearest first."""
+    queue, seen = deque(roots), {}
+    while queue and (limit := limit - 1) >= 0:
         name, value = queue.popleft()
-        if (checksum := checksum_of(value)) is not None:
-            checksums.setdefault(name, checksum)
+        yield name, value
         if not isinstance(value, (*PLAIN, Tensor, np.ndarray)) and id(value) not in seen:
             seen[id(value)] = value
             queue.extend(references(name, value))
+
+
+def checksums_of(found: Found) -> dict[Name, Any]:
+    checksums: dict[Name, Any] = {}
+    for name, value in found:
+        if (checksum := checksum_of(value)) is not None:
+            checksums.setdefault(name, checksum)
     return checksums
 
 
@@ -74,7 +95,17 @@ def checksum_of(value: Any) -> Any:
         return None
     if isinstance(value, np.ndarray):
         return None if value.dtype.hasobject else zlib.crc32(value.flat[:: value.size // MAX_NUMBERS + 1].tobytes())
+    if isinstance(value, Iterator) and not is_users(type(value).__module__):
+        return progress_of(value)
     return len(value) if isinstance(value, (dict, list, tuple, set, deque)) else None
+
+
+def progress_of(iterator: Any, depth: int = 3) -> list[Any]:
+    """What changes when an iterator advances: its remaining length, its counters, and the iterators that it reads."""
+    parts = vars(iterator).values() if hasattr(iterator, "__dict__") else gc.get_referents(iterator)
+    inner = [progress_of(part, depth - 1) for part in parts if depth and isinstance(part, Iterator)]
+    remaining = length_hint(iterator) if type(iterator).__module__ == "builtins" else 0
+    return [remaining, *inner, *(repr(part) for part in parts if isinstance(part, (int, float, itertools.count)))]
 
 
 def thinned(tensor: Tensor, most: int) -> Tensor:

@@ -138,6 +138,8 @@ KINDS = {
     "generator": (lambda m: [[random.Random(0)]], lambda m, loss: m.kept[0][0].random()),
     "array": (lambda m: {"a": [np.zeros(2)], "f": len}, lambda m, loss: count_at(m.kept["a"][0], 1)),
     "large tensor": (lambda m: (torch.zeros(10_000),), lambda m, loss: float(count_at(m.kept[0].data, 77))),
+    "large array": (lambda m: np.zeros(2**18), lambda m, loss: count_at(m.kept, 77)),
+    "large dictionary": (lambda m: dict.fromkeys(range(5000), 0), lambda m, loss: count_at(m.kept, 77)),
     "aliased tensor": (lambda m: aliases(torch.zeros(())), lambda m, loss: count_through_alias(m)),
     "aliased dictionary": (lambda m: aliases({0: 0}), lambda m, loss: count_at(m.kept.one, 0) + m.kept.other[0]),
     "hidden model": (lambda m: Plain(model=copy.deepcopy(m.net)), lambda m, loss: follow(m)),
@@ -188,7 +190,10 @@ def test_each_client_sees_what_it_would_see_alone_also_after_resuming(kind, tmp_
     assert (first + second)[::2] == (first + second)[1::2] == pytest.approx(alone, rel=1e-5)
 
 
-@pytest.mark.parametrize("kind", ["nested", "dictionary", "window", "random state", "array", "large tensor"])
+@pytest.mark.parametrize(
+    "kind",
+    ["nested", "dictionary", "window", "random state", "array", "large tensor", "large array", "large dictionary"],
+)
 def test_a_first_change_in_the_middle_of_a_late_round_is_detected(kind):
     settings = {"start": 3 * STEPS + 1, "epochs": 4}
     numbers, _ = numbers_of(kind, Apart(num_clients=2), **settings)

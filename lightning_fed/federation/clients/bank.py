@@ -109,7 +109,7 @@ class ClientBank:
         self.unit_vectors = UnitVectors(self.buffer_layers, self.consensus[1])
         self._checksum = Checksum([])
         in_rows = [tensor for rows in self.matrices for tensor in rows.tensors]
-        self.own = OwnValues(module, in_rows, self.rows.width, shared=shared)
+        self.own = OwnValues(module, in_rows, self.rows.width, shared=shared, num_clients=len(clients))
         self.bound: int | None = None
         self._rates: tuple[list[float], Tensor] | None = None
         self._bindable = [rows for rows in self.matrices if rows.width]

@@ -1,100 +1,83 @@
-"""The state of a module outside its rows: whatever a client's step changes is that client's from then on.
+"""Keeps each client's values of a module outside the rows, and shows hooks a combination of them.
 
-Nobody declares a momentum teacher, a recurrent state or a schedule's counter. So everything that can be reached from
-the module is compared before and after each turn. What has changed is kept with the client, and the other clients go on
-from what was there before.
+Nobody declares a momentum teacher, a recurrent state or a counter. Whatever a client's turn changes is that client's
+from then on, and the other clients continue from the earlier value.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.federation.clients.frozen_copies import adopt_copy, frozen_children
-from lightning_fed.federation.clients.leaf_watcher import LeafWatcher
-from lightning_fed.federation.clients.object_graph import LARGE, ObjectGraph, is_searched
-from lightning_fed.federation.clients.placement import host_mask, moved, placed
+from lightning_fed.federation.clients.change_detector import ChangeDetector
+from lightning_fed.federation.clients.placement import host_mask, moved
 from lightning_fed.federation.clients.places import CONTENTS, Place, detached_places
-from lightning_fed.federation.clients.plain_form import from_plain, to_plain
+from lightning_fed.federation.clients.plain_form import MissingObject, is_short_data, restored, to_plain
 from lightning_fed.federation.clients.results import Results
+from lightning_fed.federation.clients.shared_writes import SharedWrites
 from lightning_fed.federation.clients.united_values import Union, as_numbers, counters_in
 from lightning_fed.federation.clients.values import (
     ABSENT,
-    atoms_of,
     copied,
     detached,
     entries_of,
     equal,
-    inner_of,
     is_buffer,
-    is_constant,
     is_leaf,
 )
-from lightning_fed.module_state.snapshot import LARGE_BYTES
-
-
-class MissingObject(Exception):
-    """A saved value refers to an object that the module does not have yet."""
 
 
 class OwnValues:
-    """The values of a module that are in no row, and what each client has made of them.
-
-    While no client is bound, the module has what all have begun with, or what stands for all of them.
+    """The per-client values of a module. While no client is bound, it has the initial or the combined values.
 
     Args:
         module: the user's.
-        in_rows: its tensors of which rows take care.
+        in_rows: its tensors that are in rows.
         width: numbers in a row.
         shared: submodules whose state is common to all clients.
+        num_clients: that use the module.
 
     Attributes:
         places: those that are per client, by name.
         may_change: whether the module had tensors in no row, or room for them in a plain object, from the start.
         looks: in this joint step, also compare large tensors to which no write was recorded.
-        keeps: turns may change clients. Else the module is looked at, and nothing remains of it.
+        keeps: whether clients keep what their turns change.
     """
 
     def __init__(
-        self, module: nn.Module, in_rows: Iterable[Tensor], width: int, *, shared: Iterable[nn.Module] = ()
+        self,
+        module: nn.Module,
+        in_rows: Iterable[Tensor],
+        width: int,
+        *,
+        shared: Iterable[nn.Module] = (),
+        num_clients: int = 1,
     ) -> None:
-        self._module, self._modules = module, {id(part) for part in module.modules()}
-        self._parts, self._in_rows = self._modules - {*map(id, shared)}, {*map(id, in_rows)}
-        self._frozen_children = [*frozen_children(module)]
-        self._leaves = LeafWatcher([each for each in module.parameters() if id(each) not in self._in_rows], width)
         self.places: dict[str, Place] = {}
         self._begin: dict[str, Any] = {}
         self._of: dict[int, dict[str, Any]] = {}
-        self._of_all: dict[str, Any] = {}  # what stands for the values of all clients
-        self._numbers: dict[str, list[float]] = {}  # those of all ranks by path, when that was found out
-        self._results = Results()
+        self._of_all: dict[str, Any] = {}  # the combined values
+        self._numbers: dict[str, list[float]] = {}  # those of all ranks by path, when they were last combined
         self._shown: dict[str, Any] = {}  # a copy of what hooks see in each place, to find what they write
         self._counters: set[str] = set()  # paths of dictionary entries that steps have created and counted in
         self._pending: dict[int, tuple[dict[str, Any], dict[str, Any], torch.device]] = {}  # restored, without a place
         self._client: int | None = None
         self._is_training = self._is_in_step = self._has_turn = self._is_due = self.looks = False
         self.keeps = True
-        self._scan()
-        self.may_change = self._graph.has_room_for_tensors()
-
-    def _scan(self) -> None:
-        """Search the module, which must hold what all clients begin with."""
-        self._graph = ObjectGraph(self._module, self._parts, self._in_rows, {each.id for each in self.places.values()})
-        self._modules = {id(part) for part in self._module.modules()}
-        self._results.common = self._graph.paths
-        self._union = Union(self._graph.paths, self._results)
-        self._leaves.follow(self._graph.leaves)
-        self._is_stale = False
+        self._detector = ChangeDetector(module, in_rows, width, shared, self.places, self._drop_replaced)
+        self._shared_writes = SharedWrites(module, num_clients)
+        self._results = Results(self._detector.common)
+        self._union = Union(self._detector.common, self._results)
+        self.may_change = self._detector.graph.has_room_for_tensors()
 
     def _copied(self, value: Any, memo: dict[int, Any] | None = None) -> Any:
-        return copied(value, memo, self._graph.paths)
+        return copied(value, memo, self._detector.common)
 
     def begin_step(self, looks: bool) -> None:
         """A joint step begins; see :attr:`looks`."""
@@ -112,10 +95,12 @@ class OwnValues:
             self.bind(client)
 
     def bind(self, client: int) -> None:
-        """Let the module have what this client has made of it."""
+        """Give the module this client's values."""
         self._hide()
         if self._is_due and self._is_in_step:
-            self._remember()
+            self._is_due = False
+            self._detector.refresh(self.looks)
+            self._shared_writes.begin_step()
         self._client, self._has_turn = client, self._is_in_step and self.keeps
         own = self._of.get(client, {})
         memo: dict[int, Any] = {}
@@ -127,12 +112,10 @@ class OwnValues:
 
     def adopt_copies(self) -> None:
         """Turn the bound client's replacements of frozen submodules into writes to the originals."""
-        for parent, name, original in self._frozen_children:
-            if parent._modules.get(name) is not original:
-                adopt_copy(parent, name, original, self._modules)
+        self._detector.adopt_copies()
 
     def put_away(self) -> None:
-        """Keep what is the bound client's own, and find out whether there is more of it than was known."""
+        """Store the bound client's values, including those that its turn has changed for the first time."""
         self._hide()
         client, had_turn = self._client, self._has_turn
         if self.places:
@@ -146,6 +129,7 @@ class OwnValues:
     def end_step(self) -> None:
         """From now until the next turn, callbacks see the gathered results, and what they change is everybody's."""
         self._is_in_step = False
+        self._shared_writes.end_step()
         if (client := self._client) is not None and self._has_turn:
             self.put_away()
             self._client = client
@@ -160,12 +144,12 @@ class OwnValues:
         if self.keeps and self._client is not None:
             own = self._of.setdefault(self._client, {})
             for name, place in self.places.items():
-                own[name] = self._take(place, own.get(name))
+                own[name] = self._take(place, own.get(name), self._has_turn)
 
-    def _take(self, place: Place, earlier: Any) -> Any:
+    def _take(self, place: Place, earlier: Any, had_turn: bool) -> Any:
         """The bound client's value, whose new results are gathered."""
         value, is_contents = place.get(), place.key is None
-        if self._has_turn and not place.is_registered:
+        if had_turn and not place.is_registered:
             initial = self._begin[place.name] if is_contents and not place.in_plain_object else None
             self._results.end_turn(place.name, place.stored, initial)
         if is_contents and type(value) is dict:
@@ -182,78 +166,21 @@ class OwnValues:
         return sorted(self._of)
 
     def forget(self, client: int) -> None:
-        """A restarted client begins with what all have begun with."""
+        """Give a restarted client the initial values."""
         self._of.pop(client, None)
         self._pending.pop(client, None)
 
     # ------------------------------------------------------------------------------------------------------ comparing
 
-    def _remember(self) -> None:
-        """Take the module as it is before anybody's turn for the baseline."""
-        self._is_due = False
-        if self._is_stale or not self._graph.baseline.is_unchanged():
-            self._follow([*self._graph.changes()])
-        self._leaves.refresh(self.looks)
-
-    def _follow(self, changes: list[tuple[Place, Any]]) -> None:
-        """Accept changed references, and search the module again unless they are all constants or opaque."""
-        values = [value for place, old in changes for value in (old, place.stored)]
-        if self._is_stale or self._graph.has_other_submodules() or any(map(is_searched, values)):
-            self._drop_replaced()
-            self._scan()
-        else:
-            self._graph.remember()
-
     def _find(self, client: int, had_turn: bool) -> None:
-        """Make what has changed the client's own. After its turn, that holds only for parameters and buffers.
-
-        Raises:
-            ValueError: if frozen parameters have changed that are too many to keep for each client, or a whole module
-                was put in the place of another.
-        """
-        written = self._leaves.changed(self.looks) if self._leaves.watches else []
-        if not written and (not (had_turn or self._leaves.watches) or self._graph.baseline.is_unchanged()):
-            return
-        if had_turn and self._graph.has_other_submodules() and {*map(id, self._module.modules())} != self._modules:
-            raise ValueError(
-                f"A training step of {type(self._module).__name__} replaced a submodule, so the clients of a rank "
-                "would share the new one. Copy its weights into the existing submodule with load_state_dict."
-            )
-        changes = [*self._graph.changes()]
-        olds = {place.id: old for place, old in changes}
-        found = [place for place, old in changes if self._is_state(place, old)]
-        baselines = {key: watch.baseline for key, watch in self._leaves.watches.items() if watch.has_copy}
-        for place in (*found, *(place for watch in written for place in watch.places)):
-            old = olds.get(place.id, place.get() if place.key is None else place.stored)
-            olds[place.id] = old  # its id must stay taken while it is in the memo
-            if place.is_frozen and id(old) not in baselines:
-                raise ValueError(
-                    f"{place.name!r} has requires_grad=False, but a training step has changed it, and there are too "
-                    "many frozen parameters to keep a copy per client. Register it as a buffer, or make it trainable."
-                )
-            if (had_turn or place.is_registered) and place.name not in self.places:
-                self._add(place, self._copied(old, baselines))
-                self._results.begin_turn(place.name, old, place.stored if place.key is None else old)
-                self._has_turn = had_turn
-                self._of.setdefault(client, {})[place.name] = self._take(place, None)
-                self._has_turn = False
-                place.put(self._begin[place.name])
-        self._follow(changes)
-        self._leaves.refresh(self.looks)
+        for place, old, begin in self._detector.new_state(self.looks, had_turn):
+            self._add(place, begin)
+            self._results.begin_turn(place.name, old, place.stored if place.key is None else old)
+            self._of.setdefault(client, {})[place.name] = self._take(place, None, had_turn)
+            place.put(begin)
 
     def _add(self, place: Place, begin: Any) -> None:
-        self.places[place.name], self._begin[place.name], self._is_stale = place, begin, True
-
-    def _is_state(self, place: Place, old: Any) -> bool:
-        """Whether a place that holds other objects than before becomes per client."""
-        new, common = place.stored, self._graph.paths
-        if place.is_frozen:
-            return id(old) in self._leaves.watches and isinstance(new, Tensor) and not equal(old.detach(), new.detach())
-        if place.key is None:
-            known = {*map(id, inner_of(old))}
-            return is_data([inner for inner in inner_of(place.get()) if id(inner) not in known], common)
-        is_same = (is_constant(new) or is_leaf(new) or isinstance(new, tuple)) and equal(old, new)
-        return not is_same and is_data(old, common) and is_data(new, common)
+        self.places[place.name], self._begin[place.name], self._detector.is_stale = place, begin, True
 
     def _drop_replaced(self) -> None:
         """Forget the places in objects that hooks have replaced: all clients start again from the new ones."""
@@ -262,16 +189,16 @@ class OwnValues:
             self._results.take(name, None)
             for values in (self.places, self._begin, self._of_all, self._shown, *self._of.values()):
                 values.pop(name, None)
-            self._is_stale = True
+            self._detector.is_stale = True
 
     def verify_tracking(self) -> None:
         """At the end of an epoch, check the values that were assumed to be unchanged; see :class:`LeafWatcher`."""
-        self._leaves.verify()
+        self._detector.leaves.verify()
 
     def stop_tracking(self) -> None:
         """The fit has ended, possibly with an exception."""
         self._is_training = self._is_in_step = False
-        self._leaves.close()
+        self._detector.leaves.close()
 
     # -------------------------------------------------------------------------------------- the model of all clients
 
@@ -311,7 +238,7 @@ class OwnValues:
         return dict(numbers)
 
     def unite(self, means: dict[str, Tensor], numbers: dict[str, list[float]]) -> None:
-        """Find what stands for all clients, which is what the first one has, but for means and results.
+        """Combine the clients' values: means of numbers, gathered results, and otherwise the first client's.
 
         Args:
             means: of frozen parameters.
@@ -328,7 +255,7 @@ class OwnValues:
                 self._of_all[name] = self._results.ordered(name, united)
 
     def show(self) -> None:
-        """Let the module have what stands for all clients."""
+        """Give the module the combined values."""
         self.take_written()
         for name, place in self.places.items():
             if name in self._of_all or place.key is None:
@@ -357,7 +284,7 @@ class OwnValues:
                     self._shown[name] = self._with_results(name, now)
 
     def take_written(self) -> None:
-        """Let all clients have what hooks have written into the values that they were shown."""
+        """Give all clients what hooks have written into the combined values."""
         if not self._shown:
             return
         self._drop_replaced()
@@ -371,7 +298,7 @@ class OwnValues:
                     self._numbers.pop(path, None)
 
     def add_up(self) -> None:
-        """The fit is over: let integers be totals, for what counts in a module has counted for all clients."""
+        """The fit is over: turn integers into totals over clients, since they usually count something."""
         self.take_written()
         numbers = self.numbers() | self._numbers
         for name in self._combined():
@@ -387,7 +314,7 @@ class OwnValues:
 
     @contextmanager
     def unnoticed(self) -> Iterator[None]:
-        """Inside, the model of all clients is evaluated, and what that writes is no client's."""
+        """Inside, the consensus model is evaluated, and what that writes reaches no client."""
         self.take_written()
         yield
         for name, _, now in self._written():
@@ -396,7 +323,7 @@ class OwnValues:
     # --------------------------------------------------------------------------------------------------- checkpoints
 
     def state_of(self, client: int) -> dict[str, Any]:
-        """What a client has of its own, by name, as plain values. Long lists of results are left out."""
+        """A client's values, by name, as plain values. Long lists of results are left out."""
         self.take_written()
         state = dict(self._pending[client][0]) if client in self._pending else {}
         for name, value in self._values_of(client).items():
@@ -404,7 +331,7 @@ class OwnValues:
             if is_results and type(value) is not deque and not place.in_plain_object and not is_short_data(value):
                 continue
             try:
-                state[name] = to_plain(value, self._graph.references)
+                state[name] = to_plain(value, self._detector.graph.references)
             except TypeError as error:
                 if not is_results:
                     rank_zero_warn(
@@ -442,7 +369,8 @@ class OwnValues:
         aliases: dict[int, Any] = {}
         for name in (name for name in state if name in self.places):
             with suppress(MissingObject):
-                own[name] = self._decoded(state[name], on_host.get(name, host_mask(self._begin[name])), device)
+                mask = on_host.get(name, host_mask(self._begin[name]))
+                own[name] = restored(state[name], self._detector.graph.nodes, mask, device)
                 first = aliases.setdefault(id(self._begin[name]), own[name])
                 own[name] = first if is_leaf(self._begin[name]) and equal(first, own[name]) else own[name]
         waiting = {name: value for name, value in state.items() if name not in own}
@@ -453,29 +381,14 @@ class OwnValues:
         """Make the places with these names per client, as far as they exist."""
         was_shown = bool(self._shown)
         self._hide()
-        self._drop_replaced()
-        self._scan()
+        self._detector.scan()
         memo: dict[int, Any] = {}
         for name in names:
-            if name not in self.places and (place := self._graph.locate(name)) is not None:
+            if name not in self.places and (place := self._detector.graph.locate(name)) is not None:
                 is_temporary = place.is_frozen or place.key is None  # so its id must not get into the memo
                 self._add(place, self._copied(place.get(), None if is_temporary else memo))
         if was_shown:
             self.show()
-
-    def _decoded(self, plain: Any, on_host: Any, device: torch.device) -> Any:
-        targets: dict[int, Any] = {}
-        stand_ins: list[object] = []  # so that the module's own objects are not copied when tensors are moved
-
-        def referenced(path: str) -> object:
-            if path not in self._graph.nodes:
-                raise MissingObject
-            stand_ins.append(object())
-            targets[id(stand_ins[-1])] = self._graph.nodes[path]
-            return stand_ins[-1]
-
-        value = placed(from_plain(plain, device, referenced=referenced), on_host, device)
-        return copied(value, targets) if targets else value
 
     def begin_epoch(self) -> None:
         """After resuming, give restored values to the objects that exist by now; epoch hooks create theirs anew."""
@@ -485,8 +398,8 @@ class OwnValues:
         for name, place in self.places.items():  # on_train_start may have set it
             if name not in self._shown and self._client is None and place.key and not place.is_registered:
                 self._begin[name] = place.get()
-        for client, restored in pending.items():
-            self.load_state_of(client, *restored)
+        for client, saved in pending.items():
+            self.load_state_of(client, *saved)
         self._pending = {}
         numbers = self.numbers()  # for epoch hooks, whose writes must reach the clients
         for name in self.places.keys() - self._of_all.keys() if self._client is None else ():
@@ -501,17 +414,3 @@ class OwnValues:
         registered = {name for name, place in self.places.items() if place.is_registered}
         for values in (self._begin, self._of_all, self._shown, *self._of.values()):
             values.update({name: moved(values[name], device) for name in registered & values.keys()})
-
-
-def is_data(value: Any, common: Container[int]) -> bool:
-    """Whether clients can each have their own. A new layer stays shared, and so do opaque objects without any data."""
-    atoms = [*atoms_of(value, common)]
-    has_data = not atoms or any(is_constant(atom) or is_leaf(atom) for atom in atoms)
-    return has_data and not any(isinstance(atom, (nn.Module, nn.Parameter)) for atom in atoms)
-
-
-def is_short_data(results: Any) -> bool:
-    """Whether a list may as well be a window that is still filling, and is cheap to save."""
-    atoms = [*atoms_of(results)] if len(results) <= LARGE // 16 else [object]
-    is_plain = all(is_constant(atom) or type(atom) in (Tensor, np.ndarray) for atom in atoms)
-    return is_plain and sum(getattr(atom, "nbytes", 0) for atom in atoms) <= LARGE_BYTES

@@ -14,23 +14,40 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lightning_fed.federation.clients.object_graph import LARGE
+from lightning_fed.federation.clients.placement import placed
 from lightning_fed.federation.clients.values import (
     CONSTANTS,
     DICTIONARIES,
     HOST,
     MAPPINGS,
+    atoms_of,
+    copied,
     entries_of,
     has_entries,
+    is_constant,
     is_named_tuple,
     is_object,
     rebuilt,
 )
 from lightning_fed.module_state.generators import GENERATORS, generator_at, is_generator, position_of
 from lightning_fed.module_state.objects import MAX_DEPTH, class_named, name_of, with_attributes
+from lightning_fed.module_state.snapshot import LARGE_BYTES
 from lightning_fed.module_state.tensor_subclasses import detach
 
 KIND = "kind of value"  # the key that marks an encoded value
 FACTORIES = {kind.__name__: kind for kind in (int, float, list, dict, set, deque, Counter)}  # of a defaultdict
+
+
+class MissingObject(Exception):
+    """A saved value refers to an object that the module does not have yet."""
+
+
+def is_short_data(results: Any) -> bool:
+    """Whether a list may as well be a window that is still filling, and is cheap to save."""
+    atoms = [*atoms_of(results)] if len(results) <= LARGE // 16 else [object]
+    is_plain = all(is_constant(atom) or type(atom) in (Tensor, np.ndarray) for atom in atoms)
+    return is_plain and sum(getattr(atom, "nbytes", 0) for atom in atoms) <= LARGE_BYTES
 
 
 def to_plain(value: Any, paths: Mapping[int, str], depth: int = 0) -> Any:
@@ -105,6 +122,22 @@ def from_plain(plain: Any, device: torch.device = HOST, *, referenced: Callable[
     if kind == "record":
         return record_of(plain.get("class"), inner)
     return inner.numpy() if kind == "ndarray" else inner.numpy()[()]
+
+
+def restored(plain: Any, objects: Mapping[str, Any], on_host: Any, device: torch.device) -> Any:
+    """Decode a value, place its tensors as :func:`placed` does, and resolve its references among ``objects``."""
+    targets: dict[int, Any] = {}
+    stand_ins: list[object] = []  # so that the module's own objects are not copied when tensors are moved
+
+    def referenced(path: str) -> object:
+        if path not in objects:
+            raise MissingObject
+        stand_ins.append(object())
+        targets[id(stand_ins[-1])] = objects[path]
+        return stand_ins[-1]
+
+    value = placed(from_plain(plain, device, referenced=referenced), on_host, device)
+    return copied(value, targets) if targets else value
 
 
 def record_of(name: str | None, fields: dict[str, Any]) -> Any:

@@ -20,12 +20,12 @@ from lightning_fed.module_state.references import contents_of, is_unchanged
 class Results:
     """The entries that all clients have added, in that order, by the path of the collection.
 
-    Attributes:
+    Args:
         common: the ids of the module's own objects, which values only refer to.
     """
 
-    def __init__(self) -> None:
-        self.common: Container[int] = ()
+    def __init__(self, common: Container[int]) -> None:
+        self.common = common
         self._gathered: dict[str, list[Any]] = {}
         self._keys: dict[str, dict[Any, None]] = {}  # of each dictionary, in the order of their insertion
         self._tentative: set[str] = set()  # created by a step, and not yet seen to grow

@@ -1,13 +1,11 @@
-"""What stands against training several clients in one step: found out before it can do harm, and said plainly."""
+"""Checks whether clients can be vectorized, before a wrong result is kept, and explains why not."""
 
 from __future__ import annotations
 
-import copy
 import math
 import random
 import traceback
-from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,22 +13,24 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torchmetrics import Metric
 
 from lightning_fed import checks
 from lightning_fed._lightning import DoublePrecision, HalfPrecision, LightningModule, lightning
 from lightning_fed.checks import first_line
-from lightning_fed.federation.clients.object_graph import ObjectGraph, name_in
+from lightning_fed.federation.clients.change_detector import is_data
+from lightning_fed.federation.clients.object_graph import ObjectGraph
 from lightning_fed.federation.clients.places import CONTENTS
-from lightning_fed.federation.clients.values import inner_of
+from lightning_fed.federation.clients.values import atoms_of, equal
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.steps.local_step import LocalStep
-from lightning_fed.federation.steps.optimizer_trials import copy_for
+from lightning_fed.federation.steps.optimizer_trials import stacking_problem
 from lightning_fed.federation.steps.vectorized.below_vmap import leaked
+from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.snapshot import Snapshot
 
 PACKAGE = Path(checks.__file__).parent
 LIBRARIES = [str(Path(library.__file__).parent) for library in (torch, lightning) if library.__file__] + [str(PACKAGE)]
-COLLECTIONS = (list, deque, set, dict, OrderedDict, defaultdict)
 TF32_EPS = 2.0**-10
 # Other rounding may flip one ReLU or pooling index among a CNN's many, which changes a gradient by less than this.
 FLIP_DISTANCE = 0.03
@@ -75,65 +75,9 @@ def check_vectorized(local_step: LocalStep) -> None:
 
 
 def check_optimizer(optimizer: Optimizer) -> None:
-    """Refuse an optimizer whose update of a stacked tensor is not that of its parts, as of LAMB, Muon or L-BFGS.
-
-    Found out by trying: copies of the optimizer step two models, apart and stacked.
-
-    Raises:
-        CannotVectorize: naming the optimizer.
-    """
-    name = type(optimizer).__name__
-    draw = torch.Generator().manual_seed(0)
-    like = [distinct_shapes(group["params"]) for group in optimizer.param_groups]
-    points = [[[torch.randn(2, *p.shape, generator=draw).to(p) for p in group] for group in like] for _ in range(4)]
-    try:
-        stacked = trajectory(optimizer, points, is_stacked=True)
-        for client in range(2):
-            own = [[[tensor[client] for tensor in group] for group in point] for point in points]
-            for alone, together in zip(trajectory(optimizer, own), stacked):
-                if not torch.allclose(together[client], alone, rtol=1e-3, atol=1e-4):
-                    raise CannotVectorize(
-                        f"the optimizer {name} is not elementwise (it may take norms of whole tensors, factor them, "
-                        "or use fused kernels that need contiguous memory), so it would mix the vectorized clients"
-                    )
-    except CannotVectorize:
-        raise
-    except Exception as error:
-        raise CannotVectorize(f"the optimizer {name} fails on stacked client parameters: {error}") from error
-
-
-def distinct_shapes(parameters: Sequence[Tensor]) -> list[Tensor]:
-    """One parameter of each shape."""
-    return list({parameter.shape: parameter for parameter in parameters}.values())
-
-
-def trajectory(
-    optimizer: Optimizer, points: Sequence[Sequence[Sequence[Tensor]]], is_stacked: bool = False
-) -> list[Tensor]:
-    """Where an optimizer with these settings leads some parameters: their start, then a gradient for every step.
-
-    Raises:
-        CannotVectorize: if it counts in its parameter groups, where clients share what is there from the beginning.
-    """
-    start = [[nn.Parameter(in_rows(tensor) if is_stacked else tensor.clone()) for tensor in g] for g in points[0]]
-    another = copy_for(optimizer, start)
-    before = [copy.deepcopy({**group, "params": None}) for group in another.param_groups]
-    parameters = [parameter for group in start for parameter in group]
-    for gradients in points[1:]:
-        for parameter, gradient in zip(parameters, [tensor for group in gradients for tensor in group]):
-            parameter.grad = gradient.clone()
-        another.step()
-    for group, settings in zip(another.param_groups, before):
-        for key in settings.keys() - {"params"}:
-            if group[key] is not settings[key] and group[key] != settings[key]:
-                raise CannotVectorize(f"the optimizer {type(optimizer).__name__} changes {key!r} in its param_groups")
-    return [parameter.detach() for parameter in parameters]
-
-
-def in_rows(tensor: Tensor) -> Tensor:
-    """A copy whose parts lie apart, as parameters do in the rows of clients."""
-    rows = tensor.new_empty(len(tensor), tensor[0].numel() + 1)
-    return rows[:, :-1].view(tensor.shape).copy_(tensor)
+    """Raise CannotVectorize if an optimizer steps stacked parameters differently from those of single clients."""
+    if (problem := stacking_problem(optimizer)) is not None:
+        raise CannotVectorize(f"the optimizer {type(optimizer).__name__} {problem}")
 
 
 # ----------------------------------------------------------------------------------------------------- the first wave
@@ -170,7 +114,8 @@ class Trial:
             raise
         finally:
             local_step.logs.of_wave = False
-        self._marks = self._marks_of_module()
+        self._graph = ObjectGraph(self.module, {*map(id, self.module.modules())}, self._in_rows, ())
+        self._marks = self._written_values()
         self._positions = generator_positions()
 
     def compare(self, losses: Tensor | None, *, may_retry: bool = False) -> bool:
@@ -194,12 +139,12 @@ class Trial:
                         f"{name}.training_step keeps a tensor in `{type(part).__name__}.{key}`, which would hold the "
                         "values of all vectorized clients: return it, or log it"
                     )
-        for place, mark in self._marks_of_module().items():
-            if mark != self._marks.get(place):
-                raise CannotVectorize(
-                    f"{name}.training_step changes `{place}`, which clients share, and would do so only once for all "
-                    "vectorized clients: register a persistent int64 or float buffer, so that each client has its own"
-                )
+        if (changed := next(self._changes(), None)) is not None:
+            raise CannotVectorize(
+                f"{name}.training_step changes `{changed.removesuffix(CONTENTS)}`, which clients share, and would do "
+                "so only once for all vectorized clients: register a persistent int64 or float buffer, so that each "
+                "client has its own"
+            )
         for generator, position in generator_positions().items():
             if position != self._positions[generator]:
                 raise CannotVectorize(
@@ -245,20 +190,20 @@ class Trial:
             return matmul.fp32_precision == "tf32" or (self._convolves() and cudnn.conv.fp32_precision == "tf32")
         return matmul.allow_tf32 or (self._convolves() and cudnn.allow_tf32)
 
-    def _marks_of_module(self) -> dict[str, Any]:
-        """Of what clients share in the module, marks that differ if a step has changed it."""
-        marks: dict[str, Any] = {}
-        for name, part in self.module.named_modules():
-            for key, value in (part.__dict__ | part._parameters | part._buffers).items():
-                if id(value) not in self._in_rows:
-                    marks[name_in(name, key)] = mark(value)
-        graph = ObjectGraph(self.module, {*map(id, self.module.modules())}, self._in_rows, ())
-        for place in graph.stores:
-            if place.key is None:
-                marks[place.name.removesuffix(CONTENTS)] = [*map(mark, inner_of(place.get()))]
-            elif place.in_plain_object:
-                marks |= {name_in(place.name, key): [mark(value)] for key, value in place.store.items()}
-        return marks
+    def _written_values(self) -> list[tuple[str, Any]]:
+        """For the shared tensors and the metrics, by name, marks that change with a write in place."""
+        marks = [(place.name, mark(leaf)) for place, leaf in self._graph.leaves if isinstance(leaf, Tensor)]
+        metrics = [(name, part) for name, part in self.module.named_modules() if isinstance(part, Metric)]
+        return [*marks, *((name, metric._update_count) for name, metric in metrics)]
+
+    def _changes(self) -> Iterator[str]:
+        """The names of the shared values that the wave has changed."""
+        common = self._graph.paths
+        for place, old in self._graph.changes():
+            new = place.get()
+            if any(map(leaked, atoms_of(new, common))) or (is_data(new, common) and not equal(old, new)):
+                yield place.name
+        yield from (now[0] for now, before in zip(self._written_values(), self._marks) if now != before)
 
     def restore(self) -> None:
         """Put back what a wave that failed may have changed."""
@@ -270,15 +215,6 @@ class Trial:
         for rows, values in zip(self.bank.matrices, self._rows):
             for slot, row in zip(self._slots, values):
                 rows.matrix[slot].copy_(row)
-
-
-def mark(value: Any) -> Any:
-    """Something that differs if an attribute of a module has changed, as far as that can be told."""
-    if isinstance(value, Tensor):
-        return id(value), None if value.is_inference() else value._version
-    if type(value) in COLLECTIONS:
-        return len(value)
-    return value if isinstance(value, (bool, int, float, str)) else None
 
 
 def relative_distance(gradients: Sequence[Tensor | None], others: Sequence[Tensor | None]) -> float:

@@ -1,0 +1,124 @@
+"""Finds what a client's turn has changed in a module outside the rows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from typing import Any
+
+from torch import Tensor, nn
+
+from lightning_fed.federation.clients.frozen_copies import adopt_copy, frozen_children
+from lightning_fed.federation.clients.leaf_watcher import LeafWatcher
+from lightning_fed.federation.clients.object_graph import ObjectGraph, is_searched
+from lightning_fed.federation.clients.places import Place
+from lightning_fed.federation.clients.values import atoms_of, copied, equal, inner_of, is_constant, is_leaf
+
+
+class ChangeDetector:
+    """Compares a module with a baseline: its references in an :class:`ObjectGraph`, its values in a leaf watcher.
+
+    Args:
+        module: the user's.
+        in_rows: its tensors that are in rows.
+        width: numbers in a row.
+        shared: submodules whose state is common to all clients.
+        known: by name, the places that are per client already.
+        before_scan: updates ``known``.
+
+    Attributes:
+        common: by id, the paths of the module's own objects, which clients' values only refer to.
+        is_stale: ``known`` has changed since the last scan.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        in_rows: Iterable[Tensor],
+        width: int,
+        shared: Iterable[nn.Module],
+        known: Mapping[str, Place],
+        before_scan: Callable[[], None],
+    ) -> None:
+        self._module, self._known, self._before_scan = module, known, before_scan
+        self._parts, self._in_rows = {*map(id, module.modules())} - {*map(id, shared)}, {*map(id, in_rows)}
+        self._frozen_children = [*frozen_children(module)]
+        self.leaves = LeafWatcher([each for each in module.parameters() if id(each) not in self._in_rows], width)
+        self.common: dict[int, str] = {}
+        self.scan()
+
+    def scan(self) -> None:
+        """Search the module, which must hold the values that all clients start with."""
+        self._before_scan()
+        self.graph = ObjectGraph(self._module, self._parts, self._in_rows, {each.id for each in self._known.values()})
+        self._modules = {*map(id, self._module.modules())}
+        self.common.clear()
+        self.common.update(self.graph.paths)
+        self.leaves.follow(self.graph.leaves)
+        self.is_stale = False
+
+    def refresh(self, thorough: bool) -> None:
+        """Take the module as the baseline. It is searched again unless only constants or opaque objects changed."""
+        if self.is_stale or not self.graph.baseline.is_unchanged():
+            values = [value for place, old in self.graph.changes() for value in (old, place.stored)]
+            if self.is_stale or self.graph.has_other_submodules() or any(map(is_searched, values)):
+                self.scan()
+            else:
+                self.graph.remember()
+        self.leaves.refresh(thorough)
+
+    def adopt_copies(self) -> None:
+        """Turn replacements of frozen submodules into writes to the originals."""
+        for parent, name, original in self._frozen_children:
+            if parent._modules.get(name) is not original:
+                adopt_copy(parent, name, original, self._modules)
+
+    def new_state(self, thorough: bool, had_turn: bool) -> Iterator[tuple[Place, Any, Any]]:
+        """The places that become per client, each with the object that it held and a copy of its earlier value.
+
+        The caller puts that copy back. Outside a turn, only parameters and buffers count.
+
+        Raises:
+            ValueError: if frozen parameters have changed that are too many to keep for each client, or a submodule
+                was replaced.
+        """
+        written = self.leaves.changed(thorough) if self.leaves.watches else []
+        if not written and (not (had_turn or self.leaves.watches) or self.graph.baseline.is_unchanged()):
+            return
+        if had_turn and self.graph.has_other_submodules() and {*map(id, self._module.modules())} != self._modules:
+            raise ValueError(
+                f"A training step of {type(self._module).__name__} replaced a submodule, so the clients of a rank "
+                "would share the new one. Copy its weights into the existing submodule with load_state_dict."
+            )
+        changes = [*self.graph.changes()]
+        olds = {place.id: old for place, old in changes}
+        found = [place for place, old in changes if self._is_state(place, old)]
+        baselines = {key: watch.baseline for key, watch in self.leaves.watches.items() if watch.has_copy}
+        for place in (*found, *(place for watch in written for place in watch.places)):
+            old = olds.get(place.id, place.get() if place.key is None else place.stored)
+            olds[place.id] = old  # its id must stay taken while it is in the memo
+            if place.is_frozen and id(old) not in baselines:
+                raise ValueError(
+                    f"{place.name!r} has requires_grad=False, but a training step has changed it, and there are too "
+                    "many frozen parameters to keep a copy per client. Register it as a buffer, or make it trainable."
+                )
+            if (had_turn or place.is_registered) and place.name not in self._known:
+                yield place, old, copied(old, baselines, self.common)
+        self.refresh(thorough)
+
+    def _is_state(self, place: Place, old: Any) -> bool:
+        """Whether a place that holds other objects than before becomes per client."""
+        new = place.stored
+        if place.is_frozen:
+            return id(old) in self.leaves.watches and isinstance(new, Tensor) and not equal(old.detach(), new.detach())
+        if place.key is None:
+            known = {*map(id, inner_of(old))}
+            return is_data([inner for inner in inner_of(place.get()) if id(inner) not in known], self.common)
+        is_same = (is_constant(new) or is_leaf(new) or isinstance(new, tuple)) and equal(old, new)
+        return not is_same and is_data(old, self.common) and is_data(new, self.common)
+
+
+def is_data(value: Any, common: Container[int]) -> bool:
+    """Whether clients can each have their own. A new layer stays shared, and so do opaque objects without any data."""
+    atoms = [*atoms_of(value, common)]
+    has_data = not atoms or any(is_constant(atom) or is_leaf(atom) for atom in atoms)
+    return has_data and not any(isinstance(atom, (nn.Module, nn.Parameter)) for atom in atoms)

@@ -1,0 +1,44 @@
+"""Warns about state that steps change and clients cannot own: globals, closures, class attributes and iterators."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from typing import Any
+
+from torch import nn
+
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.module_state.shared_values import Name, outside_values
+
+STEPS = 2  # a value must change in each of the first ones, which a cache does not
+
+
+class SharedWrites:
+    """Compares such values before and after the clients' turns of the first joint steps."""
+
+    def __init__(self, module: nn.Module, num_clients: int) -> None:
+        self._module, self._steps_left = module, STEPS if num_clients > 1 else 0
+        self._before: dict[Name, Any] | None = None
+        self._changes: Counter[Name] = Counter()
+
+    def begin_step(self) -> None:
+        if self._steps_left and self._before is None:
+            self._before = self._values()
+
+    def end_step(self) -> None:
+        if self._before is None:
+            return
+        before, self._before, self._steps_left = self._before, None, self._steps_left - 1
+        self._changes.update(name for name, value in self._values().items() if before.get(name, value) != value)
+        if names := [" ".join(name) for name, count in self._changes.items() if count == STEPS]:
+            rank_zero_warn(
+                f"Training steps change {', '.join(names[:3])}, which the clients of a process share. If training "
+                "reads such a value, clients affect each other. Keep it in an attribute of the module, which is per "
+                "client; instead of an iterator, keep a position. IsolationCheck tests whether it matters."
+            )
+
+    def _values(self) -> dict[Name, Any]:
+        with suppress(Exception):  # any object may be reached, such as a proxy that raises when it is inspected
+            return outside_values(self._module)
+        return {}
