@@ -1,7 +1,6 @@
-"""Whether a callback keeps something for each weight that clients of a rank would share, such as a moving average.
+"""Detects per-weight state, such as a moving average, that a callback would share among the clients of a rank.
 
-A hook inside a step sees one client after another, and the callback is common to all of them. Nobody declares such
-state: it is found by its shapes, and by its changing.
+Nobody declares such state: it is recognized by its shapes, and by changing from one joint step to the next.
 """
 
 from __future__ import annotations
@@ -21,11 +20,7 @@ Prints = dict[str, list[int | bytes]]  # fingerprints of what is kept, by ``Clas
 
 
 class WeightsKeptAside:
-    """Looks for them from joint step to joint step.
-
-    Args:
-        module: the user's, in a Trainer.
-    """
+    """Compares the callbacks of a module's Trainer between joint steps."""
 
     def __init__(self, module: LightningModule) -> None:
         self._module = module
@@ -38,11 +33,11 @@ class WeightsKeptAside:
         return bool(self._find([owner]))
 
     def forget(self) -> None:
-        """What changes now changes while the module is the consensus model."""
+        """Drop the baseline, because changes are harmless while the module is the consensus model."""
         self._before = {}
 
     def look(self) -> None:
-        """See what there is now, whatever it was; see :meth:`check`."""
+        """Take the baseline for :meth:`check`."""
         callbacks: list[Any] = self._module.trainer.callbacks  # type: ignore[attr-defined]
         owners = [callback for callback in callbacks if not isinstance(callback, EngineCallback)]
         self._before = self._find(owners)
@@ -95,17 +90,10 @@ def tensors_in(value: Any, opens: bool = True) -> list[Tensor]:
     if isinstance(value, nn.Module):
         return tensors_of(value)
     if isinstance(value, (Mapping, list, tuple)):
-        inner = entries_of(value)
-        return [tensor for each in inner for tensor in ([each] if isinstance(each, Tensor) else models_in(each))]
+        entries = value.values() if isinstance(value, Mapping) else value
+        if type(next(iter(entries), None)) in CONSTANTS:  # perhaps a long list of numbers or text
+            return []
+        parts = [each for each in tuple(entries) if isinstance(each, (Tensor, nn.Module))]  # threads may add some
+        return [tensor for each in parts for tensor in ([each] if isinstance(each, Tensor) else tensors_of(each))]
     attributes = vars(value).values() if opens and hasattr(value, "__dict__") and not isinstance(value, type) else ()
     return [tensor for inner in attributes for tensor in tensors_in(inner, opens=False)]
-
-
-def entries_of(container: Any) -> tuple[Any, ...]:
-    """Its entries as they are now, while other threads may add some; none of a long list of numbers or text."""
-    entries = container.values() if isinstance(container, Mapping) else container
-    return () if type(next(iter(entries), None)) in CONSTANTS else tuple(entries)
-
-
-def models_in(value: Any) -> list[Tensor]:
-    return tensors_of(value) if isinstance(value, nn.Module) else []

@@ -245,10 +245,7 @@ class ClientBank:
 
     @contextmanager
     def without_traces(self) -> Iterator[None]:
-        """Inside, clients are bound to be looked at, and keep nothing of it beside their rows.
-
-        Afterwards the module is again the client, or the consensus model, that it was.
-        """
+        """Inside, clients keep no changes outside their rows. Afterwards the earlier model is bound again."""
         client, was_consensus = self.bound, self.rows.bound is self.consensus[0]
         self.put_away()
         self.own.keeps = False
@@ -278,7 +275,7 @@ class ClientBank:
                     rows.bind(vector)
 
     def show(self, client: int) -> None:
-        """Let the module look like one client. It may be looked at, not trained."""
+        """Bind only a client's rows, for reading."""
         for rows in self._bindable:
             rows.bind_row(self.slot(client))
 
@@ -331,9 +328,9 @@ class ClientBank:
         return torch.inference_mode(False) if torch.is_inference_mode_enabled() else nullcontext()
 
     def put_away(self) -> None:
-        """Bind nobody, and keep what the bound client has outside the matrices: its row may be changed by others."""
+        """Unbind the client and store its state, so that its row can be changed."""
         if self.bound is not None:
-            self.own.adopt_copies()
+            self.own.detector.adopt_copies()
         self.absorb()
         self.store_rows()
         client, self.bound = self.bound, None
@@ -345,7 +342,7 @@ class ClientBank:
     def end_step(self) -> None:
         """A joint step is over. Its last client stays bound, but what callbacks change next is not that client's."""
         if self.bound is not None:
-            self.own.adopt_copies()
+            self.own.detector.adopt_copies()
             self.absorb()
         self.own.end_step()
 

@@ -45,6 +45,7 @@ class OwnValues:
 
     Attributes:
         places: those that are per client, by name.
+        detector: finds further ones.
         may_change: whether the module had tensors in no row, or room for them in a plain object, from the start.
         looks: in this joint step, also compare large tensors to which no write was recorded.
         keeps: whether clients keep what their turns change.
@@ -70,14 +71,11 @@ class OwnValues:
         self._client: int | None = None
         self._is_training = self._is_in_step = self._has_turn = self._is_due = self.looks = False
         self.keeps = True
-        self._detector = ChangeDetector(module, in_rows, width, shared, self.places, self._drop_replaced)
+        self.detector = ChangeDetector(module, in_rows, width, shared, self.places, self._drop_replaced)
         self._shared_writes = SharedWrites(module, num_clients)
-        self._results = Results(self._detector.common)
-        self._union = Union(self._detector.common, self._results)
-        self.may_change = self._detector.graph.has_room_for_tensors()
-
-    def _copied(self, value: Any, memo: dict[int, Any] | None = None) -> Any:
-        return copied(value, memo, self._detector.common)
+        self._results = Results(self.detector.common)
+        self._union = Union(self.detector.common, self._results)
+        self.may_change = self.detector.graph.has_room_for_tensors()
 
     def begin_step(self, looks: bool) -> None:
         """A joint step begins; see :attr:`looks`."""
@@ -99,20 +97,16 @@ class OwnValues:
         self._hide()
         if self._is_due and self._is_in_step:
             self._is_due = False
-            self._detector.refresh(self.looks)
+            self.detector.refresh(self.looks)
             self._shared_writes.begin_step()
         self._client, self._has_turn = client, self._is_in_step and self.keeps
-        own = self._of.get(client, {})
+        own, common = self._of.get(client, {}), self.detector.common
         memo: dict[int, Any] = {}
         for name, place in self.places.items():
             is_usable = name in own and (self.keeps or (place.key is None and name in self._results))
-            place.put(own[name] if is_usable else self._copied(own.get(name, self._begin[name]), memo))
+            place.put(own[name] if is_usable else copied(own.get(name, self._begin[name]), memo, common))
             if self._has_turn and not place.is_registered:
                 self._results.begin_turn(name, place.stored)
-
-    def adopt_copies(self) -> None:
-        """Turn the bound client's replacements of frozen submodules into writes to the originals."""
-        self._detector.adopt_copies()
 
     def put_away(self) -> None:
         """Store the bound client's values, including those that its turn has changed for the first time."""
@@ -173,14 +167,14 @@ class OwnValues:
     # ------------------------------------------------------------------------------------------------------ comparing
 
     def _find(self, client: int, had_turn: bool) -> None:
-        for place, old, begin in self._detector.new_state(self.looks, had_turn):
+        for place, old, begin in self.detector.new_state(self.looks, had_turn):
             self._add(place, begin)
             self._results.begin_turn(place.name, old, place.stored if place.key is None else old)
             self._of.setdefault(client, {})[place.name] = self._take(place, None, had_turn)
             place.put(begin)
 
     def _add(self, place: Place, begin: Any) -> None:
-        self.places[place.name], self._begin[place.name], self._detector.is_stale = place, begin, True
+        self.places[place.name], self._begin[place.name], self.detector.is_stale = place, begin, True
 
     def _drop_replaced(self) -> None:
         """Forget the places in objects that hooks have replaced: all clients start again from the new ones."""
@@ -189,16 +183,16 @@ class OwnValues:
             self._results.take(name, None)
             for values in (self.places, self._begin, self._of_all, self._shown, *self._of.values()):
                 values.pop(name, None)
-            self._detector.is_stale = True
+            self.detector.is_stale = True
 
     def verify_tracking(self) -> None:
         """At the end of an epoch, check the values that were assumed to be unchanged; see :class:`LeafWatcher`."""
-        self._detector.leaves.verify()
+        self.detector.leaves.verify()
 
     def stop_tracking(self) -> None:
         """The fit has ended, possibly with an exception."""
         self._is_training = self._is_in_step = False
-        self._detector.leaves.close()
+        self.detector.leaves.close()
 
     # -------------------------------------------------------------------------------------- the model of all clients
 
@@ -318,7 +312,7 @@ class OwnValues:
         self.take_written()
         yield
         for name, _, now in self._written():
-            self._of_all[name] = now if self.places[name].key is None else self._copied(now)
+            self._of_all[name] = now if self.places[name].key is None else copied(now, common=self.detector.common)
 
     # --------------------------------------------------------------------------------------------------- checkpoints
 
@@ -331,7 +325,7 @@ class OwnValues:
             if is_results and type(value) is not deque and not place.in_plain_object and not is_short_data(value):
                 continue
             try:
-                state[name] = to_plain(value, self._detector.graph.references)
+                state[name] = to_plain(value, self.detector.graph.references)
             except TypeError as error:
                 if not is_results:
                     rank_zero_warn(
@@ -370,7 +364,7 @@ class OwnValues:
         for name in (name for name in state if name in self.places):
             with suppress(MissingObject):
                 mask = on_host.get(name, host_mask(self._begin[name]))
-                own[name] = restored(state[name], self._detector.graph.nodes, mask, device)
+                own[name] = restored(state[name], self.detector.graph.nodes, mask, device)
                 first = aliases.setdefault(id(self._begin[name]), own[name])
                 own[name] = first if is_leaf(self._begin[name]) and equal(first, own[name]) else own[name]
         waiting = {name: value for name, value in state.items() if name not in own}
@@ -381,12 +375,12 @@ class OwnValues:
         """Make the places with these names per client, as far as they exist."""
         was_shown = bool(self._shown)
         self._hide()
-        self._detector.scan()
+        self.detector.scan()
         memo: dict[int, Any] = {}
         for name in names:
-            if name not in self.places and (place := self._detector.graph.locate(name)) is not None:
+            if name not in self.places and (place := self.detector.graph.locate(name)) is not None:
                 is_temporary = place.is_frozen or place.key is None  # so its id must not get into the memo
-                self._add(place, self._copied(place.get(), None if is_temporary else memo))
+                self._add(place, copied(place.get(), None if is_temporary else memo, self.detector.common))
         if was_shown:
             self.show()
 

@@ -1,7 +1,6 @@
-"""What user code writes into the module while it is the consensus model, and so stands for all clients.
+"""Gives all clients what user code writes into the consensus model.
 
-Weights that a hook loads before the first round are those that clients start from. Later a hook may prune, project or
-replace weights; what it has changed becomes every client's.
+A hook may load weights before the first round, or prune, project or replace them later.
 """
 
 from __future__ import annotations

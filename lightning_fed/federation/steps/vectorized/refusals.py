@@ -84,14 +84,7 @@ def check_optimizer(optimizer: Optimizer) -> None:
 
 
 class Trial:
-    """The first wave of a fit, which is compared with what single clients do, and of which nothing remains if it fails.
-
-    Args:
-        local_step: which runs single clients.
-        joint: the joint step.
-        parts: the wave.
-        step: the ``training_step``.
-    """
+    """Compares the first wave of a fit with sequential steps, and undoes it if they differ."""
 
     def __init__(
         self, local_step: LocalStep, joint: JointBatch, parts: Sequence[ClientBatch], step: Callable[..., Any]
@@ -119,7 +112,7 @@ class Trial:
         self._positions = generator_positions()
 
     def compare(self, losses: Tensor | None, *, may_retry: bool = False) -> bool:
-        """Check the wave's gradients, before they land.
+        """Check the wave's gradients before they are applied.
 
         Args:
             losses: of the wave's clients.
