@@ -54,6 +54,10 @@ class Usage:
     growing: set[Hashable] = field(default_factory=set)
     layers: WeakKeyDictionary[nn.Module, dict[str, Any]] = field(default_factory=WeakKeyDictionary)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy learns anew, since ids and weak references cannot be copied."""
+        return Usage, ()
+
 
 class Snapshot:
     """The state of some objects at one moment. Restoring keeps their identities, and never waits for a GPU.
@@ -76,6 +80,10 @@ class Snapshot:
         self._generators: list[tuple[Any, Any]] = []
         self._leaves: list[tuple[Any, Hashable]] = []  # tensors, arrays and generators
         self.parameters: list[Tensor] = []  # found but not saved; see `add_tensor`
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy is empty, since a snapshot may hold patches that cannot be pickled."""
+        return Snapshot, ()
 
     def add(self, value: Any, name: Hashable = None, depth: int = 0) -> None:
         """Save a value and what it holds. Large tensors without a ``name`` are always copied."""
@@ -119,8 +127,8 @@ class Snapshot:
             self._generators.append((value, position_of(value)))
 
     def is_current(self) -> bool:
-        """Whether all containers still hold the same objects."""
-        return self._references.is_unchanged()
+        """Whether all containers still hold the same objects. An empty snapshot is never current."""
+        return bool(self._seen) and self._references.is_unchanged()
 
     def again(self) -> Snapshot:
         """A snapshot of the objects that this one has found, without searching for them; see :meth:`is_current`."""

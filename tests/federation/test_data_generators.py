@@ -1,5 +1,6 @@
 """Generators that datasets keep are seeded per client and minibatch, so they need no saved state."""
 
+import pickle
 import random
 
 import numpy as np
@@ -9,7 +10,7 @@ from federations import FEATURES, FastClassifier, samples, silent_trainer
 from lightning.pytorch import Callback
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset
 
-from lightning_fed import FedAvgStrategy
+from lightning_fed import DFedSAMStrategy, FedAvgStrategy
 from lightning_fed.data import ClientLoaders
 from lightning_fed.federation.plan.data_generators import DataGenerators, seeded
 
@@ -111,3 +112,17 @@ def test_global_generators_and_those_of_the_module_are_left_alone():
     module = FastClassifier()
     module.generator = torch.Generator()
     assert not DataGenerators([module, torch.default_generator, np.random.rand, random.random]).current(0)
+
+
+@pytest.mark.parametrize("strategy", [FedAvgStrategy, DFedSAMStrategy])
+def test_a_fitted_trainer_and_its_dataset_can_be_pickled(strategy):
+    """Spawned loader workers get the dataset that way, and estimator classes save their Trainer."""
+    trainer = silent_trainer(strategy(num_clients=3), max_epochs=1)
+    trainer.fit(module := FastClassifier(), DataLoader(Noise(24), 4))
+    restored, copy = pickle.loads(pickle.dumps((trainer, module)))
+    batches = [each.train_dataloader.dataset.collated_with_seed(torch.arange(4), 1, 0) for each in (trainer, restored)]
+    torch.testing.assert_close(*batches, rtol=0, atol=0)
+    for each, its_module in ((trainer, module), (restored, copy)):
+        each.fit_loop.max_epochs = 2
+        each.fit(its_module, DataLoader(Noise(24), 4))
+    torch.testing.assert_close(copy.state_dict(), module.state_dict())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from functools import cached_property
 from typing import Any
 
 from torch import Tensor, nn
@@ -40,16 +41,26 @@ class ChangeDetector:
         before_scan: Callable[[], None],
     ) -> None:
         self._module, self._known, self._before_scan = module, known, before_scan
-        self._parts, self._in_rows = {*map(id, module.modules())} - {*map(id, shared)}, {*map(id, in_rows)}
-        self._frozen_children = [*frozen_children(module)]
-        self.leaves = LeafWatcher([each for each in module.parameters() if id(each) not in self._in_rows], width)
+        self._in_rows, shared_ids = [*in_rows], {*map(id, shared)}
+        self._parts = [part for part in module.modules() if id(part) not in shared_ids]
+        self._frozen_children, row_ids = [*frozen_children(module)], {*map(id, self._in_rows)}
+        self.leaves = LeafWatcher([each for each in module.parameters() if id(each) not in row_ids], width)
         self.common: dict[int, str] = {}
         self.scan()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy searches again, because the graph holds ids and the engine's patches of the module."""
+        return {name: value for name, value in vars(self).items() if name != "graph"} | {"is_stale": True}
+
+    @cached_property
+    def graph(self) -> ObjectGraph:
+        known = {place.id for place in self._known.values()}
+        return ObjectGraph(self._module, {*map(id, self._parts)}, {*map(id, self._in_rows)}, known)
 
     def scan(self) -> None:
         """Search the module, which must hold the values that all clients start with."""
         self._before_scan()
-        self.graph = ObjectGraph(self._module, self._parts, self._in_rows, {each.id for each in self._known.values()})
+        vars(self).pop("graph", None)
         self._modules = {*map(id, self._module.modules())}
         self.common.clear()
         self.common.update(self.graph.paths)

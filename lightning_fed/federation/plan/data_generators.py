@@ -33,10 +33,14 @@ class DataGenerators:
     """
 
     def __init__(self, *owners: Any, skip: tuple[type, ...] = ()) -> None:
-        self._owners, self._skip = owners, NOT_SEARCHED + skip
+        self._owners, self._skip = owners, skip
         self._found: list[Any] = []
         self._searches = 0
         self._period: int | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A spawned worker searches again: a function's closure is not pickled, but made anew."""
+        return vars(self) | {"_found": [], "_searches": 0}
 
     def current(self, period: int) -> list[Any]:
         """The generators in a round or pass.
@@ -50,14 +54,14 @@ class DataGenerators:
 
     def search(self, children: Mapping[int, Sequence[Any]] | None = None) -> list[Any]:
         """Find them in a fixed order; ``children`` limits the search inside some objects, given by id."""
-        seen: set[int] = {*map(id, GLOBAL)}
+        seen, skip = {*map(id, GLOBAL)}, NOT_SEARCHED + self._skip
 
         def within(values: Iterable[Any], depth: int) -> list[Any]:
             found: list[Any] = []
             for position, value in enumerate(values):
                 if position == MAX_ENTRIES and not found and not isinstance(values, Attributes):
                     break
-                if type(value) in SCALARS or id(value) in seen or isinstance(value, self._skip):
+                if type(value) in SCALARS or id(value) in seen or isinstance(value, skip):
                     continue
                 seen.add(id(value))
                 if isinstance(value, GENERATORS):
