@@ -35,6 +35,7 @@ MOVED = {
     "federation.clients": "federation.clients.bank",
     "federation.clients.generators": "module_state.generators",
     "federation.clients.object_classes": "module_state.objects",
+    "federation.clients.seal": "module_state.checksums",
     "federation.clients_per_step": "federation.steps.vectorized.clients_per_step",
     "federation.companion": "compat.api.engine federation.trainer.companion",
     "federation.compressed_channel": "federation.exchange.compressed_channel",
@@ -86,6 +87,8 @@ MOVED = {
         "federation.steps.vectorized.stacked_functions federation.steps.vectorized.stacked_layers "
         "federation.steps.vectorized.below_vmap"
     ),
+    "federation.steps.direct_steps": "federation.steps.local_step",
+    "federation.steps.vectorized.logs": "federation.steps.vectorized.step",
     "federation.store_host": "federation.elastic.store_host",
     "federation.survivors": "federation.elastic.survivors",
     "federation.tables": "federation.plan.tables",

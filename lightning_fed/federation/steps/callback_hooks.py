@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable
 from typing import Any
 
 from torch import Tensor
@@ -41,24 +40,22 @@ class CallbackHooks:
     def call_per_client(self, callback: Callback, name: str, patches: Patches) -> None:
         """Call a hook in each client's turn, instead of once per Trainer step."""
         self.per_client[name].append((callback, getattr(callback, name)))
-        patches.wrap(callback, name, partial(self._unless_by_lightning, name))
+        self._intercept(callback, name, patches, is_skipped=True)
 
-    def _unless_by_lightning(self, name: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Ignore Lightning's call of a hook, but not one by another hook, such as ``on_validation_batch_start``."""
-        return None if self._module._current_fx_name == name else hook(*args, **kwargs)
+    def _intercept(self, callback: Callback, name: str, patches: Patches, is_skipped: bool) -> None:
+        """Skip Lightning's own call of a hook, or give it the transferred minibatch."""
 
-    def start(self, part: ClientBatch) -> None:
-        """Call ``on_train_batch_start`` in a client's turn."""
-        self._call(START, part)
+        def call(hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            if self._module._current_fx_name != name:  # by another hook, such as `on_validation_batch_start`
+                return hook(*args, **kwargs)
+            return None if is_skipped else hook(*args[:3], self._shown, *args[4:], **kwargs)
 
-    def end(self, outputs: Any, part: ClientBatch) -> None:
-        """Call ``on_train_batch_end`` in a client's turn, with the step's output in the form that Lightning gives."""
-        if not isinstance(outputs, Mapping):
-            outputs = {"loss": outputs.detach()} if isinstance(outputs, Tensor) else {}
-        self._call(END, part, outputs)
+        patches.hide_from_copies(callback)
+        patches.wrap(callback, name, call)
 
-    def _call(self, name: str, part: ClientBatch, *outputs: Any) -> None:
-        if part.batch is None:  # Lightning calls no hook either
+    def call(self, name: str, part: ClientBatch, *outputs: Any) -> None:
+        """Call the callbacks' hooks in a client's turn."""
+        if part.batch is None or not self.per_client[name]:  # without a batch, Lightning calls no hook either
             return
         module, self.is_calling = self._module, True
         try:
@@ -75,14 +72,7 @@ class CallbackHooks:
         """Let a hook that runs once per Trainer step see minibatches after their transfer hooks."""
         if name == START:
             self._after_transfer.append(getattr(callback, name))
-            patches.wrap(callback, name, partial(self._unless_by_lightning, name))
-        else:
-            patches.wrap(callback, name, self._with_transferred)
-
-    def _with_transferred(self, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self._module._current_fx_name == END:
-            args = (*args[:3], self._shown, *args[4:])
-        return hook(*args, **kwargs)
+        self._intercept(callback, name, patches, is_skipped=name == START)
 
     def after_transfer(self, joint: JointBatch) -> None:
         """The transfer hooks have run for all clients."""

@@ -1,4 +1,4 @@
-"""Access to the tensors of all clients of a wave, while ``torch.func.vmap`` shows a step those of one."""
+"""Access to the tensors of all clients of a vectorized group, while ``torch.func.vmap`` shows a step those of one."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch._functorch.pyfunctorch import VmapInterpreter, retrieve_current_functorch_interpreter
 from torch._functorch.vmap import lazy_load_decompositions, vmap_increment_nesting
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 _functorch: Any = torch._C._functorch
 
@@ -24,48 +24,34 @@ class Below:
         _functorch.push_dynamic_layer_stack(self._layer)
 
 
-def for_each_client(function: Callable[..., Sequence[Tensor]], tensors: Sequence[Tensor]) -> list[Tensor]:
-    """``torch.func.vmap(function, randomness="error")(*tensors)``, without finding out at every step what it is given.
+def for_each_client(function: Callable[..., Any], arguments: Sequence[Any]) -> Any:
+    """A faster ``torch.func.vmap(function, randomness="error")(*arguments)`` that passes on other values than tensors.
 
-    Args:
-        function: of one client's tensors; returns tensors.
-        tensors: each ``[M, ...]``.
+    The first argument is a tensor ``[M, ...]``; the others, and the result, may be nested containers.
     """
     lazy_load_decompositions()
-    num_clients = len(tensors[0])
-    with vmap_increment_nesting(num_clients, "error") as level:
-        outputs = function(*(_functorch._add_batch_dim(tensor, 0, level) for tensor in tensors))
-        return [_functorch._remove_batch_dim(output, level, num_clients, 0) for output in outputs]
+    size = len(arguments[0])
+    with vmap_increment_nesting(size, "error") as level:
+        own = tree_map_only(Tensor, lambda each: _functorch._add_batch_dim(each, 0, level), [*arguments])
+        return tree_map_only(Tensor, lambda each: _functorch._remove_batch_dim(each, level, size, 0), function(*own))
 
 
-class Raw:
-    """An argument as it is below vmap: a tensor of all clients, or a value that they share."""
-
-    def __init__(self, value: Any, is_stacked: bool) -> None:
-        self.value, self.is_stacked = value, is_stacked
-
-    def of(self, number: int) -> Any:
-        """One client's."""
-        return self.value[number] if self.is_stacked else self.value
-
-
-def raw(vmap: VmapInterpreter, value: Any) -> Raw:
-    """Take an argument out of vmap; clients come first."""
+def unwrapped(vmap: VmapInterpreter, value: Any) -> Tensor | None:
+    """The tensor of all clients, ``[M, ...]``; None for a value that they share."""
     if not isinstance(value, Tensor) or not _functorch.is_batchedtensor(value):
-        return Raw(value, False)
+        return None
     tensor, dimension = _functorch._unwrap_batched(value, vmap.level())
-    return Raw(tensor.movedim(dimension, 0) if dimension else tensor, dimension is not None)
+    return None if dimension is None else tensor.movedim(dimension, 0) if dimension else tensor
 
 
 def all_stacked(vmap: VmapInterpreter, *values: Any) -> list[Any] | None:
     """The tensors of all clients, and None for absent arguments; None if clients share one of them."""
-    arguments = [raw(vmap, value) for value in values]
-    are_own = all(argument.is_stacked or argument.value is None for argument in arguments)
-    return [argument.value for argument in arguments] if are_own else None
+    tensors = [unwrapped(vmap, value) for value in values]
+    return tensors if all(tensor is not None or value is None for tensor, value in zip(tensors, values)) else None
 
 
 def batched(vmap: VmapInterpreter, value: Any) -> Any:
-    """Inverse of :func:`raw` for a stacked tensor."""
+    """Inverse of :func:`unwrapped`."""
     return _functorch._add_batch_dim(value, 0, vmap.level()) if isinstance(value, Tensor) else value
 
 
