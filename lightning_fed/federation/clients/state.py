@@ -173,7 +173,7 @@ class DeclaredState:
             yield
         finally:
             now = getattr(self.algorithm, name)
-            is_unchanged = now is lent and (before is None or mark(now) == before)
+            is_unchanged = now is lent and (isinstance(lent, OnDevice) or mark(lent) == before)
             setattr(self.algorithm, name, stored if is_unchanged else moved(now, stored.device))
 
     # ---------------------------------------------------------------------------------------------------- checkpoints
