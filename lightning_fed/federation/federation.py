@@ -46,6 +46,7 @@ from lightning_fed.federation.clients.state import DeclaredState
 from lightning_fed.federation.elastic.peers import Peers
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.local_privacy import LocalPrivacy
@@ -137,6 +138,7 @@ class Federation:
         self._seed = seed
         self.rules: list[Any] = []
         self.local_privacy: LocalPrivacy | None = None
+        self.extensions: list[Extension] = []
         self.ranks = Ranks()
         self.round = self.joint_index = self.epoch_start = self.first_round = 0
         self.is_seeded_alike = self.has_met_peers = False

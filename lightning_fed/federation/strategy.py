@@ -7,7 +7,7 @@ overrides the methods of :class:`~lightning_fed.federation.algorithm.Algorithm`.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -52,6 +52,7 @@ from lightning_fed.federation.checks.settings import (
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.state import DeclaredState, declared
+from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
 from lightning_fed.federation.extensions.sample_privacy.dp_sgd import DPSGD
 from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy
@@ -320,7 +321,14 @@ class FederatedStrategy(Algorithm, FederationHooks):
         model.trainer._accelerator_connector.use_distributed_sampler = False
         if model.trainer.state.fn == TrainerFn.FITTING:
             self.optimizers = []  # those of an earlier fit
+        self.federation.extensions = self._extensions()
         Companion.accompany(model.trainer, self.fit)
+
+    def _extensions(self) -> list[Extension]:
+        extensions: list[Extension] = []
+        if self._dp_sgd is not None:
+            extensions.append(self._dp_sgd)
+        return extensions
 
     @override
     def setup_distributed(self) -> None:
@@ -334,10 +342,11 @@ class FederatedStrategy(Algorithm, FederationHooks):
                 f"{type(self).__name__} does not declare fault tolerance (bears_lost_peers), which "
                 "on_peer_loss='drop' requires. Use on_peer_loss='raise', and resume from a checkpoint after a failure."
             )
-        if self._dp_sgd is not None:
-            self._dp_sgd.begin_run()
         super().setup_distributed()
         self.exchange.keep_time(self.clock, self.seed)
+        assert self.lightning_module is not None
+        for extension in self.federation.extensions:
+            extension.connect(self.lightning_module)
 
     @override
     def setup(self, trainer: Trainer) -> None:
@@ -393,12 +402,15 @@ class FederatedStrategy(Algorithm, FederationHooks):
     @override
     def on_train_end(self) -> None:
         super().on_train_end()
-        if self._dp_sgd is not None:
-            self._dp_sgd.save_if_exhausted()
+        assert self.lightning_module is not None
+        for extension in self.federation.extensions:
+            extension.finish(self.lightning_module.trainer)
 
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
-        with nullcontext() if self._dp_sgd is None else self._dp_sgd.saving():
+        with ExitStack() as stack:
+            for extension in self.federation.extensions:
+                stack.enter_context(extension.saving())
             super().save_checkpoint(checkpoint, filepath, storage_options)
 
     def _worker_results(self) -> dict[str, Any]:
@@ -414,9 +426,10 @@ class FederatedStrategy(Algorithm, FederationHooks):
 
     @override
     def _training_loader(self, dataloader: Any, trainer: Trainer) -> object:
-        if self._dp_sgd is None:
-            return super()._training_loader(dataloader, trainer)
-        return self._dp_sgd.loader(dataloader, partial(super()._training_loader, dataloader, trainer))
+        plan_rounds = partial(super()._training_loader, dataloader, trainer)
+        for extension in self.federation.extensions:
+            plan_rounds = partial(extension.training_loader, dataloader, plan_rounds)
+        return plan_rounds()
 
     @override
     def teardown(self) -> None:
@@ -524,8 +537,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         federation.consensus_is_shown = True
         federation.turns = np.zeros(self.num_clients, dtype=np.int64)
         federation.legacy_data_order = federation.numbers_by_size = False
-        if self._dp_sgd is not None:
-            self._dp_sgd.begin_federation(module)
+        for extension in federation.extensions:
+            extension.reset(module)
         exchange.reset_counts()
         exchange.riders = bank.buffers if policy.float_buffers == "mix" else None
         if self.clock is not None:
@@ -553,5 +566,5 @@ class FederatedStrategy(Algorithm, FederationHooks):
         self.bank.training.use(self.optimizers, getattr(self.precision_plugin, "scaler", None), keep_gradients)
         self.fit.joint_step = joint_step_for(self.federation, module)
         self._until_teardown.enter_context(self._keeping_last_step(trainer))
-        if self._dp_sgd is not None:
-            self._until_teardown.enter_context(self._dp_sgd.attached(self.fit.joint_step.local))
+        for extension in self.federation.extensions:
+            extension.start_training(self.fit.joint_step.local, self._until_teardown)

@@ -6,19 +6,20 @@ Shapes: N = clients.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 
-from lightning_fed._lightning import LightningModule, rank_zero_info, rank_zero_warn
+from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_fed._lightning.patches import patched
 from lightning_fed.checks import check_kinds
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.clients.values import marks_of
+from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.extensions.sample_privacy.accountants import Accountants
 from lightning_fed.federation.extensions.sample_privacy.checks import (
     check_layers,
@@ -49,7 +50,7 @@ CHECKPOINT = "budget-exhausted.ckpt"
 TRIED_CLIENTS = 3  # of a rank, on whose samples the step is tried; one alone may have a single class
 
 
-class DPSGD:
+class DPSGD(Extension):
     """The :class:`~lightning_fed.federation.plan.local_privacy.LocalPrivacy` of a strategy with ``sample_privacy``.
 
     Each rank draws a new secret for each fit, and neither sends nor saves it, so a resumed run never repeats noise.
@@ -68,15 +69,14 @@ class DPSGD:
 
     # -------------------------------------------------------------------------------------------------------- set-up
 
-    def begin_run(self) -> None:
-        """Called in each rank's own process, before the data is requested."""
+    def connect(self, module: LightningModule) -> None:
         self._secret = Secret.draw(self.privacy.secret_seed)
         self._is_exhausted = False
         self._planned: tuple[int, np.ndarray] | None = None  # a round, and each client's steps in it
         self._tried: set[int] = set()
         self._stepped: set[int] = set()  # in the present joint step
 
-    def begin_federation(self, module: LightningModule) -> None:
+    def reset(self, module: LightningModule) -> None:
         """A module that goes on training keeps what it has spent, also in a new Trainer or from other weights."""
         if module is not self._trained:
             self.accountants.reset(self.federation.num_clients)
@@ -87,7 +87,6 @@ class DPSGD:
         self.accountants, self._trained = accountants, module
 
     def saving(self) -> AbstractContextManager[None]:
-        """The context in which a checkpoint is written."""
         return self._gradients.unhooked() if hasattr(self, "_gradients") else nullcontext()
 
     @property
@@ -95,7 +94,7 @@ class DPSGD:
         """With known dropout masks, one more sample would change the gradients of all that follow it in a minibatch."""
         return self._secret.seed(Stream.LOCAL_STEP)
 
-    def loader(self, data: Any, plan_rounds: Callable[[], object]) -> object:
+    def training_loader(self, data: Any, plan_rounds: Callable[[], object]) -> object:
         """Plan the rounds as without privacy, and return a loader of Poisson samples; a collective call."""
         federation = self.federation
         self._raise_on_all("" if isinstance(data, ClientLoaders) else loader_problem(data))
@@ -123,9 +122,7 @@ class DPSGD:
         if problem := next(filter(None, self.federation.ranks.gather_plain(problem)), ""):
             raise ValueError(problem)
 
-    @contextmanager
-    def attached(self, local: LocalStep) -> Iterator[None]:
-        """Inside, the module can take private steps."""
+    def start_training(self, local: LocalStep, stack: ExitStack) -> None:
         module, privacy = local.module, self.privacy
         check_trainer(module, privacy)
         check_layers(module, local.bank.parameters)
@@ -145,8 +142,8 @@ class DPSGD:
                 "Epsilon continues from the checkpoint. It omits any later rounds that other sites have already seen."
             )
         end_epoch = partial(self._end_epoch, module, module.on_train_epoch_end)
-        with patched(module, "on_train_epoch_end", end_epoch), self._gradients.attached():
-            yield
+        stack.enter_context(patched(module, "on_train_epoch_end", end_epoch))
+        stack.enter_context(self._gradients.attached())
 
     # --------------------------------------------------------------------------------------------------------- steps
 
@@ -247,10 +244,8 @@ class DPSGD:
             self._is_exhausted = self._local.module.trainer.should_stop = True
             rank_zero_info(f"{excess}, so the fit stops.")
 
-    def save_if_exhausted(self) -> None:
-        """At the end of a fit; a collective call."""
+    def finish(self, trainer: Trainer) -> None:
         if self._is_exhausted:
-            trainer = self._local.module.trainer
             folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
             trainer.save_checkpoint(path := os.path.join(folder, CHECKPOINT), weights_only=False)
             rank_zero_info(f"The privacy budget is exhausted. Saved {path}")
