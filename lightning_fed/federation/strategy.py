@@ -56,7 +56,7 @@ from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
 from lightning_fed.federation.extensions.sample_privacy.dp_sgd import DPSGD
 from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy
-from lightning_fed.federation.extensions.sharding.module import check_optimizers, check_shardable, sharded
+from lightning_fed.federation.extensions.sharding.extension import ShardedClients
 from lightning_fed.federation.federation import Federation, Policy
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.launch.agreement import (
@@ -326,6 +326,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
 
     def _extensions(self) -> list[Extension]:
         extensions: list[Extension] = []
+        if self.federation.policy.shard_client:
+            extensions.append(ShardedClients(self.federation))
         if self._dp_sgd is not None:
             extensions.append(self._dp_sgd)
         return extensions
@@ -355,10 +357,10 @@ class FederatedStrategy(Algorithm, FederationHooks):
         self.accelerator.setup(trainer)
         self.model = self.precision_plugin.convert_module(self.model)
         fitting, sharding = trainer.state.fn == TrainerFn.FITTING, self.federation.sharding
+        for extension in self.federation.extensions:
+            extension.check_module(self.lightning_module)
         if sharding is None:
             self.model_to_device()
-        else:
-            check_shardable(self.lightning_module, self.federation)
         if fitting:
             initialize_lazy_layers(self.lightning_module, self.exchange.clients[0])
         self._prepare_module(self.lightning_module)
@@ -367,8 +369,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         self.federation.status = None
         if self.world_size > 1:
             self._agree_on_model(self.lightning_module, fitting)
-        if sharding is not None:
-            self._until_teardown.enter_context(sharded(self.lightning_module, self.federation))
+        for extension in self.federation.extensions:
+            extension.wrap_module(self.lightning_module, self._until_teardown)
         self._setup_clients(trainer, fitting)
         if fitting:
             offer_state(self.federation, self.round)  # before the other ranks learn that this one has started
@@ -376,8 +378,6 @@ class FederatedStrategy(Algorithm, FederationHooks):
                 self.setup_optimizers(trainer)
             self._auxiliary.join(self.lightning_module, self.optimizers)
             self._include_new_parameters(self.lightning_module)
-            if sharding is not None:
-                check_optimizers(self.optimizers)
             compare_optimizers(self.federation, self.optimizers, self._needs_equal_optimizers)
             compare_schedules(self.federation, self.lr_scheduler_configs)
         self.setup_precision_plugin()

@@ -36,8 +36,8 @@ def start_round(federation: Federation) -> None:
     federation.dropped, federation.status = np.array([], dtype=np.int64), None
     if federation.may_undo_steps:
         federation.buffers_before = bank.buffers.matrix.clone()
-    if federation.shard_checks is not None:
-        federation.shard_checks.start_round()
+    for extension in federation.extensions:
+        extension.start_round()
     algorithm.start_round(federation.rows, bank.buffers.matrix, federation.exchange)
 
 
@@ -136,8 +136,8 @@ def communicate(federation: Federation) -> None:
     """Check the clients' main models, and aggregate them."""
     algorithm, exchange = federation.algorithm, federation.exchange
     federation.state.models.activate(MAIN)
-    if federation.shard_checks is not None:
-        federation.shard_checks.check(ends_round=True)
+    for extension in federation.extensions:
+        extension.end_local_training()
     if federation.clock is not None:
         algorithm.pass_time(federation.clock, federation.cohort, federation.local_steps)
     algorithm.corrupt_rows(federation.rows, exchange)

@@ -241,13 +241,8 @@ class FederationHooks(CheckpointHooks):
         elif self.peers is not None and self.peers.are_sites and not self.peers.has_started:
             with suppress(RuntimeError):  # the store may be gone
                 self.peers.object_to(failure_of(self.federation.ranks, exception))
-        if self.federation.sharding is not None:
-            _augment_message(
-                exception,
-                pattern=".*mixed torch.Tensor and DTensor",
-                new_message="A sharded parameter was used without calling its block, and met an ordinary tensor. Use "
-                "its `.full_tensor()`, or choose the blocks in configure_model (docs/guides/sharded-clients.md).",
-            )
+        for extension in self.federation.extensions:
+            extension.on_exception(exception)
         _augment_message(
             exception,
             pattern="Expected more than 1 value per channel when training",

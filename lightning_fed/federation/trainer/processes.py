@@ -28,7 +28,6 @@ from lightning_fed.checks import check_choice, check_counts, check_num_clients, 
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
 from lightning_fed.federation.checks.settings import check_backend, check_transport
 from lightning_fed.federation.clients.logs import Logs
-from lightning_fed.federation.clients.sharding import Sharding
 from lightning_fed.federation.elastic.addresses import gloo_listening_at
 from lightning_fed.federation.elastic.exchange import ElasticExchange
 from lightning_fed.federation.elastic.peers import START_TIMEOUT, ElasticRanks, Peers
@@ -37,7 +36,7 @@ from lightning_fed.federation.exchange.collective import CollectiveExchange
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.exchange.mixing import full_precision_matmul
-from lightning_fed.federation.exchange.process_groups import client_mesh, destroy_groups, federation_groups, site_groups
+from lightning_fed.federation.exchange.process_groups import destroy_groups, federation_groups, site_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.single_rank_group import has_single_rank_group
 from lightning_fed.federation.exchange.site_exchange import SiteExchange
@@ -271,11 +270,6 @@ class FederationProcesses(FederationCollectives):
             atexit.register(destroy_groups)
         ranks = self._new_ranks(layout)
         hosts, ranks.replicas = federation_groups(layout, self.root_device, self._timeout)
-        if self.federation.policy.shard_client:
-            assert self.lightning_module is not None
-            mesh = client_mesh(layout, self.root_device)
-            self.lightning_module._device_mesh = mesh["data_parallel", "tensor_parallel"]
-            self.federation.sharding = self.federation.sharding or Sharding(mesh["data_parallel"])
         if isinstance(known, CollectiveExchange) and known.layout == layout:
             known.group = hosts  # a new one, if the user destroyed the old
             return
