@@ -57,6 +57,7 @@ from lightning_fed.federation.extensions.fault_tolerance.leaders_results import 
 from lightning_fed.federation.extensions.sample_privacy.dp_sgd import DPSGD
 from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.federation.extensions.sharding.extension import ShardedClients
+from lightning_fed.federation.extensions.sites.extension import FaultTolerantSites, Sites
 from lightning_fed.federation.federation import Federation, Policy
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.launch.agreement import (
@@ -326,6 +327,9 @@ class FederatedStrategy(Algorithm, FederationHooks):
 
     def _extensions(self) -> list[Extension]:
         extensions: list[Extension] = []
+        if self.federation.policy.data == "own" and self.world_size > 1:
+            kind = FaultTolerantSites if self.is_elastic else Sites
+            extensions.append(kind(self.federation, lambda: self.fit.evaluation.sites))
         if self.federation.policy.shard_client:
             extensions.append(ShardedClients(self.federation))
         if self._dp_sgd is not None:

@@ -114,6 +114,7 @@ MOVED = {
     "federation.trainer.sharded_module": "federation.extensions.sharding.module",
     "federation.trainer.site_data": "federation.extensions.sites.data",
     "federation.trainer.site_groups": "federation.extensions.sites.groups",
+    "federation.trainer.site_hooks": "federation.extensions.sites.extension",
     "federation.trainer.training_data": "federation.data.training_data",
     "federation.trainer.wandb_artifacts": "federation.wandb_logging.artifacts",
     "federation.trainer.wandb_clients": "federation.wandb_logging.clients",

@@ -10,7 +10,7 @@ from pathlib import Path
 from filelock import FileLock, Timeout
 from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-untyped]
 
-from lightning_fed._lightning import get_filesystem
+from lightning_fed._lightning import ModelCheckpoint, get_filesystem
 from lightning_fed.compat.storage import NewerFormatError
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.manifest import tidy
@@ -84,3 +84,7 @@ class OwnFolders:
             _, lock = self._locks.popitem()
             Path(lock.lock_file).unlink(missing_ok=True)
             lock.release()
+
+
+def saves(callback: ModelCheckpoint) -> bool:
+    return bool(callback.save_top_k or callback.save_last)

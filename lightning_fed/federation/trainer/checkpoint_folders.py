@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import os
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lightning_fed._lightning import ModelCheckpoint, Trainer, get_filesystem
-from lightning_fed._lightning.patches import Patches, patched
+from lightning_fed._lightning import Trainer, get_filesystem
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checkpoints.disks import find_disk, folder_of_site
 from lightning_fed.federation.checkpoints.durable_files import path_of
+from lightning_fed.federation.checkpoints.folders import saves
 from lightning_fed.federation.checkpoints.manifest import newest_complete_checkpoint
 from lightning_fed.federation.checkpoints.requeue import agree_with_requeues, next_path
 from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
@@ -30,8 +30,6 @@ def adapt_checkpointing(federation: Federation, trainer: Trainer, patches: Patch
     if ranks.world_size > 1:
         patch(trainer._checkpoint_connector, "resume_start", resume_together)
     for callback in saving_callbacks(trainer):
-        if ranks.are_sites:
-            patch(callback, "setup", set_up_at_site)
         if ranks.are_sites or len({*ranks.machine_of}) > 1:
             patch(callback, "file_exists", exists_anywhere)
 
@@ -39,25 +37,6 @@ def adapt_checkpointing(federation: Federation, trainer: Trainer, patches: Patch
 def requeue_path(federation: Federation, trainer: Trainer, _: Any, folderpath: str | Path) -> str:
     """Where a job saves before SLURM requeues it; the same name on all disks."""
     return str(next_path(federation.ranks.lockstep, folderpath))
-
-
-def set_up_at_site(federation: Federation, _: Trainer, setup: Any, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
-    """Keep a site's own folder, where Lightning would broadcast that of rank 0."""
-    callback, ranks = setup.__self__, federation.ranks
-    is_default = callback.dirpath is None
-    if ranks.is_elastic:
-        setup(trainer, *args, **kwargs)
-        if saves(callback):
-            claim = partial(folder_of_site, path_of(callback.dirpath), federation.exchange.host, claims=True)
-            callback.dirpath = ranks.site.of_first(lambda: str(claim()))
-        return
-    with patched(trainer.strategy, "broadcast", lambda value, src=0: value):
-        setup(trainer, *args, **kwargs)
-    # Below the site's own root, the logger's name and version are those of rank 0, the only rank that logs.
-    root = str(next((logger.save_dir for logger in trainer.loggers[:1]), None) or trainer.default_root_dir)
-    below = ranks.gather_plain(str(callback.dirpath).removeprefix(root).lstrip("/") if is_default else "")[0]
-    if is_default and below:
-        callback.dirpath = os.path.join(root, below)
 
 
 def exists_anywhere(federation: Federation, trainer: Trainer, _: Any, filepath: str | Path, *args: Any) -> bool:
@@ -97,7 +76,3 @@ def claim_folders(fit: Fit, trainer: Trainer) -> None:
                 f"{where}{wrong}: give this one a folder of its own (the `dirpath` of ModelCheckpoint, or the "
                 "Trainer's `default_root_dir`).",
             )
-
-
-def saves(callback: ModelCheckpoint) -> bool:
-    return bool(callback.save_top_k or callback.save_last)

@@ -8,10 +8,8 @@ from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
-from torchmetrics import Metric
 from typing_extensions import override
 
-from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
 from lightning_fed.federation.trainer.reuse import ReusableStrategy
 
@@ -73,16 +71,3 @@ class FederationCollectives(ReusableStrategy):
             return super().broadcast(obj, src)
         result: Value = obj if is_source else received[0]
         return result
-
-
-def metrics_within(site: Ranks) -> Patch:
-    """Inside, torchmetrics synchronizes a metric's state, which may list each sample, only within the site."""
-    sync = Metric.sync
-
-    def sync_within_site(
-        self: Metric, dist_sync_fn: Any = None, process_group: Any = None, *args: Any, **kwargs: Any
-    ) -> None:
-        if site.world_size > 1:
-            sync(self, dist_sync_fn, site.group, *args, **kwargs)
-
-    return Patch(Metric, "sync", sync_within_site)

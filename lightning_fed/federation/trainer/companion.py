@@ -21,7 +21,6 @@ from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.checkpoint_folders import adapt_checkpointing, claim_folders
 from lightning_fed.federation.trainer.schedules import adapt_schedules
-from lightning_fed.federation.trainer.site_hooks import SiteHooks
 from lightning_fed.federation.wandb_logging.adapter import WandbLogging
 
 
@@ -31,8 +30,6 @@ class Companion(EngineCallback):
     Args:
         fit: the parts of the engine that run the present fit.
     """
-
-    _site: SiteHooks | None = None
 
     def __init__(self, fit: Fit) -> None:
         self.fit, self.federation = fit, fit.federation
@@ -56,15 +53,13 @@ class Companion(EngineCallback):
             leave_to_leader(self.federation, trainer, patches)
             if not self.federation.ranks.is_global_zero:
                 log_apart(self.federation, trainer)
+        for extension in self.federation.extensions:
+            extension.setup(trainer, patches)
         self._wandb.setup()
         # What steps log is reduced over ranks already; what hooks log is compared if it is monitored.
         patches.ignore_warning(r"It is recommended to use `self\.log\(.*sync_dist=True")
         patches.hide_from_copies(pl_module)
         adapt_checkpointing(self.federation, trainer, patches)
-        if self.federation.ranks.are_sites:
-            self._site = SiteHooks(self.fit, pl_module)
-            self._site.install()
-
         note_original_parameters(pl_module)
         if stage == "fit":
             adapt_schedules(trainer, self.fit)
@@ -137,14 +132,14 @@ class Companion(EngineCallback):
         with self.fit.joint_step.hooks.named("training_step"):  # callbacks may log the same names in this hook
             self.fit.joint_step.local.logs.publish_step()
         self.fit.between_steps.seal()
-        if self._site is not None and self.federation.joint_batch.parts:
-            self._site.has_trained = True
+        for extension in self.federation.extensions:
+            extension.end_batch()
         if self._preemption is not None:
             self._preemption.look(self.federation.joint_batch.is_last_of_round)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if self._site is not None and self.federation.ranks.is_elastic:
-            self._site.compare_best()
+        for extension in self.federation.extensions:
+            extension.end_training(trainer)
         peers = self.federation.peers
         if peers is not None:
             peers.survivors.end()
@@ -157,9 +152,9 @@ class Companion(EngineCallback):
         if ranks.is_elastic and ranks.site.of_first(lambda: peers is not None and peers.is_stopped):
             trainer.should_stop = True
         self.fit.running.take()
-        if self._site is not None:
-            self._site.publish_training()
-        else:
+        for extension in federation.extensions:
+            extension.end_epoch(trainer)
+        if not ranks.are_sites:
             self.fit.joint_step.local.logs.publish_epoch(ranks.gather_training_logs)
         self.fit.running.end_epoch()
         self._end_round(trainer)

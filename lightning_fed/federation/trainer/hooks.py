@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -26,7 +26,6 @@ from lightning_fed.federation.elastic.store import expect_return
 from lightning_fed.federation.extensions.fault_tolerance.leaders_results import results_of, take_results
 from lightning_fed.federation.extensions.sharding.module import sharded_state, whole_state
 from lightning_fed.federation.extensions.sites.data import site_loaders
-from lightning_fed.federation.extensions.sites.groups import failure_of, name_failed_site
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.loader import (
     batching_of,
@@ -236,11 +235,6 @@ class FederationHooks(CheckpointHooks):
             explain_out_of_memory(exception, self.federation, self.lightning_module)
         if isinstance(exception, (SystemExit, KeyboardInterrupt)):  # Lightning's SIGTERMException is the former
             expect_return()
-        if self.federation.ranks.are_sites and not self.is_elastic:
-            name_failed_site(self.federation.ranks, exception)
-        elif self.peers is not None and self.peers.are_sites and not self.peers.has_started:
-            with suppress(RuntimeError):  # the store may be gone
-                self.peers.object_to(failure_of(self.federation.ranks, exception))
         for extension in self.federation.extensions:
             extension.on_exception(exception)
         _augment_message(

@@ -14,8 +14,8 @@ from lightning_fed._lightning.patches import patched
 from lightning_fed.federation.exchange.process_groups import destroy_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.single_rank_group import init_single_rank_group
+from lightning_fed.federation.extensions.sites.extension import metrics_within
 from lightning_fed.federation.trainer.checkpoint_lookup import InProcessLauncher
-from lightning_fed.federation.trainer.collectives import metrics_within
 
 
 class SingleRankLauncher(InProcessLauncher):
