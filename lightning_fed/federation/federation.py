@@ -366,6 +366,10 @@ class Federation:
         """Those of a round's turns that advance the clients' positions in their data."""
         return counted_turns(self.phases, turns)
 
+    def takes_part(self, round: int) -> bool:
+        """Whether this rank's clients train in a round; collective within a site."""
+        return all(extension.takes_part(round) for extension in self.extensions)
+
     def set_cohorts(self, cohorts: list[np.ndarray] | None = None) -> None:
         """Go on with those of the present round of an interrupted run; None: ask the rule again, which has changed."""
         self._cohorts = {} if cohorts is None else {(self.round, self.num_clients, self.seed): cohorts}

@@ -89,7 +89,7 @@ class Fit:
         """Each client has its own, also if user code trains with others later on (``trainer.optimizers = [...]``)."""
         bank, module = self.federation.bank, self.joint_step.module
         if bank.training.given != module.trainer.optimizers:
-            check_training(self.federation, module, module.trainer.lr_scheduler_configs)
+            check_training(self.federation, module)
             bank.put_away()
             bank.training.use(module.trainer.optimizers, bank.training.scaler, bank.training.keep_gradients)
 

@@ -33,6 +33,7 @@ from lightning_fed.checks import check_choice, check_counts, check_counts_or, ch
 from lightning_fed.constraints import Member, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.callbacks.probes import early_probes, probe_tensors
+from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.settings import (
     constructor_settings,
     overridden_defaults,
@@ -53,7 +54,7 @@ from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.state import DeclaredState, declared
 from lightning_fed.federation.extension import Extension
-from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
+from lightning_fed.federation.extensions.fault_tolerance.extension import FaultTolerance
 from lightning_fed.federation.extensions.sample_privacy.dp_sgd import DPSGD
 from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.federation.extensions.sharding.extension import ShardedClients
@@ -75,7 +76,6 @@ from lightning_fed.federation.module.memory_format import kept_memory_format
 from lightning_fed.federation.plan.participation import FullParticipation, Participation
 from lightning_fed.federation.plan.phases import check_phases
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
-from lightning_fed.federation.rounds.catching_up import offer_state
 from lightning_fed.federation.rounds.ends import hold_rows
 from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.rounds.written import take_over_loaded
@@ -330,6 +330,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
         if self.federation.policy.data == "own" and self.world_size > 1:
             kind = FaultTolerantSites if self.is_elastic else Sites
             extensions.append(kind(self.federation, lambda: self.fit.evaluation.sites))
+        if self.is_elastic:
+            extensions.append(FaultTolerance(self.federation))
         if self.federation.policy.shard_client:
             extensions.append(ShardedClients(self.federation))
         if self._dp_sgd is not None:
@@ -377,7 +379,6 @@ class FederatedStrategy(Algorithm, FederationHooks):
             extension.wrap_module(self.lightning_module, self._until_teardown)
         self._setup_clients(trainer, fitting)
         if fitting:
-            offer_state(self.federation, self.round)  # before the other ranks learn that this one has started
             with self._auxiliary.hidden(self.lightning_module):
                 self.setup_optimizers(trainer)
             self._auxiliary.join(self.lightning_module, self.optimizers)
@@ -439,6 +440,8 @@ class FederatedStrategy(Algorithm, FederationHooks):
     def teardown(self) -> None:
         if self.federation.has_bank:
             self.bank.own.stop_tracking()
+        for extension in self.federation.extensions:
+            extension.teardown()
         super().teardown()
         self._until_teardown.close()
 
@@ -565,7 +568,7 @@ class FederatedStrategy(Algorithm, FederationHooks):
     def _setup_training(self, trainer: Trainer) -> None:
         module = self.lightning_module
         assert module is not None
-        check_training(self.federation, module, self.lr_scheduler_configs)
+        check_training(self.federation, module)
         keep_gradients = not module.automatic_optimization or trainer.accumulate_grad_batches > 1
         self.bank.training.use(self.optimizers, getattr(self.precision_plugin, "scaler", None), keep_gradients)
         self.fit.joint_step = joint_step_for(self.federation, module)

@@ -25,6 +25,8 @@ class Disk:
         hosts: those whose clients are saved on this disk.
         count: the number of disks that save together.
         writer: the rank that is the writer of this disk, among those that save together.
+        is_part: the clients of other hosts are saved on other disks.
+        is_idle: this rank saves no federation, because the fault-tolerant leader does that alone.
     """
 
     is_writer: bool
@@ -32,6 +34,8 @@ class Disk:
     hosts: list[int]
     count: int = 1
     writer: int = 0
+    is_part: bool = False
+    is_idle: bool = False
 
 
 def find_disk(federation: Federation, folder: Path) -> Disk:
@@ -40,13 +44,15 @@ def find_disk(federation: Federation, folder: Path) -> Disk:
     if not federation.is_set_up:  # a module is saved without a fit
         return Disk(ranks.is_global_zero, False, [])
     if ranks.is_elastic:
-        is_writer = ranks.site.is_global_zero if ranks.are_sites else ranks.is_global_zero
-        return Disk(is_writer, ranks.site.is_global_zero, [federation.exchange.host])
+        is_first, hosts = ranks.site.is_global_zero, [federation.exchange.host]
+        if ranks.are_sites:
+            return Disk(is_first, is_first, hosts, is_part=True)
+        return Disk(leads := ranks.is_global_zero, True, hosts, is_idle=not leads)
     writers, layout = writer_of_each_rank(ranks, folder), federation.layout
     here = [rank for rank, writer in enumerate(writers) if writer == writers[ranks.global_rank]]
     first_of_host = {layout.host_of_rank(rank): rank for rank in reversed(here)}
     is_writer, writes_clients = ranks.global_rank == here[0], ranks.global_rank in first_of_host.values()
-    return Disk(is_writer, writes_clients, sorted(first_of_host), len({*writers}), here[0])
+    return Disk(is_writer, writes_clients, sorted(first_of_host), len({*writers}), here[0], len({*writers}) > 1)
 
 
 def writer_of_each_rank(ranks: Ranks, folder: Path) -> list[int]:

@@ -10,7 +10,7 @@ from pathlib import Path
 from filelock import FileLock, Timeout
 from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-untyped]
 
-from lightning_fed._lightning import ModelCheckpoint, get_filesystem
+from lightning_fed._lightning import ModelCheckpoint, Trainer, get_filesystem
 from lightning_fed.compat.storage import NewerFormatError
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.manifest import tidy
@@ -88,3 +88,8 @@ class OwnFolders:
 
 def saves(callback: ModelCheckpoint) -> bool:
     return bool(callback.save_top_k or callback.save_last)
+
+
+def saving_callbacks(trainer: Trainer) -> list[ModelCheckpoint]:
+    """The ``ModelCheckpoint`` callbacks, in the order in which all ranks have them."""
+    return [callback for callback in trainer.checkpoint_callbacks if isinstance(callback, ModelCheckpoint)]

@@ -256,8 +256,7 @@ def going_on(what: str) -> Iterator[None]:
 
 def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -> dict[str, Any]:
     """What the ordinary file says about the federation."""
-    bank, ranks, clock = federation.bank, federation.ranks, federation.clock
-    is_part = disk.count > 1 or (ranks.are_sites and ranks.is_elastic)  # other hosts' clients are on other disks
+    bank, clock = federation.bank, federation.clock
     all_layers = {"rows": bank.whole_layers, "buffers": bank.buffer_layers, "counters": bank.counter_layers}
     # By what was seen before the round, or by settings of the Trainer that may change on resume.
     is_chosen = federation.joint_index and (federation.participation.looks or federation.phases[-1].after_mix)
@@ -286,7 +285,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -
         **({"accountants": federation.local_privacy.state()} if federation.local_privacy is not None else {}),
         "tied": further_names(bank.module),
         "blocks": blocks_of(federation, disk.hosts),
-        **({"hosts": federation.layout.num_hosts} if is_part else {}),
+        **({"hosts": federation.layout.num_hosts} if disk.is_part else {}),
     }
 
 

@@ -34,12 +34,9 @@ def stateless_client_files(
         header: of the checkpoint.
         files: this rank's client files, by name.
     """
-    ranks = federation.ranks
-    if ranks.is_elastic or ranks.are_sites or federation.sharding is not None or is_private(header):
+    if federation.extensions or is_private(header) or federation.bank.keeps_rows or federation.joint_index:
         return None
-    if federation.bank.keeps_rows or federation.joint_index:
-        return None
-    everyone = ranks.gather_files({name: without_models(content) for name, content in files.items()})
+    everyone = federation.ranks.gather_files({name: without_models(content) for name, content in files.items()})
     return None if None in everyone.values() else everyone
 
 

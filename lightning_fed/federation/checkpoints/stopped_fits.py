@@ -69,10 +69,10 @@ def stops_within_epoch(trainer: Trainer, federation: Federation, settings: dict[
 
     With privacy the early aggregate has been released, and the budget must count it.
     """
-    loop, ranks = trainer.fit_loop.epoch_loop, federation.ranks
+    loop = trainer.fit_loop.epoch_loop
     if not (0 < trainer.max_steps <= trainer.global_step or (trainer.should_stop and trainer.fit_loop._can_stop_early)):
         return False
-    if ranks.is_elastic or ranks.are_sites or federation.sharding is not None or is_private({"settings": settings}):
+    if federation.extensions or is_private({"settings": settings}):
         return False
     is_within = bool(federation.joint_index) or federation.round != federation.epoch_start
     return is_within and not loop.batch_progress.is_last_batch

@@ -11,7 +11,6 @@ from torch.optim import Optimizer
 
 from lightning_fed._lightning import (
     LightningModule,
-    LRSchedulerConfig,
     _MockOptimizer,
     is_param_in_hook_signature,
 )
@@ -146,7 +145,7 @@ def check_undecided(federation: dict[str, Any], **instead: str) -> None:
             raise ValueError(f"{name}={federation[name]!r} cannot be set for this algorithm: {way_out}.")
 
 
-def check_training(federation: Federation, module: LightningModule, schedulers: Sequence[LRSchedulerConfig]) -> None:
+def check_training(federation: Federation, module: LightningModule) -> None:
     """Refuse a module, its optimizers and its schedulers if the federation cannot train them.
 
     Raises:
@@ -173,8 +172,8 @@ def check_training(federation: Federation, module: LightningModule, schedulers: 
     check_participation(federation)
     if federation.algorithm.gathers_gradients:
         check_gathering(federation)
-    else:
-        check_schedulers(schedulers, federation.ranks.is_elastic)
+    for extension in federation.extensions:
+        extension.check_training(trainer)
 
 
 def rows_include_frozen(module: LightningModule) -> bool:
@@ -236,26 +235,10 @@ def check_participation(federation: Federation) -> None:
             f"{type(rule).__name__} lets clients stop early, but a round has only one local epoch or step. Set "
             "local_epochs or local_steps to 2 or more."
         )
-    if not rule.looks:
-        return
-    name = f"{type(rule).__name__} selects each cohort from the current training state"
-    if rounds != 1:
-        raise ValueError(f"{name}, but the {rounds} rounds of an epoch are planned together: set rounds_per_epoch=1.")
-    if federation.ranks.is_elastic:
-        raise ValueError(f"{name}, which can differ between ranks under fault tolerance. Use on_peer_loss='raise'.")
-
-
-def check_schedulers(configs: Sequence[LRSchedulerConfig], is_elastic: bool) -> None:
-    """Reject learning rates that depend on the metrics of one rank.
-
-    Raises:
-        ValueError: naming the scheduler.
-    """
-    watching = [config for config in configs if config.reduce_on_plateau]
-    if watching and is_elastic:
+    if rule.looks and rounds != 1:
         raise ValueError(
-            f"The scheduler {type(watching[0].scheduler).__name__} monitors {watching[0].monitor!r}, which with "
-            "on_peer_loss='drop' not every rank sees in every epoch. Use a scheduler that depends only on the epoch."
+            f"{type(rule).__name__} selects each cohort from the current training state, but the {rounds} rounds of an "
+            "epoch are planned together: set rounds_per_epoch=1."
         )
 
 

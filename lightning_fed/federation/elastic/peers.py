@@ -125,11 +125,6 @@ class Peers:
         """Unless the others train already, make them raise a ValueError: else they would go on without this rank."""
         self._refusal.compare_set(None, why)
 
-    def refuse(self, why: str) -> NoReturn:
-        """Raise a ValueError here and, unless they train already, on all others."""
-        self.object_to(why)
-        raise ValueError(why)
-
     def start(self) -> None:
         """Listen, and give slower ranks time to start; once a fit.
 
@@ -275,6 +270,13 @@ class ElasticRanks(Ranks):
 
     def gather_plain(self, value: Any) -> list[Any]:
         return [value]
+
+    def first_entered(self, topic: str, value: Any) -> dict[str, Any]:
+        def enter(peers: Peers) -> dict[str, Any]:
+            rank, first = peers.first_to_tell(topic, value)
+            return {peers.names([rank]): first}
+
+        return self.site.of_first(lambda: {} if self.peers is None else enter(self.peers))
 
     def gather_sites(self, name: str, value: Any) -> dict[int, Any]:
         """Of the sites that are running; outside a fit of this one alone."""

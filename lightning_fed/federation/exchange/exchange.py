@@ -136,10 +136,6 @@ class Exchange(ABC):
         self.sent_bytes[:] = earlier.sent_bytes
         self.server_bytes, self.wire_bytes = earlier.server_bytes, earlier.wire_bytes
 
-    def takes_part(self, round: int) -> bool:
-        """Whether this rank's clients should train in a round; not if the others have finished it already."""
-        return True
-
     def keep_time(self, clock: VirtualClock | None, seed: int) -> None:
         """Count simulated time from now on, or none."""
         if clock is not None:

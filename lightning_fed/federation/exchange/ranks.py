@@ -97,6 +97,10 @@ class Ranks:
             return [value]
         return [json.loads(text) for text in self._gather_bytes(json.dumps(value).encode())]
 
+    def first_entered(self, topic: str, value: Any) -> dict[str, Any]:
+        """With fault tolerance, the value that some peer has entered first, by that peer's name; else nothing."""
+        return {}
+
     def gather_sites(self, name: str, value: Any) -> dict[int, Any]:
         """The value of each site's first rank, by site; collective. ``name`` tells such calls apart."""
         values = self.gather_plain(value if self.site.global_rank == 0 else None)

@@ -45,16 +45,9 @@ def find_difference(federation: Federation, topic: str, facts: Mapping[str, Any]
     first = ranks.global_rank - ranks.lockstep.global_rank
     if difference := difference_among(ranks.lockstep, mine, lambda rank: ranks.name(first + rank)):
         return difference
-    if not ranks.is_elastic:
-        return ""
-
-    def compare_with_first() -> str:
-        if (peers := federation.peers) is None:
-            return ""
-        other, theirs = peers.first_to_tell(topic, mine)
-        return describe([theirs, mine], [peers.names([other]), peers.names([peers.network.rank])])
-
-    return ranks.site.of_first(compare_with_first)
+    earlier = ranks.first_entered(topic, mine)
+    own_name = f"site {ranks.site_of[ranks.global_rank]}" if ranks.are_sites else f"rank {ranks.global_rank}"
+    return describe([*earlier.values(), mine], [*earlier, own_name]) if earlier else ""
 
 
 def difference_among(ranks: Ranks, facts: Facts, name: Callable[[int], str]) -> str:
@@ -92,11 +85,8 @@ def refuse(federation: Federation, why: str) -> None:
 
 def agree_on_seed(federation: Federation) -> None:
     """Use one seed for client sampling and data order, also if ``seed_everything`` was given one per rank."""
-    ranks, peers, mine = federation.ranks, federation.peers, federation.seed
-    if ranks.is_elastic:
-        seeds = [ranks.site.of_first(lambda: mine if peers is None else peers.first_to_tell("seed", mine)[1]), mine]
-    else:
-        seeds = ranks.gather_plain(mine)
+    ranks = federation.ranks
+    seeds = [*ranks.first_entered("seed", federation.seed).values(), *ranks.gather_plain(federation.seed)]
     federation.is_seeded_alike = len({*seeds}) == 1 and "PL_GLOBAL_SEED" in os.environ
     if len({*seeds}) > 1:
         federation.seed = seeds[0]

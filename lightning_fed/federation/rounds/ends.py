@@ -14,7 +14,6 @@ from lightning_fed.federation.clients.handover import hand_over
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.phases import MAIN
-from lightning_fed.federation.rounds.catching_up import mix_with_survivors
 from lightning_fed.federation.rounds.consensus import refresh_consensus, update_coherence
 from lightning_fed.federation.rounds.nonfinite import nonfinite_slots, settle_nonfinite
 from lightning_fed.federation.rounds.status import send_status_along, sends_status_along
@@ -141,14 +140,13 @@ def communicate(federation: Federation) -> None:
     if federation.clock is not None:
         algorithm.pass_time(federation.clock, federation.cohort, federation.local_steps)
     algorithm.corrupt_rows(federation.rows, exchange)
-    if federation.ranks.is_elastic:
-        mix_with_survivors(federation, partial(mix, federation))
-    else:
-        if sends_status_along(federation):
-            send_status_along(federation)
-        elif not algorithm.settles_nonfinite:
-            settle_nonfinite(federation)
-        mix(federation)
+    if any(extension.communicate(partial(mix, federation)) for extension in federation.extensions):
+        return
+    if sends_status_along(federation):
+        send_status_along(federation)
+    elif not algorithm.settles_nonfinite:
+        settle_nonfinite(federation)
+    mix(federation)
 
 
 def mix(federation: Federation) -> None:

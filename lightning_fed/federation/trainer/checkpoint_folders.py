@@ -10,10 +10,9 @@ from lightning_fed._lightning import Trainer, get_filesystem
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checkpoints.disks import find_disk, folder_of_site
 from lightning_fed.federation.checkpoints.durable_files import path_of
-from lightning_fed.federation.checkpoints.folders import saves
+from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import newest_complete_checkpoint
 from lightning_fed.federation.checkpoints.requeue import agree_with_requeues, next_path
-from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.launch.agreement import refuse

@@ -135,7 +135,7 @@ class CheckpointHooks(FederationFacts):
                 self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
                 remove_replaced(path)
             return
-        if self.is_elastic and not (disk.is_writer or self.federation.ranks.are_sites):
+        if disk.is_idle:
             return
         if not self.fit.has_joint_step:
             raise ValueError(

@@ -15,9 +15,9 @@ from typing import Any
 from lightning_fed._lightning import ModelCheckpoint, Trainer, TrainerFn, _Launcher
 from lightning_fed._lightning.patches import Patches, patched
 from lightning_fed.federation.checkpoints.durable_files import UrlPath, path_of
+from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import files_in
 from lightning_fed.federation.checkpoints.requeue import HPC, numbers_in
-from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
 
 
 class InProcessLauncher(_Launcher):

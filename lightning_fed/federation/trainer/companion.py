@@ -13,7 +13,6 @@ from lightning_fed.federation.callbacks.probes import guard_early_probes, note_o
 from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.checks.runtime_checks import check_monitors, check_unchanged
 from lightning_fed.federation.data.training_data import request_whole
-from lightning_fed.federation.extensions.fault_tolerance.leader_only import leave_to_leader, log_apart
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
@@ -49,10 +48,6 @@ class Companion(EngineCallback):
         # Every batch would begin with a broadcast that keeps the ranks in lock step, and that pairs with other
         # collectives as soon as one rank has more batches.
         patches.set(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", lambda: None)
-        if self.federation.ranks.is_elastic:
-            leave_to_leader(self.federation, trainer, patches)
-            if not self.federation.ranks.is_global_zero:
-                log_apart(self.federation, trainer)
         for extension in self.federation.extensions:
             extension.setup(trainer, patches)
         self._wandb.setup()
@@ -140,17 +135,10 @@ class Companion(EngineCallback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         for extension in self.federation.extensions:
             extension.end_training(trainer)
-        peers = self.federation.peers
-        if peers is not None:
-            peers.survivors.end()
-            if self.federation.ranks.is_global_zero and trainer.should_stop and not peers.is_stopped:
-                peers.stop()
         self._wandb.on_train_end()
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        federation, ranks, peers = self.federation, self.federation.ranks, self.federation.peers
-        if ranks.is_elastic and ranks.site.of_first(lambda: peers is not None and peers.is_stopped):
-            trainer.should_stop = True
+        federation, ranks = self.federation, self.federation.ranks
         self.fit.running.take()
         for extension in federation.extensions:
             extension.end_epoch(trainer)

@@ -23,7 +23,6 @@ from lightning_fed.federation.data.data_checks import require_common_dataset, re
 from lightning_fed.federation.data.own_splits import own_split_loaders
 from lightning_fed.federation.data.training_data import SourceSetup, unwrap, uses_indices
 from lightning_fed.federation.elastic.store import expect_return
-from lightning_fed.federation.extensions.fault_tolerance.leaders_results import results_of, take_results
 from lightning_fed.federation.extensions.sharding.module import sharded_state, whole_state
 from lightning_fed.federation.extensions.sites.data import site_loaders
 from lightning_fed.federation.plan.joint_batch import JointBatch
@@ -40,7 +39,6 @@ from lightning_fed.federation.plan.pacing import PacedSampler, Pacing
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 from lightning_fed.federation.plan.sources.loaders import nominal_size
-from lightning_fed.federation.rounds.catching_up import catch_up_at_start, takes_part
 from lightning_fed.federation.rounds.consensus import consensus_distance, refresh_consensus, warn_of_last_model
 from lightning_fed.federation.rounds.evaluation import shard_for_evaluation
 from lightning_fed.federation.rounds.evaluation_data import (
@@ -48,7 +46,6 @@ from lightning_fed.federation.rounds.evaluation_data import (
     divide_minibatches,
     has_plain_order,
 )
-from lightning_fed.federation.rounds.leaders_model import end_as_leader, meet_peers
 from lightning_fed.federation.steps.replicas import weigh_loss
 from lightning_fed.federation.trainer.callback_roles import assign_roles
 from lightning_fed.federation.trainer.checkpoint_hooks import CheckpointHooks
@@ -124,7 +121,8 @@ class FederationHooks(CheckpointHooks):
             require_equal(self._resumed.header["settings"], mine, str(self._resumed.path))
             self.federation.epoch_start = self._resumed.epoch_start(rounds)
             self._resumed = None
-        catch_up_at_start(self.federation)
+        for extension in self.federation.extensions:
+            extension.before_sampler()
         self.sampler = self.make_sampler(
             dataloader,
             shards=planned,
@@ -134,7 +132,7 @@ class FederationHooks(CheckpointHooks):
             seed=self.seed,
             rounds_per_epoch=rounds,
             next_position=self.next_position,
-            takes_part=partial(takes_part, self.federation),
+            takes_part=self.federation.takes_part,
             share_of=self.exchange.share_of,
             foresees=not self.participation.looks,
             epoch_start=partial(getattr, self.federation, "epoch_start"),
@@ -147,8 +145,6 @@ class FederationHooks(CheckpointHooks):
         self.sampler.advances_idle_clients = legacy_order
         self.sampler.pads_rounds = self.participation.may_be_empty
         self.fit.epoch_limit.cap_validation_interval(trainer, self.sampler.max_steps_per_epoch)
-        if self.is_elastic:
-            meet_peers(self.federation)
         if sources is not None:
             self._training_data, self._labels = sources.dataset, None
             return PlanLoader(dataloader, sources, self.sampler)
@@ -266,15 +262,6 @@ class FederationHooks(CheckpointHooks):
     @override
     def on_train_end(self) -> None:
         self.refresh_consensus()  # an elastic fit may end in the middle of a round
-        if self.is_elastic and self.federation.ranks.are_sites:  # each has its own metrics and checkpoints
-            end_as_leader(self.federation)
-        elif self.peers is not None:
-            assert self.lightning_module is not None
-            trainer, told = self.lightning_module.trainer, self.peers.model
-            told.own_results = results_of(trainer)
-            end_as_leader(self.federation)
-            if not self.is_global_zero:
-                take_results(trainer, told.leaders_results)
 
     @override
     def on_validation_start(self) -> None:

@@ -320,12 +320,6 @@ class FederationProcesses(FederationCollectives):
         self._agree()
 
     @override
-    def teardown(self) -> None:
-        if isinstance(self.federation.ranks, ElasticRanks):
-            self.federation.ranks.part()
-        super().teardown()
-
-    @override
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
         """With a single rank no dimension is added, as ``LightningModule.all_gather`` documents."""
         return tensor if has_single_rank_group() else super().all_gather(tensor, group, sync_grads)

@@ -1,4 +1,4 @@
-"""Where ranks may die, the leader alone validates and saves; at the end of a fit it tells the others the results."""
+"""With fault tolerance, the leader alone validates and saves; at the end of a fit it tells the others the results."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from typing import Any
 
 import torch
 
-from lightning_fed._lightning import ModelCheckpoint, Trainer
+from lightning_fed._lightning import Trainer
+from lightning_fed.federation.checkpoints.folders import saving_callbacks
 
 METRIC = "metric "  # before a metric's name
 PATHS = ("best_model_path", "last_model_path")
@@ -32,8 +33,3 @@ def take_results(trainer: Trainer, results: dict[str, Any]) -> None:
         for path in PATHS:
             setattr(callback, path, str(results.get(f"{place} {path}", getattr(callback, path))))
         callback.best_model_score = numbers.get(f"{place} {SCORE}", callback.best_model_score)
-
-
-def saving_callbacks(trainer: Trainer) -> list[ModelCheckpoint]:
-    """In the order in which all ranks have them."""
-    return [callback for callback in trainer.checkpoint_callbacks if isinstance(callback, ModelCheckpoint)]

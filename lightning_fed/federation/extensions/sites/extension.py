@@ -15,10 +15,9 @@ from lightning_fed._lightning import CombinedLoader, Trainer, sized_len
 from lightning_fed._lightning.patches import Patch, Patches, patched
 from lightning_fed.federation.checkpoints.disks import folder_of_site
 from lightning_fed.federation.checkpoints.durable_files import path_of
-from lightning_fed.federation.checkpoints.folders import saves
+from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.extension import Extension
-from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
 from lightning_fed.federation.extensions.sites.groups import failure_of, name_failed_site
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.agreement import refuse, require_agreement
