@@ -39,6 +39,8 @@ MOVED = {
     "federation.consensus": "federation.rounds.consensus",
     "federation.direct_calls": "federation.steps.direct_calls",
     "federation.durable_files": "federation.checkpoints.durable_files",
+    "federation.elastic.leaders_model": "federation.elastic.snapshots",
+    "federation.elastic.shared_state": "federation.elastic.snapshots",
     "federation.elastic_exchange": "federation.elastic.exchange",
     "federation.elastic_launcher": "federation.trainer.elastic_launcher",
     "federation.elastic_server": "federation.elastic.average",

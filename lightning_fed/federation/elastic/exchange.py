@@ -13,6 +13,8 @@ from __future__ import annotations
 import time
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
+from functools import reduce
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -272,40 +274,34 @@ class ElasticExchange(Exchange):
         """
         weights_N = self._mean_weights(weights_N)
         mine = self._own(weights_N)
-        total, weight = self._weighted_sum(rows_CP, mine, rows_CP.dtype), float(mine.sum())
+        own_bytes = self.sent_bytes[self.clients.start : self.clients.stop].tolist()
+        total = self._weighted_sum(rows_CP, mine, rows_CP.dtype)
+        own = Received(self.host, {"weight": float(mine.sum()), "bytes": own_bytes}, [total])
+        received: list[Received] = []
         # A sanity check comes before the ranks meet.
-        needs_others = np.count_nonzero(weights_N) > np.count_nonzero(mine)
-        if needs_others and self.peers.are_sites:
-            if self.peers.has_started:
-                total, weight = self._sum_over_sites(total, weight)
-        elif needs_others and self.events.is_alive():
-            step, self._evaluation = self._evaluation, (self._evaluation[0], self._evaluation[1] + 1)
-            self.survivors.update()
-            own_bytes = self.sent_bytes[self.clients.start : self.clients.stop].tolist()
-            header = {"kind": "sum", "step": step, "weight": weight, "bytes": own_bytes}
-            if not self.survivors.is_leader:
-                self.network.send(self.survivors.leader, header, [total])
-            else:
-                for message in self._sums(step, total):
-                    total = total + message.tensors[0].to(total)
-                    weight += message.header["weight"]
-                    clients = self.layout.clients_of(message.sender)
-                    self.sent_bytes[clients.start : clients.stop] = message.header["bytes"]
-        return total / weight if weight else rows_CP.mean(dim=0)
+        if np.count_nonzero(weights_N) > np.count_nonzero(mine):
+            if self.peers.are_sites and self.peers.has_started:
+                received = self._sums_of_sites(own)
+            elif not self.peers.are_sites and self.events.is_alive():
+                received = self._sums_at_leader(own)
+        parts = sorted([own, *(each for each in received if self._is_sum(each, total))], key=attrgetter("sender"))
+        for part in parts:
+            clients = self.layout.clients_of(part.sender)
+            self.sent_bytes[clients.start : clients.stop] = part.header["bytes"]
+        weight = sum(part.header["weight"] for part in parts)
+        return reduce(torch.add, (part.tensors[0].to(total) for part in parts)) / weight if weight else rows_CP.mean(0)
 
     def _keep_site_sum(self, message: Received) -> None:
         self.mail.heard(message)
         self._site_sums[message.sender] = message
 
-    def _sum_over_sites(self, total: Tensor, weight: float) -> tuple[Tensor, float]:
-        """Add up the weighted sums of the sites that meet here, in the same order on each."""
+    def _sums_of_sites(self, own: Received) -> list[Received]:
+        """Exchange sums with all sites that meet here."""
         self._num_sums += 1
         number = [self.network.incarnation, self._num_sums]
-        own_bytes = self.sent_bytes[self.clients.start : self.clients.stop].tolist()
-        header = {"kind": "site sum", "number": number, "weight": weight, "bytes": own_bytes}
         numbers = self.peers.meetings.gather("mean", number)
         for site in sorted(numbers.keys() - {self.host}):
-            self.network.send(site, header, [total])
+            self.network.send(site, {"kind": "site sum", "number": number, **own.header}, own.tensors)
         receivers = self.peers.meetings.gather("mean receivers", [*numbers])  # a site may have come too late for some
         others = {site for site in receivers.keys() & numbers.keys() if self.host in receivers[site]} - {self.host}
 
@@ -322,15 +318,15 @@ class ElasticExchange(Exchange):
         while time.monotonic() < deadline and not self.events.wait_for(is_complete, self.mail.look_interval):
             others &= self.network.ping(others, self.survivors.ping_timeout)
         with self.events.changed:
-            sums = {site: message for site, message in arrived().items() if self._is_sum(message, total)}
-        for site, message in sums.items():
-            clients = self.layout.clients_of(site)
-            self.sent_bytes[clients.start : clients.stop] = message.header["bytes"]
-        parts = [message for _, message in sorted((sums | {self.host: Received(self.host, header, [total])}).items())]
-        return torch.stack([part.tensors[0].to(total) for part in parts]).sum(0), sum(p.header["weight"] for p in parts)
+            return [*arrived().values()]
 
-    def _sums(self, step: Step, like: Tensor) -> list[Received]:
-        """What the other ranks have sent for a step, or send soon."""
+    def _sums_at_leader(self, own: Received) -> list[Received]:
+        """Send the leader this rank's sum without waiting; the leader gets those that have come or come soon."""
+        step, self._evaluation = self._evaluation, (self._evaluation[0], self._evaluation[1] + 1)
+        self.survivors.update()
+        if not self.survivors.is_leader:
+            self.network.send(self.survivors.leader, {"kind": "sum", "step": step, **own.header}, own.tensors)
+            return []
         deadline = time.monotonic() + self.survivors.ping_timeout
         with self.events.changed:
             self.mail.forget_before("sum", step)
@@ -341,7 +337,7 @@ class ElasticExchange(Exchange):
             lambda: sums.keys() >= set(self._others) - self.mail.suspects, max(deadline - time.monotonic(), 0)
         )
         with self.events.changed:
-            return [sums[rank] for rank in sorted(sums) if self._is_sum(sums[rank], like)]
+            return [*sums.values()]
 
     def _is_sum(self, message: Received, like: Tensor) -> bool:
         """Whether another rank has sent the sum of its rows, and how much each of its clients has sent so far."""

@@ -13,11 +13,10 @@ from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.logs import LogEntry, Logs
 from lightning_fed.federation.elastic.addresses import INTERFACE_VARIABLE
 from lightning_fed.federation.elastic.events import PeerEvents
-from lightning_fed.federation.elastic.leaders_model import LeadersModel
 from lightning_fed.federation.elastic.meetings import Meetings
 from lightning_fed.federation.elastic.network import PeerNetwork, Received
 from lightning_fed.federation.elastic.secret import SECRET_VARIABLE, secret_of_run
-from lightning_fed.federation.elastic.shared_state import SharedState
+from lightning_fed.federation.elastic.snapshots import Snapshots
 from lightning_fed.federation.elastic.store import is_loopback, next_fit_name, required_store_address
 from lightning_fed.federation.elastic.survivors import Survivors
 from lightning_fed.federation.exchange.ranks import Ranks
@@ -40,11 +39,6 @@ class Peers:
         start_timeout: seconds to wait for the others to start, or to return if too few are left.
         minimum: how many must be running in every round; by default two at the start, and one later.
         global_rank: of this process, if the peers are sites.
-
-    Attributes:
-        model: for gossip, see there.
-        state: see there.
-        meetings: of sites, see there.
 
     Raises:
         RuntimeError: if there is no store that outlives the ranks.
@@ -77,8 +71,7 @@ class Peers:
         self.are_sites, self.start_timeout, self.minimum = global_rank is not None, start_timeout, minimum
         self.events = PeerEvents(self.network)
         self.survivors = Survivors(self.network, ping_timeout)
-        self.model = LeadersModel(self.network, self.events, self.survivors)
-        self.state = SharedState(self.network, self.events, self.survivors)
+        self.snapshots = Snapshots(self.network, self.events, self.survivors)
         self.meetings = Meetings(self.network, ping_timeout)
         self._refusal = self.network.store.value("refusal", str.strip)  # empty once ranks train
         self._is_remote = not is_loopback(address[0])

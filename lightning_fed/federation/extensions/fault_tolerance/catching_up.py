@@ -26,7 +26,7 @@ def shares_state(federation: Federation) -> bool:
 def offer_state(federation: Federation, round: int) -> None:
     """Offer the shared state with which a round begins."""
     if federation.peers is not None and shares_state(federation):
-        federation.peers.state.offer(max(round, federation.first_round), federation.state.of_all())
+        federation.peers.snapshots.offer_state(max(round, federation.first_round), federation.state.of_all())
 
 
 def state_at_start(federation: Federation, peers: Peers) -> tuple[int, dict[str, Any]] | None:
@@ -35,13 +35,13 @@ def state_at_start(federation: Federation, peers: Peers) -> tuple[int, dict[str,
     Raises:
         ValueError: if they have gone on without this rank from an earlier round, so that their states differ.
     """
-    newest, ranks = max(peers.state.rounds_of_others().values(), default=federation.round), federation.ranks
+    newest, ranks = max(peers.snapshots.rounds_of_others().values(), default=federation.round), federation.ranks
     if federation.algorithm.accumulates_state and peers.are_training and newest < federation.round:
         raise ValueError(
             f"{ranks.name(ranks.global_rank)} would resume in round {federation.round}, but the others have "
             f"restarted without it and are in round {newest}. Start it without ckpt_path, or restart all."
         )
-    return peers.state.fetch(after=federation.round)
+    return peers.snapshots.newest_state(after=federation.round)
 
 
 def adopt_state(federation: Federation, round: int, state: dict[str, Any]) -> None:
@@ -53,7 +53,7 @@ def adopt_state(federation: Federation, round: int, state: dict[str, Any]) -> No
 def start_peers(federation: Federation, peers: Peers) -> list[Tensor]:
     """Begin to listen. Returns the model of the others if this rank is behind and has no other way to get it."""
     bank = federation.bank
-    peers.model.mine = lambda: exchanged_part(federation, bank.consensus)
+    peers.snapshots.own_model = lambda: exchanged_part(federation, bank.consensus)
     peers.meetings.position = lambda: (federation.round, federation.joint_index)
     # The most that ranks send each other: the rows of all clients of one, and no number has more than 8 bytes.
     vectors = max(len(bank.clients) + 1, STATE_VECTORS * shares_state(federation))
@@ -71,12 +71,12 @@ def start_peers(federation: Federation, peers: Peers) -> list[Tensor]:
     peers.start()
     is_behind = federation.first_round > federation.round or peers.has_returned
     is_mean_of_rows = type(federation.algorithm).consensus is Algorithm.consensus  # so it is not in the shared state
-    return peers.model.newest() if is_behind and is_mean_of_rows else []
+    return peers.snapshots.newest_model() if is_behind and is_mean_of_rows else []
 
 
 def final_model(peers: Peers) -> list[Tensor]:
     """The leader's model at the end of the fit; raises a ConnectionError if this rank has never reached another."""
-    model, network = peers.model.last(), peers.network
+    model, network = peers.snapshots.final_model(), peers.network
     if network.num_ranks > 1 and not (network.has_linked or peers.has_returned):
         raise ConnectionError(peers.isolation)
     return model

@@ -120,7 +120,7 @@ class FaultTolerance(Extension):
             self._exchange.begin_round(federation.round, excluded)
             mix()
             has_missed = self._exchange.has_missed_rounds and shares_state(federation)
-            if has_missed and (fetched := peers.state.fetch(after=federation.round)):
+            if has_missed and (fetched := peers.snapshots.newest_state(after=federation.round)):
                 adopt_state(federation, *fetched)
             offer_state(federation, federation.round + 1)
             return matrices(), federation.first_round, federation.state.of_all(), self._exchange.sent_bytes.tolist()
@@ -148,13 +148,13 @@ class FaultTolerance(Extension):
         federation = self.federation
         peers = None if federation.ranks.are_sites else federation.peers
         if peers is not None:
-            peers.model.own_results = results_of(trainer)
+            peers.snapshots.own_results = results_of(trainer)
         was_written = federation.bank.is_written()
         adopt_model(federation, self._with_peers(final_model))
         if not was_written:  # or a further fit would take it for what the user has written, and give it to all clients
             federation.bank.seal()
         if peers is not None and not federation.ranks.is_global_zero:
-            take_results(trainer, peers.model.leaders_results)
+            take_results(trainer, peers.snapshots.leaders_results)
 
     def teardown(self) -> None:
         if isinstance(self.federation.ranks, ElasticRanks):
