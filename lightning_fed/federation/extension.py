@@ -69,7 +69,7 @@ class Extension:
         return nullcontext()
 
     def end_training(self, trainer: Trainer) -> None:
-        """Before the ``on_train_end`` of callbacks."""
+        """Before the ``on_train_end`` of callbacks; the last extension is called first."""
 
     def finish(self, trainer: Trainer) -> None:
         """After it, when the module is the final global model."""

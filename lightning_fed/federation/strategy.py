@@ -327,11 +327,11 @@ class FederatedStrategy(Algorithm, FederationHooks):
 
     def _extensions(self) -> list[Extension]:
         extensions: list[Extension] = []
+        if self.is_elastic:
+            extensions.append(FaultTolerance(self.federation))
         if self.federation.policy.data == "own" and self.world_size > 1:
             kind = FaultTolerantSites if self.is_elastic else Sites
             extensions.append(kind(self.federation, lambda: self.fit.evaluation.sites))
-        if self.is_elastic:
-            extensions.append(FaultTolerance(self.federation))
         if self.federation.policy.shard_client:
             extensions.append(ShardedClients(self.federation))
         if self._dp_sgd is not None:

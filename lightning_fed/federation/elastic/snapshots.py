@@ -1,6 +1,6 @@
 """Copies of the global model and of the algorithm's shared state, which ranks send each other outside of any round.
 
-A rank that has missed rounds asks for them, since it cannot replay those. After a fit the leader sends its model to all.
+A rank that has missed rounds asks for them, since it cannot replay those. After a fit, all get the leader's model.
 """
 
 from __future__ import annotations
@@ -59,6 +59,8 @@ class Snapshots:
         """The newest round that a running rank offers, and its state; None if that is not later than ``after``."""
         rounds = self.rounds_of_others()
         ahead = sorted((rank for rank in rounds if rounds[rank] > after), key=lambda rank: -rounds[rank])
+        if ahead and not self.events.is_alive():
+            self.events.start_early()
         self._answers.pop("state", None)
         if not self._ask("state", ahead, self.network.connect_timeout + self.network.send_timeout):
             return None
@@ -73,13 +75,11 @@ class Snapshots:
 
     def _ask(self, kind: str, ranks: list[int], seconds: float) -> bool:
         """Ask one rank after the other, each while it answers pings, until one has sent a snapshot."""
-        if ranks and not self.events.is_alive():
-            self.events.start_early()
         for rank in ranks:
             deadline = time.monotonic() + seconds
             self.network.note(rank, {"kind": f"{kind}?"})
-            while not self.events.wait_for(lambda: kind in self._answers, self.survivors.ping_timeout):
-                if time.monotonic() > deadline or not self.network.ping([rank], self.survivors.ping_timeout):
+            while time.monotonic() < deadline and self.network.ping([rank], self.survivors.ping_timeout):
+                if self.events.wait_for(lambda: kind in self._answers, self.survivors.ping_timeout):
                     break
             if kind in self._answers:
                 return True

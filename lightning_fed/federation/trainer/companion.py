@@ -133,7 +133,7 @@ class Companion(EngineCallback):
             self._preemption.look(self.federation.joint_batch.is_last_of_round)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        for extension in self.federation.extensions:
+        for extension in reversed(self.federation.extensions):
             extension.end_training(trainer)
         self._wandb.on_train_end()
 

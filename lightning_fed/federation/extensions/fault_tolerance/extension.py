@@ -67,7 +67,8 @@ class FaultTolerance(Extension):
         if watching and not self.federation.algorithm.gathers_gradients:
             raise ValueError(
                 f"The scheduler {type(watching[0].scheduler).__name__} monitors {watching[0].monitor!r}, which with "
-                "on_peer_loss='drop' not every rank sees in every epoch. Use a scheduler that depends only on the epoch."
+                "on_peer_loss='drop' not every rank sees in every epoch. Use a scheduler that depends only on the "
+                "epoch."
             )
 
     def training_loader(self, data: Any, plan_rounds: Callable[[], object]) -> object:
