@@ -1,26 +1,7 @@
-"""What the rooms of the engine share: who the clients are, where the run has come to, and what was decided beforehand.
+"""Shared run state: the clients, the position of the run, and what is derived from them.
 
-It knows neither Lightning nor any strategy. Everybody reads; each field has one writer, and a checkpoint that restores:
-
-====================================================== ===============================================================
-field                                                  writer
-====================================================== ===============================================================
-``algorithm``, ``policy``, ``participation``,          ``strategy.py``, in the constructor
-``clock``, ``rules``, ``local_privacy``
-``ranks``, ``exchange``, ``sharding``                  ``trainer/processes.py``, at set-up
-``bank``, ``state``, ``sampler``, ``shards``, ``seed`` ``strategy.py``, at set-up and from the training loader
-``round``, ``joint_index``, ``epoch_start``,           ``rounds/``
-``most_steps``, ``dropped``, ``turns``,
-``buffers_before``
-``consensus_is_stale``                                 ``steps/joint_step.py`` sets it, ``rounds/consensus.py`` clears
-``consensus_is_shown``                                 ``rounds/consensus.py`` sets it, ``rounds/written.py`` clears
-``joint_batch``                                        ``trainer/hooks.py``, when a batch has come
-``looks_at_updates``                                   a callback sets it, before a round's last local step
-``requests``                                           ``checkpoints/preemption.py``
-``status``                                             ``rounds/status.py``
-``update_coherence``                                   ``rounds/ends.py``
-``first_round``                                        ``rounds/catching_up.py``
-====================================================== ===============================================================
+It knows no Trainer and no particular strategy. The strategy fills it during setup, and ``rounds/`` advances it. Steps,
+callbacks, extensions and checkpoints also write some fields; several of them set ``consensus_is_stale``.
 
 Shapes: N = clients, C = clients on this rank that have rows at present, P = numbers in a row.
 """
@@ -29,8 +10,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Literal
+from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 import torch
@@ -47,6 +28,7 @@ from lightning_fed.federation.elastic.peers import Peers
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.extension import Extension
+from lightning_fed.federation.options import Policy
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.local_privacy import LocalPrivacy
@@ -55,189 +37,98 @@ from lightning_fed.federation.plan.phases import Phase, as_phase, counted_turns
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.sources.client_sources import ClientSources
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
+from lightning_fed.federation.required import Required
 
 
-@dataclass
-class Policy:
-    """What a strategy's constructor has decided; the only home of these settings.
-
-    See :class:`~lightning_fed.federation.strategy.FederatedStrategy` for what they mean.
-    """
-
-    local_epochs: int = 1
-    local_steps: int | None = None
-    rounds_per_epoch: int | Literal["pass"] = 1
-    optimizer_state: Literal["reset", "keep"] = "reset"
-    float_buffers: Literal["mix", "local"] = "mix"
-    evaluate: Literal["consensus", "clients", "both", "personal"] = "consensus"
-    clients_per_step: int | Literal["auto"] = 1
-    log_clients: bool = False
-    rows_device: Literal["device", "cpu"] = "device"
-    on_nonfinite: Literal["raise", "drop"] = "raise"
-    own_parameters: Sequence[str] = ()
-    schedule_by: Literal["trainer_steps", "client_steps"] = "trainer_steps"
-    save_client_models: bool = True
-    data: Literal["shared", "own"] = "shared"
-    shard_client: bool = False
+def no_clients() -> np.ndarray:
+    return np.array([], dtype=np.int64)
 
 
+@dataclass(eq=False, repr=False)
 class Federation:
-    """One federation, from the construction of its strategy on.
+    """One federation, from the construction of its strategy on."""
 
-    Args:
-        algorithm: whose methods a round calls.
-        policy: see there.
-        participation: the rule of the cohort.
-        clock: simulated time, if it is counted.
-        seed: of all streams; None: that of ``seed_everything``, else 0.
+    # Set by the strategy's constructor.
+    algorithm: Algorithm
+    policy: Policy
+    participation: Participation
+    clock: VirtualClock | None = None
+    given_seed: int | None = None
+    rules: list[Any] = field(default_factory=list)  # local rules
+    local_privacy: LocalPrivacy | None = None
 
-    Attributes:
-        round: rounds that are over.
-        joint_index: joint steps that are done in the present one.
-        epoch_start: rounds that were over when the present epoch began.
-        first_round: before which a fault-tolerant rank skips rounds, since it has the state that they lead to.
-        is_seeded_alike: all ranks have called ``seed_everything`` with the same seed.
-        has_met_peers: a fault-tolerant fit has started.
-        applied_rates: the learning rates of the current round so far.
-        most_steps: local steps after which the present round has ended early; None: it has not.
-        dropped: int64, clients that were left out of the present round, because they were not finite.
-        legacy_data_order: the run began in checkpoint format 1 and keeps its minibatches: the automatic IID split is
-            unsorted, and idle clients also count a turn.
-        client_ids: the ids of natural clients, unless they equal the clients' numbers.
-        numbers_by_size: the run began when natural clients were numbered by size, and keeps that order.
-        turns: int64 ``[N]``, that each client has taken before the present round: one in each phase in which it took
-            part, unless the rule of the cohort says otherwise.
-        shards: of all clients, the numbers of their samples; ranges if there is no common dataset.
-        sources: of the minibatches, if the training data is iterated instead of indexed.
-        buffers_before: float buffers as the round has found them, where an algorithm may undo its steps.
-        consensus_is_stale: rows have changed since the consensus model was made.
-        consensus_is_shown: on all ranks the module is the consensus model, and user code may have written into it.
-        reckons: who counts on one optimizer step for each minibatch, such as SCAFFOLD; None: nobody.
-        sharding: this rank's part of each of its clients, with ``shard_client=True``.
-        shard_checks: of the sharded module, during a run.
-        requests: what this rank asks of all at the end of the round, by name, such as to stop after a signal.
-        status: between rounds, whether any rank has each request, or "own values"; None if that was not exchanged.
-        is_set_aside: the module has other weights than the clients have left it, and is only evaluated.
-        joint_batch: the newest one that the training loader has yielded.
-        looks_at_updates: somebody wants to know the ``update_coherence`` of the present round.
-        update_coherence: of the last round, see ``rounds/consensus.py``; None: nobody has asked, or it is not known.
-    """
+    # Set at the start of each Trainer call.
+    extensions: list[Extension] = field(default_factory=list)
+    ranks: Ranks = field(default_factory=Ranks)
+    exchange = Required[Exchange](
+        "The exchange exists only in ranks that have started. After a fit in forked or spawned ranks, read "
+        "trainer.callback_metrics['fed/bytes_sent']."
+    )
+    sharding: Sharding | None = None  # this rank's part of each of its clients
+    shard_checks: ShardChecks | None = None
+    is_seeded_alike: bool = False  # all ranks have called seed_everything with the same seed
+    has_met_peers: bool = False  # a fault-tolerant fit has started
+    is_set_aside: bool = False  # the module has other weights than the clients left in it, and is only evaluated
+    reckons: str | None = None  # what needs one optimizer step per minibatch, such as SCAFFOLD
 
-    def __init__(
-        self,
-        algorithm: Algorithm,
-        policy: Policy,
-        participation: Participation,
-        clock: VirtualClock | None = None,
-        seed: int | None = None,
-    ) -> None:
-        self.algorithm = algorithm
-        self.policy = policy
-        self.participation = participation
-        self.clock = clock
-        self._seed = seed
-        self.rules: list[Any] = []
-        self.local_privacy: LocalPrivacy | None = None
-        self.extensions: list[Extension] = []
-        self.ranks = Ranks()
+    # Created with the clients, or from the training data; they outlast a fit.
+    bank = Required[ClientBank]("The clients' rows exist from the setup of `fit` on.")
+    state = Required[DeclaredState]("The algorithm's state exists from the setup of `fit` on.")
+    sampler = Required[ClientBatchSampler]("Rounds are planned from the first training loader on.")
+    shards: list[np.ndarray] = field(default_factory=list)  # each client's sample indices; ranges without a dataset
+    sources: ClientSources | None = None  # of the minibatches, if the training data is iterated instead of indexed
+    client_ids: list[str] | None = None  # of natural clients, unless they equal the clients' numbers
+    legacy_data_order: bool = False  # as in checkpoint format 1: the IID split is unsorted, idle clients count a turn
+    numbers_by_size: bool = False  # the run began when natural clients were numbered by size, and keeps that order
+
+    # The position of the run.
+    round: int = 0  # completed rounds
+    joint_index: int = 0  # completed joint steps of the current round
+    epoch_start: int = 0  # the first round of the current epoch
+    first_round: int = 0  # a fault-tolerant rank skips earlier rounds, since it has the state that they lead to
+    turns: np.ndarray = field(default_factory=no_clients)  # [N], before this round; usually one per phase and round
+    consensus_is_stale: bool = False  # rows have changed since the consensus model was computed
+    consensus_is_shown: bool = True  # the module is that model on all ranks, and user code may have written into it
+
+    # The current round.
+    joint_batch: JointBatch = field(default_factory=lambda: JointBatch(0, 0, False, []))  # the newest one
+    applied_rates: AppliedRates = field(default_factory=AppliedRates)
+    most_steps: int | None = None  # the local steps after which it has ended early
+    dropped: np.ndarray = field(default_factory=no_clients)  # clients that were left out because they were not finite
+    buffers_before: Tensor = field(default_factory=lambda: torch.empty(0))  # float buffers, if steps may be undone
+    requests: dict[str, bool] = field(default_factory=dict)  # of this rank to all, such as to stop after a signal
+    status: dict[str, bool] | None = None  # whether any rank has each request, or "own values"; None if not exchanged
+    looks_at_updates: bool = False  # a callback wants to know the update coherence
+    update_coherence: float | None = None  # of the last round, see rounds/consensus.py
+    _cohorts: dict[tuple[int, int, int], list[np.ndarray]] = field(default_factory=dict)  # of each phase
+
+    def start_over(self, bank: ClientBank) -> None:
+        """Return to the time before the first round, with new clients; the algorithm's state is created next."""
+        self.bank = bank
+        vars(self).pop("state", None)  # which would keep the earlier clients in memory
         self.round = self.joint_index = self.epoch_start = self.first_round = 0
-        self.is_seeded_alike = self.has_met_peers = False
-        self.most_steps: int | None = None
-        self.applied_rates = AppliedRates()
-        self.dropped: np.ndarray = np.array([], dtype=np.int64)
-        self.legacy_data_order = self.numbers_by_size = False
-        self.turns: np.ndarray = np.array([], dtype=np.int64)
-        self.shards: list[np.ndarray] = []
-        self.client_ids: list[str] | None = None
-        self.sources: ClientSources | None = None
-        self.buffers_before = torch.empty(0)
-        self.consensus_is_stale = False
-        self.consensus_is_shown = True
-        self.joint_batch = JointBatch(0, 0, False, [])
-        self.looks_at_updates = False
-        self.update_coherence: float | None = None
-        self.reckons: str | None = None
-        self.sharding: Sharding | None = None
-        self.shard_checks: ShardChecks | None = None
-        self.requests: dict[str, bool] = {}
-        self.status: dict[str, bool] | None = None
-        self.is_set_aside = False
-        self._exchange: Exchange | None = None
-        self._bank: ClientBank | None = None
-        self._state: DeclaredState | None = None
-        self._sampler: ClientBatchSampler | None = None
-        self._cohorts: dict[tuple[int, int, int], list[np.ndarray]] = {}  # of each phase
-
-    # -------------------------------------------------------------------------------- what exists from some moment on
+        self.turns, self.applied_rates = np.zeros(self.num_clients, dtype=np.int64), AppliedRates()
+        self.consensus_is_shown, self.legacy_data_order, self.numbers_by_size = True, False, False
+        self.set_cohorts()
 
     @property
     def is_set_up(self) -> bool:
         """Whether it is known how many ranks there are, and who hosts whom."""
-        return self._exchange is not None
-
-    @property
-    def exchange(self) -> Exchange:
-        """How the clients' rows meet. Exists from ``setup_distributed`` on."""
-        assert self._exchange is not None, (
-            "The exchange exists only in ranks that have started. After a fit in forked or spawned ranks, read "
-            "trainer.callback_metrics['fed/bytes_sent']."
-        )
-        return self._exchange
-
-    @exchange.setter
-    def exchange(self, exchange: Exchange) -> None:
-        self._exchange = exchange
+        return "exchange" in vars(self)
 
     @property
     def has_bank(self) -> bool:
         """Whether the Trainer's module is that of clients with rows: during a fit, and after it."""
-        return self._bank is not None and not self.is_set_aside
-
-    @property
-    def bank(self) -> ClientBank:
-        """The clients of this rank. Exists from the set-up of a fit on."""
-        assert self._bank is not None, "the clients' rows exist from the set-up of `fit` on"
-        return self._bank
-
-    @bank.setter
-    def bank(self, bank: ClientBank) -> None:
-        self._bank, self._state = bank, None  # state is that of certain clients
-
-    @property
-    def has_state(self) -> bool:
-        """Whether the algorithm's state has been made."""
-        return self._state is not None
-
-    @property
-    def state(self) -> DeclaredState:
-        """What the algorithm keeps from round to round. Exists as long as the bank."""
-        assert self._state is not None
-        return self._state
-
-    @state.setter
-    def state(self, state: DeclaredState) -> None:
-        self._state = state
-
-    @property
-    def sampler(self) -> ClientBatchSampler:
-        """What plans the rounds. Exists from the first training loader on."""
-        assert self._sampler is not None, "rounds are planned from the first training loader on"
-        return self._sampler
-
-    @sampler.setter
-    def sampler(self, sampler: ClientBatchSampler) -> None:
-        self._sampler = sampler
-        if self.phases[-1].after_mix and not self.joint_index:  # they may depend on where epochs and the fit end
-            self.set_cohorts()
+        return "bank" in vars(self) and not self.is_set_aside
 
     @property
     def seed(self) -> int:
         """The seed of all streams of the federation; a resumed run goes on with that of the run that it resumes."""
-        return self._seed if self._seed is not None else int(os.environ.get("PL_GLOBAL_SEED", 0))
+        return self.given_seed if self.given_seed is not None else int(os.environ.get("PL_GLOBAL_SEED", 0))
 
     @seed.setter
     def seed(self, seed: int) -> None:
-        self._seed = seed
+        self.given_seed = seed
 
     # ------------------------------------------------------------------------------------------------ derived from them
 
@@ -319,7 +210,7 @@ class Federation:
         return self._cohorts[key]
 
     def _cohorts_of_phases(self, cohort: np.ndarray, round: int) -> list[np.ndarray]:
-        algorithm, cohort, is_planned = self.algorithm, cohort[cohort < self.num_trained], self._sampler is not None
+        algorithm, cohort, is_planned = self.algorithm, cohort[cohort < self.num_trained], "sampler" in vars(self)
 
         def of_phase(phase: Phase) -> np.ndarray:
             if phase.after_mix:

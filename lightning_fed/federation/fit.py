@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
+import torch
+
+from lightning_fed._lightning import LightningModule, Trainer, move_data_to_device
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.callbacks.between_steps import BetweenSteps
 from lightning_fed.federation.checkpoints.folders import OwnFolders
@@ -12,9 +16,11 @@ from lightning_fed.federation.checks.settings import check_training
 from lightning_fed.federation.data.epoch_limit import EpochLimit
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.required import Required
 from lightning_fed.federation.rounds.ends import start_phase, start_round
 from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.rounds.written import take_over_written
+from lightning_fed.federation.steps.deferred_steps import joint_step_for
 from lightning_fed.federation.steps.joint_step import JointStep
 
 
@@ -26,39 +32,50 @@ class Fit:
         begin_algorithm: sets up the algorithm from the bank's consensus model.
 
     Attributes:
-        epoch_limit: see there.
         folders: into which this run saves.
         patches: those that last until the current Trainer call ends.
+        clients_of: the module and the Trainer for which the clients were created.
     """
+
+    joint_step = Required[JointStep]("Local steps are taken during a fit.")
+    running = Required[RunningValues]("Training is logged during a fit.")
+    between_steps = Required[BetweenSteps]("Local steps are taken during a fit.")
+    evaluation = Required[Evaluation]("Models are evaluated after the Trainer's setup.")
 
     def __init__(self, federation: Federation, begin_algorithm: Callable[[], None]) -> None:
         self.federation, self.begin_algorithm = federation, begin_algorithm
         self.epoch_limit = EpochLimit()
         self.folders = OwnFolders()
         self.patches = Patches()
-        self._joint_step: JointStep | None = None
-        self._running: RunningValues | None = None
-        self._evaluation: Evaluation | None = None
-        self._between_steps: BetweenSteps | None = None
+        self.clients_of: tuple[LightningModule, Trainer] | None = None
 
-    @property
-    def joint_step(self) -> JointStep:
-        """What runs the clients' minibatches. Exists during a fit."""
-        assert self._joint_step is not None, "local steps are taken during a fit"
-        return self._joint_step
+    def has_clients_of(self, module: LightningModule) -> bool:
+        """Whether there are clients of this module and its Trainer, which a further call continues."""
+        return self.federation.has_bank and self.clients_of == (module, module.trainer)
 
-    @joint_step.setter
-    def joint_step(self, joint_step: JointStep) -> None:
-        self._joint_step = joint_step
-        self._running = RunningValues(joint_step.module, joint_step.local.logs)
-        self._between_steps = BetweenSteps(self.federation, joint_step.module)
-        joint_step.hooks.install(self.begin_joint_step, self.patches)
+    def start_training(self, module: LightningModule) -> None:
+        """Give each client its optimizer state, and create what runs the local steps."""
+        federation, trainer = self.federation, module.trainer
+        check_training(federation, module)
+        keep_gradients = not module.automatic_optimization or trainer.accumulate_grad_batches > 1
+        federation.bank.training.use(
+            trainer.optimizers, getattr(trainer.precision_plugin, "scaler", None), keep_gradients
+        )
+        self.joint_step = joint_step_for(federation, module)
+        self.running = RunningValues(module, self.joint_step.local.logs)
+        self.between_steps = BetweenSteps(federation, module)
+        self.joint_step.hooks.install(self.begin_joint_step, self.patches)
 
-    @property
-    def between_steps(self) -> BetweenSteps:
-        """What callbacks see between joint steps. Exists during a fit."""
-        assert self._between_steps is not None
-        return self._between_steps
+    def receive(self, batch: JointBatch, device: torch.device) -> Any:
+        """Load and move the minibatches of the next joint step; returns what Lightning sees of them."""
+        federation, hooks = self.federation, self.joint_step.hooks
+        if federation.sources is not None and federation.local_privacy is None:
+            federation.sources.load(batch, federation.sampler)
+            batch.replace(self.joint_step.module.trainer.precision_plugin.convert_input, one_by_one=True)
+        if device.type != "cpu" and not hooks.transfer.are_in_use:  # else each client's turn moves its minibatch
+            batch.replace(lambda data: move_data_to_device(data, device), one_by_one=False)
+        federation.joint_batch = batch
+        return hooks.callbacks.show(batch)
 
     def begin_joint_step(self, batch_idx: int) -> JointBatch:
         """After all that callbacks do before a batch, which may still have written weights."""
@@ -95,25 +112,9 @@ class Fit:
 
     @property
     def has_joint_step(self) -> bool:
-        return self._joint_step is not None
+        return "joint_step" in vars(self)
 
     @property
     def is_within_joint_step(self) -> bool:
         """Whether some clients may have made a step that others have not."""
-        return self._joint_step is not None and self._joint_step.is_going_on
-
-    @property
-    def running(self) -> RunningValues:
-        """What the epoch has logged so far. Exists during a fit."""
-        assert self._running is not None
-        return self._running
-
-    @property
-    def evaluation(self) -> Evaluation:
-        """What runs validation and test. Exists from the set-up on."""
-        assert self._evaluation is not None
-        return self._evaluation
-
-    @evaluation.setter
-    def evaluation(self, evaluation: Evaluation) -> None:
-        self._evaluation = evaluation
+        return self.has_joint_step and self.joint_step.is_going_on

@@ -1,12 +1,12 @@
 """The Strategy that turns a Trainer into a federation: rounds of local steps, then one communication.
 
-Here are its settings and its set-up; what Lightning calls from then on is in ``trainer/hooks.py``. An algorithm
-overrides the methods of :class:`~lightning_fed.federation.algorithm.Algorithm`.
+Here are its settings and the hooks that Lightning calls, which hand the work on to ``trainer/`` and ``fit.py``. An
+algorithm overrides the methods of :class:`~lightning_fed.federation.algorithm.Algorithm`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
@@ -15,7 +15,10 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 import torch
+from torch import Tensor
 from torch.distributed.constants import default_pg_timeout
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 from typing_extensions import override
 
 from lightning_fed._lightning import (
@@ -26,67 +29,52 @@ from lightning_fed._lightning import (
     Precision,
     Trainer,
     TrainerFn,
-    _optimizers_to_device,
-    rank_zero_warn,
 )
-from lightning_fed.checks import check_choice, check_counts, check_counts_or, check_flags, check_known, given
+from lightning_fed.checks import check_choice, check_counts, check_kinds, check_known, given
 from lightning_fed.constraints import Member, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
-from lightning_fed.federation.callbacks.probes import early_probes, probe_tensors
-from lightning_fed.federation.checkpoints.folders import saving_callbacks
+from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import (
     constructor_settings,
     overridden_defaults,
     plain,
     running_constructors,
 )
+from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
+from lightning_fed.federation.checks.error_hints import add_hints
 from lightning_fed.federation.checks.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
-from lightning_fed.federation.checks.settings import (
-    check_parts,
-    check_sharding,
-    check_training,
-    check_work,
-    listed_patterns,
-    listed_rules,
-    rows_include_frozen,
-)
-from lightning_fed.federation.clients.applied_rates import AppliedRates
-from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.checks.settings import check_sharding, listed_patterns, listed_rules
+from lightning_fed.federation.clients.optimizer_state import plain_optimizer
 from lightning_fed.federation.clients.state import DeclaredState, declared
+from lightning_fed.federation.elastic.store import expect_return
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.extensions.fault_tolerance.extension import FaultTolerance
 from lightning_fed.federation.extensions.sample_privacy.dp_sgd import DPSGD
 from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.federation.extensions.sharding.extension import ShardedClients
+from lightning_fed.federation.extensions.sharding.module import sharded_state
 from lightning_fed.federation.extensions.sites.extension import FaultTolerantSites, Sites
-from lightning_fed.federation.federation import Federation, Policy
+from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
-from lightning_fed.federation.launch.agreement import (
-    SAME_MODEL,
-    compare_optimizers,
-    compare_schedules,
-    model_facts,
-    require_agreement,
-)
 from lightning_fed.federation.launch.ddp_arguments import COMPONENTS, reject_wrapper_arguments
-from lightning_fed.federation.module.auxiliary import Auxiliary
-from lightning_fed.federation.module.initial_model import common_tensors, start_alike
-from lightning_fed.federation.module.lazy_layers import initialize_lazy_layers
-from lightning_fed.federation.module.memory_format import kept_memory_format
+from lightning_fed.federation.options import Policy
+from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.plan.pacing import PacedSampler, Pacing
 from lightning_fed.federation.plan.participation import FullParticipation, Participation
 from lightning_fed.federation.plan.phases import check_phases
+from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
-from lightning_fed.federation.rounds.ends import hold_rows
-from lightning_fed.federation.rounds.evaluation import Evaluation
-from lightning_fed.federation.rounds.written import take_over_loaded
-from lightning_fed.federation.steps.deferred_steps import joint_step_for
+from lightning_fed.federation.steps.replicas import weigh_loss
 from lightning_fed.federation.steps.rules import LocalRule
+from lightning_fed.federation.trainer.callback_roles import assign_roles
+from lightning_fed.federation.trainer.checkpointing import Checkpointing
+from lightning_fed.federation.trainer.client_setup import ClientSetup
 from lightning_fed.federation.trainer.companion import Companion
-from lightning_fed.federation.trainer.hooks import FederationHooks
-from lightning_fed.federation.trainer.sync_batchnorm import batch_norm_within_clients
+from lightning_fed.federation.trainer.data_loading import DataLoading
+from lightning_fed.federation.trainer.facts import FederationFacts
 
 
-class FederatedStrategy(Algorithm, FederationHooks):
+class FederatedStrategy(Algorithm, FederationFacts):
     """Trains a federation of clients inside one ``Trainer.fit``; the base of every algorithm.
 
     Args:
@@ -218,38 +206,11 @@ class FederatedStrategy(Algorithm, FederationHooks):
         if unknown:
             reject_wrapper_arguments(unknown)
             check_known(unknown, constructor_settings(self))
-        check_work(local_epochs, local_steps)
-        check_counts_or("pass", rounds_per_epoch=rounds_per_epoch)
-        check_counts_or("auto", clients_per_step=clients_per_step)
-        check_counts(0, **given(seed=seed))
-        check_flags(log_clients=log_clients, save_client_models=save_client_models, shard_client=shard_client)
-        if shard_client:
-            check_sharding(self, ranks_per_client, data)
-        check_parts(participation, clock)
-        if optimizer_state is not None:
-            check_choice("optimizer_state", optimizer_state, "reset", "keep")
-        check_choice("schedule_by", schedule_by, "trainer_steps", "client_steps")
-        check_choice("data", data, "shared", "own")
-        check_choice("float_buffers", float_buffers, "mix", "local")
-        check_choice("evaluate", evaluate, "consensus", "clients", "both", "personal")
-        check_choice("rows_device", rows_device, "device", "cpu")
-        check_choice("on_nonfinite", on_nonfinite, "raise", "drop")
-        check_choice("on_missing_state", on_missing_state, "raise", "restart")
-        check_phases(type(self).__name__, self.phases, self.extra_models)
-        self._arguments = running_constructors(self)[-1]
-        free = declared(self, "free_settings")
-        self._settings = {name: value for name, value in constructor_settings(self).items() if name not in free}
-        self._overridden_defaults = overridden_defaults(self, self._settings)
-        self._is_optimizer_state_auto = optimizer_state is None
-        if optimizer_state is None:
-            is_stateful = self._has_stateful_clients or isinstance(participation, FullParticipation | None)
-            optimizer_state = "keep" if local_steps == 1 and is_stateful else "reset"
-            self._settings["optimizer_state"] = optimizer_state
         policy = Policy(
             local_epochs=local_epochs,
             local_steps=local_steps,
             rounds_per_epoch=rounds_per_epoch,
-            optimizer_state=optimizer_state,
+            optimizer_state="reset" if optimizer_state is None else optimizer_state,
             float_buffers=float_buffers,
             evaluate=evaluate,
             clients_per_step=clients_per_step,
@@ -262,8 +223,25 @@ class FederatedStrategy(Algorithm, FederationHooks):
             data=data,
             shard_client=shard_client,
         )
-        federation = Federation(self, policy, participation or FullParticipation(), clock, seed)
-        federation.rules = listed_rules(local_rule)
+        check_counts(0, **given(seed=seed))
+        if shard_client:
+            check_sharding(self, ranks_per_client, data)
+        check_kinds(Participation, **given(participation=participation))
+        check_kinds(VirtualClock, **given(clock=clock))
+        check_choice("on_missing_state", on_missing_state, "raise", "restart")
+        check_phases(type(self).__name__, self.phases, self.extra_models)
+        self._arguments = running_constructors(self)[-1]
+        free = declared(self, "free_settings")
+        self._settings = {name: value for name, value in constructor_settings(self).items() if name not in free}
+        self._overridden_defaults = overridden_defaults(self, self._settings)
+        self._is_optimizer_state_auto = optimizer_state is None
+        if optimizer_state is None:
+            is_stateful = self._has_stateful_clients or isinstance(participation, FullParticipation | None)
+            policy.optimizer_state = "keep" if local_steps == 1 and is_stateful else "reset"
+            self._settings["optimizer_state"] = policy.optimizer_state
+        federation = Federation(
+            self, policy, participation or FullParticipation(), clock, seed, listed_rules(local_rule)
+        )
         super().__init__(
             federation,
             num_clients,
@@ -282,8 +260,10 @@ class FederatedStrategy(Algorithm, FederationHooks):
             precision_plugin=precision_plugin,
         )
         self.fit = Fit(federation, self._begin_algorithm)
-        self._given_seed, self._given_own_parameters = seed, policy.own_parameters
-        self._auxiliary = Auxiliary()
+        self._data_loading = DataLoading(self.fit)
+        self._checkpointing = Checkpointing(self.fit, self._data_loading)
+        self._client_setup = ClientSetup(self.fit, self._checkpointing, self._data_loading)
+        self._given_seed = seed
         self._until_teardown = ExitStack()
         self.sample_privacy, self.on_missing_state = sample_privacy, on_missing_state
         self._dp_sgd = federation.local_privacy = None if sample_privacy is None else DPSGD(sample_privacy, self)
@@ -296,6 +276,16 @@ class FederatedStrategy(Algorithm, FederationHooks):
         if self.sample_privacy is not None:
             free["max_epsilon"] = self.sample_privacy.max_epsilon
         return {**super().agreed_settings, **self._settings, **free, "clock": plain(self.clock)}
+
+    @property
+    def fixed_settings(self) -> dict[str, Any]:
+        """Settings, as plain values, that a run must share with the checkpoint from which it resumes.
+
+        All that the constructors were given, but for :attr:`free_settings`.
+        """
+        parameters = self._client_setup.count_parameters(self._connected_module)
+        identity = {"algorithm": type(self).__name__, "num_clients": self.num_clients, "parameters": parameters}
+        return {**identity, **self._settings}
 
     def company(self) -> list[Member]:
         """The constraints of the options (docs/reference/compatibility.md); an algorithm adds its own."""
@@ -352,71 +342,194 @@ class FederatedStrategy(Algorithm, FederationHooks):
             )
         super().setup_distributed()
         self.exchange.keep_time(self.clock, self.seed)
-        assert self.lightning_module is not None
         for extension in self.federation.extensions:
-            extension.connect(self.lightning_module)
+            extension.connect(self._connected_module)
 
     @override
     def setup(self, trainer: Trainer) -> None:
-        assert self.accelerator is not None and self.model is not None and self.lightning_module is not None
-        self._until_teardown.enter_context(batch_norm_within_clients(self.fit, self._layer_sync is not None))
-        self.accelerator.setup(trainer)
-        self.model = self.precision_plugin.convert_module(self.model)
-        fitting, sharding = trainer.state.fn == TrainerFn.FITTING, self.federation.sharding
-        for extension in self.federation.extensions:
-            extension.check_module(self.lightning_module)
-        if sharding is None:
-            self.model_to_device()
-        if fitting:
-            initialize_lazy_layers(self.lightning_module, self.exchange.clients[0])
-        self._prepare_module(self.lightning_module)
-        # FSDP makes views of a block's inputs, for which torch's BatchNorm can be wrong in channels-last format.
-        self._until_teardown.enter_context(kept_memory_format(self.lightning_module, converts_inputs=sharding is None))
-        self.federation.status = None
-        if self.world_size > 1:
-            self._agree_on_model(self.lightning_module, fitting)
-        for extension in self.federation.extensions:
-            extension.wrap_module(self.lightning_module, self._until_teardown)
-        self._setup_clients(trainer, fitting)
-        if fitting:
-            with self._auxiliary.hidden(self.lightning_module):
-                self.setup_optimizers(trainer)
-            self._auxiliary.join(self.lightning_module, self.optimizers)
-            self._include_new_parameters(self.lightning_module)
-            compare_optimizers(self.federation, self.optimizers, self._needs_equal_optimizers)
-            compare_schedules(self.federation, self.lr_scheduler_configs)
-        self.setup_precision_plugin()
-        if fitting and self._num_clients is None and self.num_clients == 1:
-            rank_zero_warn(
-                f"{type(self).__name__} trains one client, which is ordinary training: there is one rank, and "
-                f"num_clients is not set. For a federation pass strategy={type(self).__name__}(num_clients=...)."
-            )
-        if fitting:
-            _optimizers_to_device(self.optimizers, self.root_device)
-            self._setup_training(trainer)
-        self.fit.evaluation = Evaluation(self.federation, self.lightning_module, self.batch_to_device)
+        self._client_setup.run(self, trainer)
+
+    @property
+    def _resume(self) -> FederationCheckpoint | None:
+        return self._checkpointing.resume
+
+    def _agree_on_model(self, module: LightningModule, fitting: bool) -> None:
+        self._client_setup.agree_on_model(module, fitting)
+
+    def _begin(self, module: LightningModule) -> None:
+        self._client_setup.create_clients(module)
+
+    def _begin_algorithm(self) -> None:
+        federation = self.federation
+        federation.state = DeclaredState(self, federation.bank)
+        self.setup_algorithm(federation.rows, federation.exchange)
+        federation.state.remember()
+
+    # ------------------------------------------------------------------------------------------------------ training
+
+    @override
+    def process_dataloader(self, dataloader: object) -> object:
+        return self._data_loading.process(dataloader, self._connected_module.trainer)
+
+    def make_sampler(self, loader: DataLoader[Any], **plan: Any) -> ClientBatchSampler:
+        """What draws the clients' minibatches, instead of the sampler of the user's loader."""
+        if isinstance(self.participation, Pacing):
+            return PacedSampler(self.participation, [not phase.after_mix for phase in self.federation.phases], **plan)
+        return ClientBatchSampler(**plan)
 
     @override
     def on_train_start(self) -> None:
-        super().on_train_start()
-        assert self.lightning_module is not None
-        warn_of_schedule_length(self.federation, self.lightning_module.trainer)
+        module = self._connected_module
+        assign_roles(self.fit, module)
+        finish_epoch(self.fit.running)
+        warn_of_schedule_length(self.federation, module.trainer)
         if self._is_optimizer_state_auto:
-            warn_of_discarded_state(self.federation, self.lightning_module.trainer)
+            warn_of_discarded_state(self.federation, module.trainer)
+
+    @override
+    def batch_to_device(self, batch: Any, device: torch.device | None = None, dataloader_idx: int = 0) -> Any:
+        if isinstance(batch, JointBatch) and self.fit.has_joint_step:
+            return self.fit.receive(batch, device or self.root_device)
+        return super().batch_to_device(batch, device, dataloader_idx)
+
+    @property
+    @override
+    def handles_gradient_accumulation(self) -> bool:
+        """Clients accumulate one by one, so every joint step has to come by :meth:`optimizer_step`.
+
+        It does if this is True, and at the end of an epoch if it is False, where Lightning then counts a step.
+        """
+        return self.lightning_module is None or not self.lightning_module.trainer.is_last_batch
+
+    @override
+    def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
+        """A joint step: the closure and the optimizer's step for each client that has work."""
+        plain_step = super().optimizer_step
+
+        def step(optimizer: Optimizer, *arguments: Any, **kwargs: Any) -> Any:
+            with self.bank.training.entries.watch(optimizer), self.fit.joint_step.local.by_lightning():
+                return plain_step(optimizer, *arguments, **kwargs)
+
+        if not self._connected_module.automatic_optimization or self.fit.joint_step.hooks.is_stepping:
+            return step(optimizer, closure, model, **kwargs)
+        if self.fit.joint_step.runs_clients:
+            self.fit.joint_step.check_nested_step()
+            return step(optimizer, closure, model, **kwargs)
+
+        def lightning(closure: Callable[[], Any]) -> None:
+            step(optimizer, closure, model, **kwargs)
+
+        return self.fit.joint_step.run_automatic(optimizer, closure, super().training_step, lightning)
+
+    @override
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        step = super().training_step
+        if self._connected_module.automatic_optimization:
+            return self.fit.joint_step.local.training_step(step, *args[1:], **kwargs)
+        return self.fit.joint_step.run_manual(step, *args[1:], **kwargs)
+
+    @override
+    def backward(self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any) -> Tensor:
+        backward = super().backward
+        local, sharding = self.fit.joint_step.local, self.federation.sharding
+        if sharding is not None and local.part is not None and not local.module.automatic_optimization:
+            weigh_loss(closure_loss, local.part.weight, sharding)
+        return local.backward(lambda: backward(closure_loss, optimizer, *args, **kwargs))
 
     @override
     def on_train_end(self) -> None:
-        super().on_train_end()
-        assert self.lightning_module is not None
+        self.refresh_consensus()  # a fault-tolerant fit may end in the middle of a round
         for extension in self.federation.extensions:
-            extension.finish(self.lightning_module.trainer)
+            extension.finish(self._connected_module.trainer)
+
+    # ---------------------------------------------------------------------------------------------------- evaluation
+
+    @override
+    def on_validation_start(self) -> None:
+        if self._connected_module.trainer.state.fn == TrainerFn.FITTING:
+            self.refresh_consensus()
+
+    @override
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        return self.fit.evaluation.step(self._gathering(super().validation_step), *args, **kwargs)
+
+    @override
+    def test_step(self, *args: Any, **kwargs: Any) -> Any:
+        return self.fit.evaluation.step(self._gathering(super().test_step), *args, **kwargs)
+
+    @override
+    def predict_step(self, *args: Any, **kwargs: Any) -> Any:
+        return self.fit.evaluation.predict(self._gathering(super().predict_step), *args, **kwargs)
+
+    def _gathering(self, step: Callable[..., Any]) -> Callable[..., Any]:
+        """The step, with the weights of a sharded client gathered as it needs them."""
+        sharding = self.federation.sharding
+        return step if sharding is None else lambda *args, **kwargs: sharding.run(partial(step, *args, **kwargs))
+
+    # --------------------------------------------------------------------------------------------------- checkpoints
+
+    @override
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        return self._checkpointing.state_dict(self._connected_module)
+
+    @override
+    def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
+        """Hyperparameters only: the clients' states are saved with their rows."""
+        return plain_optimizer(optimizer).state_dict()
 
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
         with ExitStack() as stack:
             for extension in self.federation.extensions:
                 stack.enter_context(extension.saving())
-            super().save_checkpoint(checkpoint, filepath, storage_options)
+            self._checkpointing.save(self, checkpoint, filepath, storage_options)
+
+    @override
+    def load_checkpoint(self, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:
+        return self._checkpointing.load(self, checkpoint_path, weights_only is not False, super().load_checkpoint)
+
+    @override
+    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        if (sharding := self.federation.sharding) is not None:
+            checkpoint = {"state_dict": sharded_state(checkpoint["state_dict"], self._connected_module, sharding)}
+        super().load_model_state_dict(checkpoint, strict)
+
+    @override
+    def load_optimizer_state_dict(self, checkpoint: dict[str, Any]) -> None:  # type: ignore[override]
+        self._checkpointing.load_optimizers(self.optimizers, checkpoint)
+
+    @override
+    def remove_checkpoint(self, filepath: str | Path) -> None:
+        self._checkpointing.remove(filepath, self.checkpoint_io)
+
+    # ------------------------------------------------------------------------------------------- the end of a call
+
+    @override
+    def on_exception(self, exception: BaseException) -> None:
+        self.fit.patches.close()  # those for the callbacks' `on_exception`, which Lightning has called by now
+        add_hints(exception, self.federation, self.lightning_module)
+        if isinstance(exception, (SystemExit, KeyboardInterrupt)):  # Lightning's SIGTERMException is the former
+            expect_return()
+        for extension in self.federation.extensions:
+            extension.on_exception(exception)
+
+    @override
+    def teardown(self) -> None:
+        """Leave an ordinary module with the consensus weights; the rows stay, for a later fit or evaluation."""
+        if self.federation.has_bank:
+            self.bank.own.stop_tracking()
+            if self.federation.consensus_is_stale and self.world_size == 1:
+                self.refresh_consensus()
+            self.bank.export()
+            self.bank.to(torch.device("cpu"))
+        if self.federation.sources is not None:
+            self.federation.sources.close(*self.next_position())
+        self.fit.epoch_limit.give_back()
+        self.fit.folders.release()
+        for extension in self.federation.extensions:
+            extension.teardown()
+        super().teardown()
+        self._until_teardown.close()
 
     def _worker_results(self) -> dict[str, Any]:
         """What a forked or spawned rank returns to the process that started it."""
@@ -425,153 +538,6 @@ class FederatedStrategy(Algorithm, FederationHooks):
     def _take_worker_results(self, trainer: Trainer, results: dict[str, Any]) -> None:
         self._note_use(trainer)
         if trainer.state.fn == TrainerFn.FITTING:
-            self._was_fitted_in_workers = True
+            self._checkpointing.was_fitted_in_workers = True
             if self._dp_sgd is not None:
                 self._dp_sgd.continue_with(results["accountants"], trainer.lightning_module)
-
-    @override
-    def _training_loader(self, dataloader: Any, trainer: Trainer) -> object:
-        plan_rounds = partial(super()._training_loader, dataloader, trainer)
-        for extension in self.federation.extensions:
-            plan_rounds = partial(extension.training_loader, dataloader, plan_rounds)
-        return plan_rounds()
-
-    @override
-    def teardown(self) -> None:
-        if self.federation.has_bank:
-            self.bank.own.stop_tracking()
-        for extension in self.federation.extensions:
-            extension.teardown()
-        super().teardown()
-        self._until_teardown.close()
-
-    @property
-    def _needs_equal_optimizers(self) -> bool:
-        """Whether the algorithm takes this rank's learning rates for those of all clients."""
-        return self.gathers_gradients or bool(declared(self, "own"))
-
-    def _prepare_module(self, module: LightningModule) -> None:
-        """Let the algorithm find its layers, and add its own parameters."""
-        self.prepare(module)
-        check_phases(type(self).__name__, self.phases, self.extra_models)
-        self._until_teardown.enter_context(self._auxiliary.attached(module, self.federation))
-        self.federation.policy.own_parameters = [*self._given_own_parameters, *self.personal_parameters()]
-
-    def _agree_on_model(self, module: LightningModule, fitting: bool) -> None:
-        """Check that all ranks have the same kind of model, and give them the same weights."""
-        federation, resume = self.federation, self._resume
-        facts = {"module": type(module).__name__, **model_facts(common_tensors(module, federation))}
-        require_agreement(federation, "model", facts, SAME_MODEL)
-        if fitting and not self.is_elastic:
-            position = resume and (resume.header["round"], resume.header["joint_index"])
-            kept = [len(callback.best_k_models) for callback in saving_callbacks(module.trainer)]
-            facts = {"a checkpoint of the round and step": position, "checkpoints known to ModelCheckpoint": kept}
-            require_agreement(federation, "checkpoint", facts, "Resume from the same checkpoint in its own folder.")
-        is_continued = federation.has_bank and self._bank_of == (module, module.trainer)
-        start_alike(
-            module, federation, fitting, resumes=resume is not None or (is_continued and federation.ranks.are_sites)
-        )
-
-    def _setup_clients(self, trainer: Trainer, fitting: bool) -> None:
-        """Make the rows, keep those of an earlier fit that this one continues, or read them from a checkpoint."""
-        module, federation = self.lightning_module, self.federation
-        assert module is not None
-        federation.is_set_aside = False
-        resume, self._resume = self._resume, None
-        wanted = fitting or self.evaluate != "consensus"
-        if resume is not None and wanted:
-            if self._is_optimizer_state_auto and resume.header["settings"].get("optimizer_state", "reset") == "reset":
-                federation.policy.optimizer_state = self._settings["optimizer_state"] = "reset"  # as the run began
-            resume.check(self.fixed_settings, self._overridden_defaults)
-            self.seed = resume.header["seed"]  # before the algorithm is set up, whose messages may be random
-        elif federation.has_bank and self._bank_of == (module, trainer) and self.bank.is_exported_unchanged(module):
-            self.bank.to(self.root_device)
-            return
-        elif not fitting:
-            if self.evaluate != "consensus":
-                has_forked = self._was_fitted_in_workers
-                why = "they ended with the ranks of `fit`" if has_forked else "call `fit` with this Trainer first"
-                raise ValueError(
-                    f"evaluate={self.evaluate!r} needs the clients' own models, and there are none ({why}). Pass the "
-                    "`ckpt_path` of a federated run, saved without save_weights_only, or set evaluate='consensus'."
-                )
-            federation.is_set_aside = True
-            return
-        self._buffer_shapes: dict[str, list[int]] | None = None if resume is None else resume.buffer_shapes
-        self._begin(module)
-        self._bank_of = (module, trainer)
-        if resume is not None:
-            loaded = [vector.clone() for vector in self.bank.consensus]
-            resume.restore(federation)
-            if not fitting:
-                resume.restore_own_values(self.bank)
-            resume.restore_written(federation)
-            take_over_loaded(federation, loaded, resume.edits(loaded), self._begin_algorithm)
-        self._resume = self._resumed = resume if fitting else None
-
-    def _include_new_parameters(self, module: LightningModule) -> None:
-        """Make the rows again if ``configure_optimizers`` has created or unfrozen parameters."""
-        known = {*map(id, self.bank.parameters)} | probe_tensors(self.federation, module)
-        has_new = any(parameter.requires_grad and id(parameter) not in known for parameter in module.parameters())
-        if has_new and self._resume is None and not self.is_elastic:
-            self.bank.export()
-            self.model_to_device()
-            start_alike(module, self.federation, fitting=True, resumes=False)
-            self._begin(module)
-
-    def _begin(self, module: LightningModule) -> None:
-        """Everything as it is before the first round."""
-        federation, exchange, policy = self.federation, self.exchange, self.federation.policy
-        federation.bank = bank = ClientBank(
-            module,
-            exchange.clients,
-            self.one_model,
-            self.keeps_rows,
-            in_host_memory=policy.rows_device == "cpu",
-            own_parameters=policy.own_parameters,
-            with_frozen=rows_include_frozen(module),
-            probes=early_probes(federation, module),
-            sharding=federation.sharding,
-            buffer_shapes=self._buffer_shapes,
-        )
-        if federation.sharding is not None:
-            exchange.whole_width = sum(layer.size for layer in bank.whole_layers[: len(bank.shared_layers)])
-        exchange.deals_evenly = self._leaves_nothing_behind()
-        hold_rows(federation, np.arange(self.num_clients if self.keeps_rows else 0))
-        federation.round = federation.joint_index = federation.epoch_start = federation.first_round = 0
-        federation.applied_rates = AppliedRates()
-        federation.set_cohorts()
-        federation.consensus_is_shown = True
-        federation.turns = np.zeros(self.num_clients, dtype=np.int64)
-        federation.legacy_data_order = federation.numbers_by_size = False
-        for extension in federation.extensions:
-            extension.reset(module)
-        exchange.reset_counts()
-        exchange.riders = bank.buffers if policy.float_buffers == "mix" else None
-        if self.clock is not None:
-            self.clock.reset()
-        self._begin_algorithm()
-
-    def _begin_algorithm(self) -> None:
-        federation = self.federation
-        federation.state = DeclaredState(self, federation.bank)
-        self.setup_algorithm(federation.rows, federation.exchange)
-        federation.state.remember()
-
-    def _leaves_nothing_behind(self) -> bool:
-        """Whether a client has no state between rounds, so that any rank can train it."""
-        has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
-        has_state = self.keeps_rows or bool(declared(self, "own")) or bool(self.bank.counters.width)
-        has_state = has_state or self.bank.own.may_change or self.federation.sources is not None
-        return self.optimizer_state_policy == "reset" and not has_state and not has_scaler
-
-    def _setup_training(self, trainer: Trainer) -> None:
-        module = self.lightning_module
-        assert module is not None
-        check_training(self.federation, module)
-        keep_gradients = not module.automatic_optimization or trainer.accumulate_grad_batches > 1
-        self.bank.training.use(self.optimizers, getattr(self.precision_plugin, "scaler", None), keep_gradients)
-        self.fit.joint_step = joint_step_for(self.federation, module)
-        self._until_teardown.enter_context(self._keeping_last_step(trainer))
-        for extension in self.federation.extensions:
-            extension.start_training(self.fit.joint_step.local, self._until_teardown)

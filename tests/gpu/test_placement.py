@@ -175,6 +175,6 @@ def test_device_error_is_not_blamed_on_the_disk_or_the_checkpoint(error, tmp_pat
     with pytest.raises(RuntimeError, match=r"CUDA.*device error"):
         trainer.save_checkpoint(path)
     assert sorted(tmp_path.rglob("*")) == before
-    monkeypatch.setattr("lightning_fed.federation.checkpoints.resuming.copy_rows", fail)
+    monkeypatch.setattr("lightning_fed.federation.checkpoints.restoring.copy_rows", fail)
     with pytest.raises(type(error), match=r"^CUDA"):
         fit(strategy("gossip"), resume=path)

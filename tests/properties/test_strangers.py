@@ -22,6 +22,7 @@ from hypothesis import strategies as st
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
 from lightning_fed import GossipStrategy, newest_complete_checkpoint
+from lightning_fed.federation.checkpoints import restoring
 from lightning_fed.federation.checkpoints.durable_files import Digest, DurableCheckpointIO
 from lightning_fed.federation.checkpoints.manifest import MANIFEST, examine, hash_of
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
@@ -227,8 +228,8 @@ def restore(saved: Saved, header: Any) -> None:
     content, io = {**saved.content, "lightning_fed": header}, DurableCheckpointIO()
     checkpoint = FederationCheckpoint.read(content, saved.file, saved.directory, io, required=True)
     assert checkpoint is not None
-    checkpoint.restore(saved.strategy.federation)
-    checkpoint.restore_training(saved.strategy.bank, keeps_states=True)
+    restoring.restore(checkpoint, saved.strategy.federation)
+    restoring.restore_training(checkpoint, saved.strategy.bank, keeps_states=True)
 
 
 def places(content: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:

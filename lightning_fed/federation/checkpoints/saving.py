@@ -19,6 +19,7 @@ import copy
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -58,7 +59,6 @@ from lightning_fed.federation.checkpoints.sharded_files import write_shards
 from lightning_fed.federation.checkpoints.single_file import STATELESS, stateless_client_files
 from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.stacked_states import on_host, stacked
-from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.module_state.tensor_subclasses import whole_of
 
@@ -68,99 +68,177 @@ LAST_STEP = "last_step"  # in the header, and in the names of files; see ``stopp
 Files = dict[str, dict[str, Any]]
 
 
-def write_checkpoint(
-    federation: Federation,
-    settings: Mapping[str, Any],
-    running: Any,
-    io: CheckpointIO,
-    checkpoint: dict[str, Any],
-    path: Path,
-    disk: Disk,
-    depth: int = 0,
-    storage_options: Any = None,
-    add_last_step: Callable[[dict[str, Any], Disk], Files] | None = None,
-) -> None:
-    """Write the clients of all ranks, the algorithm's state, a manifest and the ordinary file; a collective call.
+@dataclass
+class CheckpointWriter:
+    """Writes the clients of all ranks, the algorithm's state, a manifest and the ordinary file.
 
-    Args:
-        federation: whose clients.
-        settings: that a run which resumes must share.
-        running: what this rank has logged in the epoch, as plain values.
-        io: of the Trainer.
-        checkpoint: the content of the ordinary file.
+    Attributes:
         path: of the ordinary file.
         disk: this rank's part in saving there.
-        depth: see :class:`Manifest`.
-        storage_options: for ``io``.
-        add_last_step: if the fit was stopped within an epoch, adds its last step to the checkpoint.
-
-    Raises:
-        OSError: on all ranks, if one of them cannot write. The checkpoint that was there before is unchanged, unless
-            the user's ``io`` has changed it.
-        RuntimeError: likewise, if a device fails or runs out of memory.
-        ValueError: if the algorithm has state that it does not declare.
+        running: what this rank has logged in the epoch, as plain values.
     """
-    ranks = federation.ranks.lockstep
-    federation.state.check_complete()
-    prepare_target(ranks, path, disk)
-    checkpoint[KEY] = versioned(header_of(federation, settings, disk))
-    has_last_step = all(ranks.gather_plain(add_last_step is not None))
-    further = add_last_step(checkpoint, disk) if add_last_step is not None and has_last_step else {}
-    if not isinstance(io, DurableCheckpointIO):
-        write_by_plugin(federation, running, io, checkpoint, path, disk, storage_options, further)
-        return
-    io.check_options(storage_options)
-    token = ranks.gather_plain(random_word())[0]
-    directory = path.with_name(f"{path.stem}{DIRECTORY}{token}")
-    replaced = directories_for(path) if disk.is_writer else []
-    checkpoint[KEY]["directory"] = directory.name
-    together = partial(failing_together, federation.ranks, path, disk, directory)
-    digests: dict[str, Digest] = {}
-    is_marked = disk.count > 1 or not isinstance(path, UrlPath)  # remote folders are never tidied
-    with together():
-        if disk.is_writer and is_marked:
-            begin_change(directory, replaced)
-        contents = contents_of(federation, running, checkpoint.get("state_dict", {}), disk)
-        if disk.is_writer:
-            checkpoint[KEY][WEIGHTS_CHECKSUM] = weights_checksum(checkpoint.get("state_dict", {}))
-    make_self_contained(federation, checkpoint[KEY], contents)
-    with together():
-        if federation.sharding is None:
-            digests = {name: write_new(content, directory / name) for name, content in (contents | further).items()}
+
+    federation: Federation
+    io: CheckpointIO
+    path: Path
+    disk: Disk
+    running: Any
+    storage_options: Any
+
+    def write(
+        self,
+        checkpoint: dict[str, Any],
+        settings: Mapping[str, Any],
+        depth: int,
+        add_last_step: Callable[[dict[str, Any], Disk], Files] | None,
+    ) -> None:
+        """A collective call.
+
+        Args:
+            checkpoint: the content of the ordinary file.
+            settings: that a run which resumes must share.
+            depth: see :class:`Manifest`.
+            add_last_step: if the fit was stopped within an epoch, adds its last step to the checkpoint.
+
+        Raises:
+            OSError: on all ranks, if one of them cannot write. The checkpoint that was there before is unchanged,
+                unless the user's ``io`` has changed it.
+            RuntimeError: likewise, if a device fails or runs out of memory.
+            NewerFormatError: likewise, if a later release wrote the file that is there.
+            ValueError: if the algorithm has state that it does not declare.
+        """
+        self.federation.state.check_complete()
+        self._protect_target()
+        checkpoint[KEY] = versioned(header_of(self.federation, settings, self.disk))
+        has_last_step = all(self.federation.ranks.lockstep.gather_plain(add_last_step is not None))
+        further = add_last_step(checkpoint, self.disk) if add_last_step is not None and has_last_step else {}
+        if isinstance(self.io, DurableCheckpointIO):
+            self.io.check_options(self.storage_options)
+            self._write_with_directory(checkpoint, further, depth)
         else:
-            shapes, shared = [layer.shape for layer in federation.bank.whole_layers], len(federation.layers)
-            contents, digests = write_shards(contents, directory, federation.sharding, shapes, shared)
-            for name, content in contents.items():
-                if disk.is_writer if name == ALGORITHM else disk.writes_clients:
-                    digests[name] = write_new(content, directory / name)
-    of_disk = [found for writer, found in ranks.gather_plain((disk.writer, digests)) if writer == disk.writer]
-    files = {name: digest for of_rank in of_disk for name, digest in of_rank.items()}
-    position = checkpoint[KEY] | checkpoint[KEY].get(LAST_STEP, {}).get("header", {})
-    progress = position["round"], position["joint_index"]
-    with ExitStack() as undo:
-        with together():
+            self._write_by_plugin(checkpoint, further)
+
+    def _protect_target(self) -> None:
+        """Make sure that no unreadable checkpoint is overwritten."""
+        ranks, path, disk = self.federation.ranks.lockstep, self.path, self.disk
+        newer = failure = ""
+        try:
             if disk.is_writer:
-                file = StagedFile(checkpoint, path)
-                undo.callback(file.discard)
-                Manifest(file.digest, files, progress, depth, disk.count, token).write(directory)
-                if disk.count == 1:
-                    file.commit()
-                elif get_filesystem(path).isfile(str(path)):
-                    duplicate(path, path.with_name(f"{path.name}.{token}{PREVIOUS}"))
-        if disk.count > 1:  # only now that no disk has turned out to be full
+                protect(path)
+        except NewerFormatError as error:
+            newer = str(error)
+        except Exception as error:  # the other ranks are waiting
+            failure = f"{type(error).__name__}: {error}"
+        for rank, (newer, failure) in enumerate(ranks.gather_plain((newer, failure))):  # noqa: B020
+            if newer:
+                raise NewerFormatError(f"{newer} It was not overwritten.")
+            if failure:
+                where = f" by {ranks.name(rank)}" if disk.count > 1 else ""
+                raise OSError(f"the checkpoint {str(path)!r} could not be written{where} ({failure}): save elsewhere.")
+
+    def _write_with_directory(self, checkpoint: dict[str, Any], further: Files, depth: int) -> None:
+        federation, ranks, path, disk = self.federation, self.federation.ranks.lockstep, self.path, self.disk
+        token = ranks.gather_plain(random_word())[0]
+        directory = path.with_name(f"{path.stem}{DIRECTORY}{token}")
+        replaced = directories_for(path) if disk.is_writer else []
+        checkpoint[KEY]["directory"] = directory.name
+        together = partial(self._failing_together, directory)
+        digests: dict[str, Digest] = {}
+        is_marked = disk.count > 1 or not isinstance(path, UrlPath)  # remote folders are never tidied
+        with together():
+            if disk.is_writer and is_marked:
+                begin_change(directory, replaced)
+            contents = contents_of(federation, self.running, checkpoint.get("state_dict", {}), disk)
+            if disk.is_writer:
+                checkpoint[KEY][WEIGHTS_CHECKSUM] = weights_checksum(checkpoint.get("state_dict", {}))
+        make_self_contained(federation, checkpoint[KEY], contents)
+        with together():
+            if federation.sharding is None:
+                digests = {name: write_new(content, directory / name) for name, content in (contents | further).items()}
+            else:
+                shapes, shared = [layer.shape for layer in federation.bank.whole_layers], len(federation.layers)
+                contents, digests = write_shards(contents, directory, federation.sharding, shapes, shared)
+                for name, content in contents.items():
+                    if disk.is_writer if name == ALGORITHM else disk.writes_clients:
+                        digests[name] = write_new(content, directory / name)
+        of_disk = [found for writer, found in ranks.gather_plain((disk.writer, digests)) if writer == disk.writer]
+        files = {name: digest for of_rank in of_disk for name, digest in of_rank.items()}
+        position = checkpoint[KEY] | checkpoint[KEY].get(LAST_STEP, {}).get("header", {})
+        progress = position["round"], position["joint_index"]
+        with ExitStack() as undo:
             with together():
                 if disk.is_writer:
-                    file.commit()
-        undo.pop_all()
-    if disk.is_writer:
-        remember(path, file.digest)
-        with going_on(f"what {str(path)!r} has replaced"):
-            for other in files_in(path.parent) if disk.count > 1 else ():
-                if other.name.startswith(f"{path.name}.") and other.suffix == PREVIOUS:
-                    delete(other)
-            remove_unused(replaced)
-            if is_marked:
-                delete(directory / UNFINISHED)
+                    file = StagedFile(checkpoint, path)
+                    undo.callback(file.discard)
+                    Manifest(file.digest, files, progress, depth, disk.count, token).write(directory)
+                    if disk.count == 1:
+                        file.commit()
+                    elif get_filesystem(path).isfile(str(path)):
+                        duplicate(path, path.with_name(f"{path.name}.{token}{PREVIOUS}"))
+            if disk.count > 1:  # only now that no disk has turned out to be full
+                with together():
+                    if disk.is_writer:
+                        file.commit()
+            undo.pop_all()
+        if disk.is_writer:
+            remember(path, file.digest)
+            with going_on(f"what {str(path)!r} has replaced"):
+                for other in files_in(path.parent) if disk.count > 1 else ():
+                    if other.name.startswith(f"{path.name}.") and other.suffix == PREVIOUS:
+                        delete(other)
+                remove_unused(replaced)
+                if is_marked:
+                    delete(directory / UNFINISHED)
+
+    def _write_by_plugin(self, checkpoint: dict[str, Any], further: Files) -> None:
+        """Give a plugin of the user's one file with all clients, or a site's own."""
+        federation, ranks, path, disk = self.federation, self.federation.ranks, self.path, self.disk
+        if ranks.are_sites and 1 < disk.count < federation.layout.num_hosts:
+            raise ValueError(
+                "With a CheckpointIO plugin, sites must either all share the checkpoint folder or each have their own. "
+                "Give each site its own `dirpath`."
+            )
+        with self._failing_together():
+            contents = contents_of(federation, self.running, checkpoint.get("state_dict", {}), disk)
+            contents = copy.deepcopy(contents) | further  # a plugin may write later, while clients train on
+        if ranks.are_sites and len(disk.hosts) == 1:
+            checkpoint[KEY]["files"] = contents
+        else:
+            checkpoint[KEY]["files"] = ranks.gather_files(contents)
+            if disk.count > 1:
+                checkpoint[KEY]["blocks"] = blocks_of(federation, range(federation.layout.num_hosts))
+        with self._failing_together():
+            if disk.is_writer:
+                self.io.save_checkpoint(checkpoint, str(path), self.storage_options)
+        if disk.is_writer:  # an earlier run may have had no plugin
+            remove_replaced(path)
+
+    @contextmanager
+    def _failing_together(self, directory: Path | None = None) -> Iterator[None]:
+        """If a rank fails inside, all ranks raise, and the clients' directory is removed; a plugin has none."""
+        ranks, path, disk = self.federation.ranks, self.path, self.disk
+        failure, cause = "", None
+        try:
+            yield
+        except Exception as error:  # clients of object stores raise all kinds, and the other ranks wait to hear of it
+            failure, cause = f"{type(error).__name__}: {error}", error
+        first = ranks.global_rank - ranks.lockstep.global_rank
+        failures = {first + rank: words for rank, words in enumerate(ranks.lockstep.gather_plain(failure)) if words}
+        if failures:
+            named = "; ".join(f"{ranks.name(rank)}: {words}" for rank, words in failures.items())
+            what = f"the checkpoint {str(path)!r} could not be written ({named})"
+            is_of_device = any(ranks.lockstep.gather_plain(cause is not None and is_device_error(cause)))
+            if directory is not None and disk.is_writer:
+                with suppress(Exception):  # a store that takes nothing may not delete either
+                    remove_unused([directory])
+            if is_of_device:
+                raise RuntimeError(f"{what}: this is a device error. Fix it and resume from an earlier one.") from cause
+            if directory is None:
+                raise OSError(f"{what}: the error came from the Trainer's CheckpointIO plugin.") from cause
+            raise OSError(
+                f"{what}. Free disk space, or save elsewhere (the `dirpath` of ModelCheckpoint). Existing checkpoints "
+                "are unchanged."
+            ) from cause
 
 
 def make_self_contained(federation: Federation, header: dict[str, Any], contents: Files) -> None:
@@ -169,62 +247,6 @@ def make_self_contained(federation: Federation, header: dict[str, Any], contents
     if (files := stateless_client_files(federation, header, clients)) is not None and ALGORITHM in contents:
         files[ALGORITHM], contents[ALGORITHM] = contents[ALGORITHM], {}
         header[STATELESS] = {"files": files, "blocks": blocks_of(federation, range(federation.layout.num_hosts))}
-
-
-def prepare_target(ranks: Ranks, path: Path, disk: Disk) -> None:
-    """Make sure that writing to a path destroys no unreadable checkpoint; a collective call.
-
-    Raises:
-        NewerFormatError: on all ranks, if a later release wrote the file that is there.
-        OSError: on all ranks, if that file cannot be checked.
-    """
-    newer = failure = ""
-    try:
-        if disk.is_writer:
-            protect(path)
-    except NewerFormatError as error:
-        newer = str(error)
-    except Exception as error:  # the other ranks are waiting
-        failure = f"{type(error).__name__}: {error}"
-    for rank, (newer, failure) in enumerate(ranks.gather_plain((newer, failure))):  # noqa: B020
-        if newer:
-            raise NewerFormatError(f"{newer} It was not overwritten.")
-        if failure:
-            where = f" by {ranks.name(rank)}" if disk.count > 1 else ""
-            raise OSError(f"the checkpoint {str(path)!r} could not be written{where} ({failure}): save elsewhere.")
-
-
-def write_by_plugin(
-    federation: Federation,
-    running: Any,
-    io: CheckpointIO,
-    checkpoint: dict[str, Any],
-    path: Path,
-    disk: Disk,
-    storage_options: Any,
-    further: Files,
-) -> None:
-    """Give a plugin of the user's one file with all clients, or a site's own; see :func:`write_checkpoint`."""
-    ranks = federation.ranks
-    if ranks.are_sites and 1 < disk.count < federation.layout.num_hosts:
-        raise ValueError(
-            "With a CheckpointIO plugin, sites must either all share the checkpoint folder or each have their own. "
-            "Give each site its own `dirpath`."
-        )
-    with failing_together(ranks, path, disk):
-        contents = contents_of(federation, running, checkpoint.get("state_dict", {}), disk)
-        contents = copy.deepcopy(contents) | further  # a plugin may write later, while clients train on
-    if ranks.are_sites and len(disk.hosts) == 1:
-        checkpoint[KEY]["files"] = contents
-    else:
-        checkpoint[KEY]["files"] = ranks.gather_files(contents)
-        if disk.count > 1:
-            checkpoint[KEY]["blocks"] = blocks_of(federation, range(federation.layout.num_hosts))
-    with failing_together(ranks, path, disk):
-        if disk.is_writer:
-            io.save_checkpoint(checkpoint, str(path), storage_options)
-    if disk.is_writer:  # an earlier run may have had no plugin
-        remove_replaced(path)
 
 
 def remove_replaced(path: Path) -> None:
@@ -375,40 +397,6 @@ def personal_models(federation: Federation) -> dict[str, Any]:
             return {}
         models.append([vector.cpu() for vector in model])
     return {"personal": dict(zip(("rows", "buffers"), map(torch.stack, zip(*models))))} if models else {}
-
-
-@contextmanager
-def failing_together(ranks: Ranks, path: Path, disk: Disk, directory: Path | None = None) -> Iterator[None]:
-    """If a rank cannot write what it writes inside, all ranks give up the checkpoint, and raise.
-
-    Args:
-        ranks: of the run.
-        path: of the ordinary file.
-        disk: this rank's part in saving there.
-        directory: of the clients; None if a plugin of the user's writes.
-    """
-    failure, cause = "", None
-    try:
-        yield
-    except Exception as error:  # clients of object stores raise all kinds, and the other ranks wait to hear of it
-        failure, cause = f"{type(error).__name__}: {error}", error
-    first = ranks.global_rank - ranks.lockstep.global_rank
-    failures = {first + rank: words for rank, words in enumerate(ranks.lockstep.gather_plain(failure)) if words}
-    if failures:
-        named = "; ".join(f"{ranks.name(rank)}: {words}" for rank, words in failures.items())
-        what = f"the checkpoint {str(path)!r} could not be written ({named})"
-        is_of_device = any(ranks.lockstep.gather_plain(cause is not None and is_device_error(cause)))
-        if directory is not None and disk.is_writer:
-            with suppress(Exception):  # a store that takes nothing may not delete either
-                remove_unused([directory])
-        if is_of_device:
-            raise RuntimeError(f"{what}: this is a device error. Fix it and resume from an earlier one.") from cause
-        if directory is None:
-            raise OSError(f"{what}: the error came from the Trainer's CheckpointIO plugin.") from cause
-        raise OSError(
-            f"{what}. Free disk space, or save elsewhere (the `dirpath` of ModelCheckpoint). Existing checkpoints are "
-            "unchanged."
-        ) from cause
 
 
 def random_word() -> str:

@@ -7,15 +7,19 @@ from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.federation import Federation
 
 
+def new_parameters(federation: Federation, module: LightningModule) -> list[str]:
+    """The names of trainable parameters that are not in the clients' rows."""
+    known = {*map(id, federation.bank.parameters)} | probe_tensors(federation, module)
+    return [name for name, value in module.named_parameters() if value.requires_grad and id(value) not in known]
+
+
 def check_unchanged(federation: Federation, trainer: Trainer, pl_module: LightningModule) -> None:
     """Before an epoch's first step, when all hooks have done what they do at its start.
 
     Raises:
         ValueError: if parameters or a setting have changed that a federation was made for.
     """
-    known = {id(parameter) for parameter in federation.bank.parameters} | probe_tensors(federation, pl_module)
-    thawed = [name for name, value in pl_module.named_parameters() if value.requires_grad and id(value) not in known]
-    if thawed:
+    if thawed := new_parameters(federation, pl_module):
         raise ValueError(
             f"the parameters {thawed[:5]} became trainable during the fit, but clients have separate copies only "
             "of those that were trainable at its start: set requires_grad before the fit, or unfreeze them in a "

@@ -9,46 +9,16 @@ from typing import Any
 import torch.distributed as dist
 from torch.optim import Optimizer
 
-from lightning_fed._lightning import (
-    LightningModule,
-    _MockOptimizer,
-    is_param_in_hook_signature,
-)
-from lightning_fed.checks import check_counts, check_kinds, check_names, given
+from lightning_fed._lightning import LightningModule, _MockOptimizer, is_param_in_hook_signature
+from lightning_fed.checks import check_kinds, check_names, given
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.callbacks.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.clients.optimizer_state import has_evaluation_point, with_inner
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.plan.participation import Participation
-from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.steps.rules import LocalRule
 
 # What gloo's links are made of; by default plain TCP.
 TRANSPORT = "GLOO_DEVICE_TRANSPORT"
-
-
-def check_work(local_epochs: int, local_steps: int | None) -> None:
-    """Refuse a round's local work that is no count, or is given twice.
-
-    Raises:
-        ValueError: naming the setting.
-    """
-    check_counts(local_epochs=local_epochs, **given(local_steps=local_steps))
-    if local_steps is not None and local_epochs != 1:
-        raise ValueError(
-            f"local_epochs={local_epochs} and local_steps={local_steps} both set the length of local training. Pass "
-            "only one of them."
-        )
-
-
-def check_parts(participation: object, clock: object) -> None:
-    """Refuse parts of a strategy that are no such parts; None stands for a default.
-
-    Raises:
-        ValueError: naming the setting.
-    """
-    check_kinds(Participation, **given(participation=participation))
-    check_kinds(VirtualClock, **given(clock=clock))
 
 
 def check_sharding(algorithm: Algorithm, ranks_per_client: int, data: str) -> None:
@@ -169,9 +139,22 @@ def check_training(federation: Federation, module: LightningModule) -> None:
             "automatic_optimization=False. Return the loss from training_step instead."
         )
     check_stepped(federation, module)
-    check_participation(federation)
-    if federation.algorithm.gathers_gradients:
-        check_gathering(federation)
+    rule, policy = federation.participation, federation.policy
+    if rule.has_partial_work and federation.whole_turns == 1:
+        raise ValueError(
+            f"{type(rule).__name__} lets clients stop early, but a round has only one local epoch or step. Set "
+            "local_epochs or local_steps to 2 or more."
+        )
+    if rule.looks and policy.rounds_per_epoch != 1:
+        raise ValueError(
+            f"{type(rule).__name__} selects each cohort from the current training state, but the "
+            f"{policy.rounds_per_epoch} rounds of an epoch are planned together: set rounds_per_epoch=1."
+        )
+    if federation.algorithm.gathers_gradients and policy.local_steps != 1:
+        raise ValueError(
+            f"{type(federation.algorithm).__name__} exchanges gradients at every step, but local_steps="
+            f"{policy.local_steps}: set local_steps=1 (and rounds_per_epoch='pass')."
+        )
     for extension in federation.extensions:
         extension.check_training(trainer)
 
@@ -221,39 +204,6 @@ def check_stepped(federation: Federation, module: LightningModule) -> None:
                     f"parameter of {type(module).__name__}, so clients would share it. Make it an nn.Parameter, and "
                     "put layers into an nn.ModuleList instead of a list."
                 )
-
-
-def check_participation(federation: Federation) -> None:
-    """Refuse settings under which a cohort would have to be known before its rule can look at the training.
-
-    Raises:
-        ValueError: naming the rule and the setting.
-    """
-    rule, rounds = federation.participation, federation.policy.rounds_per_epoch
-    if rule.has_partial_work and federation.whole_turns == 1:
-        raise ValueError(
-            f"{type(rule).__name__} lets clients stop early, but a round has only one local epoch or step. Set "
-            "local_epochs or local_steps to 2 or more."
-        )
-    if rule.looks and rounds != 1:
-        raise ValueError(
-            f"{type(rule).__name__} selects each cohort from the current training state, but the {rounds} rounds of an "
-            "epoch are planned together: set rounds_per_epoch=1."
-        )
-
-
-def check_gathering(federation: Federation) -> None:
-    """Refuse settings under which the clients' gradients cannot meet at every step.
-
-    Raises:
-        ValueError: naming the setting.
-    """
-    name, local_steps = type(federation.algorithm).__name__, federation.policy.local_steps
-    if local_steps != 1:
-        raise ValueError(
-            f"{name} exchanges gradients at every step, but local_steps={local_steps}: set local_steps=1 (and "
-            "rounds_per_epoch='pass')."
-        )
 
 
 def listed_patterns(patterns: str | Sequence[str] | None, setting: str = "own_parameters") -> Sequence[str]:

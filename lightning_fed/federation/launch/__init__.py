@@ -1,1 +1,1 @@
-"""Starts ranks, checks that they agree, and returns their results."""
+"""Starts ranks, and checks that they agree."""

@@ -171,12 +171,10 @@ def mix(federation: Federation) -> None:
 
 def hold_rows(federation: Federation, clients: np.ndarray) -> None:
     """Give rows, and their own state, to these clients (sorted) alone, on all ranks."""
-    if federation.has_state:
-        federation.state.store()
+    federation.state.store()
     federation.exchange.hold(clients)
     federation.bank.hold(federation.exchange.present.tolist())
-    if federation.has_state:
-        federation.state.hold()
+    federation.state.hold()
 
 
 def leave_out_round(federation: Federation) -> None:

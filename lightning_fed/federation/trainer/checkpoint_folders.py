@@ -1,55 +1,84 @@
-"""Lets ``ModelCheckpoint`` and ``ckpt_path`` work where ranks do not share a disk."""
+"""Lets ``ModelCheckpoint`` and ``ckpt_path`` work with remote folders, and where ranks do not share a disk."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from lightning_fed._lightning import Trainer, get_filesystem
+from lightning_fed._lightning import ModelCheckpoint, Trainer, TrainerFn, get_filesystem
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checkpoints.disks import find_disk, folder_of_site
-from lightning_fed.federation.checkpoints.durable_files import path_of
+from lightning_fed.federation.checkpoints.durable_files import UrlPath, path_of
 from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
-from lightning_fed.federation.checkpoints.manifest import newest_complete_checkpoint
-from lightning_fed.federation.checkpoints.requeue import agree_with_requeues, next_path
+from lightning_fed.federation.checkpoints.manifest import files_in, newest_complete_checkpoint
+from lightning_fed.federation.checkpoints.requeue import HPC, agree_with_requeues, next_path, numbers_in
+from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.launch.agreement import refuse
 
 
-def adapt_checkpointing(federation: Federation, trainer: Trainer, patches: Patches) -> None:
-    """Patch the Trainer and its ``ModelCheckpoint`` callbacks, before their setup."""
+def adapt_connector(trainer: Trainer, patches: Patches) -> None:
+    """Change how the Trainer finds and names checkpoints. It resolves ``ckpt_path`` before it calls any hook."""
+    strategy: Any = trainer.strategy
+    base: Any = type(trainer._checkpoint_connector)
+
+    def parse_ckpt_path(self: Any, state_fn: TrainerFn, ckpt_path: Any, *args: Any, **kwargs: Any) -> Any:
+        if (
+            ckpt_path == HPC
+            and trainer.world_size > 1
+            and not (strategy.is_elastic or numbers_in(trainer.default_root_dir))
+        ):
+            return HPC  # other disks may have one, so all ranks raise together once they are connected
+        with Patches() as lookup:
+            for callback in saving_callbacks(trainer):
+                lookup.wrap(callback, "_find_last_checkpoints", partial(find_last, callback))
+            return base._parse_ckpt_path(self, state_fn, ckpt_path, *args, **kwargs)
+
+    def resume_start(self: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
+        base.resume_start(self, common_checkpoint(strategy.federation, trainer, checkpoint_path), *args, **kwargs)
+
+    patches.override(
+        trainer._checkpoint_connector,
+        _parse_ckpt_path=parse_ckpt_path,
+        resume_start=resume_start,
+        hpc_save_path=lambda self, folder: str(next_path(strategy.federation.ranks.lockstep, folder)),
+        _CheckpointConnector__max_ckpt_version_in_folder=lambda self, folder, *_: max(numbers_in(folder), default=None),
+    )
+
+
+def find_last(callback: ModelCheckpoint, find: Callable[[Trainer], set[str]], trainer: Trainer) -> set[str]:
+    """The ``last*.ckpt`` files of a callback; in a remote folder as URLs, from which Lightning drops the protocol."""
+    folder = path_of(callback._ModelCheckpoint__resolve_ckpt_dir(trainer))  # type: ignore[attr-defined]
+    is_overridden = getattr(find, "__func__", None) is not ModelCheckpoint._find_last_checkpoints
+    if is_overridden or not isinstance(folder, UrlPath):
+        return find(trainer)
+    files = [path for path in files_in(folder) if path.suffix == callback.FILE_EXTENSION]
+    return {str(path) for path in files if re.match(callback.CHECKPOINT_NAME_LAST, path.stem)}
+
+
+def look_on_all_disks(ranks: Ranks, trainer: Trainer, patches: Patches) -> None:
+    """Let a name count as taken if it is on any disk, so that no disk overwrites another run's checkpoint."""
+
+    def file_exists(filepath: str | Path, *_: Any) -> bool:
+        exists = ranks.lockstep.global_rank in ranks.lockstep.machine_of and get_filesystem(filepath).exists(
+            str(filepath)
+        )
+        return any(ranks.lockstep.gather_plain(bool(exists)))
+
+    if ranks.are_sites or len({*ranks.machine_of}) > 1:
+        for callback in saving_callbacks(trainer):
+            patches.set(callback, "file_exists", file_exists)
+
+
+def common_checkpoint(federation: Federation, trainer: Trainer, checkpoint_path: Any) -> Any:
+    """The checkpoint that all ranks can load, in the place of this rank's ``ckpt_path``; a collective call."""
     ranks = federation.ranks
-
-    def patch(owner: object, name: str, replacement: Any) -> None:
-        patches.wrap(owner, name, partial(replacement, federation, trainer))
-
-    patch(trainer._checkpoint_connector, "hpc_save_path", requeue_path)
-    if ranks.world_size > 1:
-        patch(trainer._checkpoint_connector, "resume_start", resume_together)
-    for callback in saving_callbacks(trainer):
-        if ranks.are_sites or len({*ranks.machine_of}) > 1:
-            patch(callback, "file_exists", exists_anywhere)
-
-
-def requeue_path(federation: Federation, trainer: Trainer, _: Any, folderpath: str | Path) -> str:
-    """Where a job saves before SLURM requeues it; the same name on all disks."""
-    return str(next_path(federation.ranks.lockstep, folderpath))
-
-
-def exists_anywhere(federation: Federation, trainer: Trainer, _: Any, filepath: str | Path, *args: Any) -> bool:
-    """Whether a name is taken on any disk, so that no disk overwrites another run's checkpoint."""
-    ranks = federation.ranks.lockstep
-    exists = ranks.global_rank in ranks.machine_of and get_filesystem(filepath).exists(str(filepath))
-    return any(ranks.gather_plain(bool(exists)))
-
-
-def resume_together(
-    federation: Federation, trainer: Trainer, resume: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any
-) -> None:
-    """Replace this rank's ``ckpt_path`` with the checkpoint that all ranks can load."""
-    ranks = federation.ranks
+    if ranks.world_size == 1:
+        return checkpoint_path
     wanted = chosen = path_of(checkpoint_path) if checkpoint_path else None
     if not ranks.is_elastic:
         folders = [path_of(each.dirpath) for each in saving_callbacks(trainer) if each.dirpath]
@@ -57,7 +86,7 @@ def resume_together(
     elif ranks.are_sites and wanted is not None and trainer.state.fn == "fit":
         folder = folder_of_site(wanted.parent, federation.exchange.host, claims=False)
         chosen = wanted if folder == wanted.parent else newest_complete_checkpoint(folder)
-    resume(checkpoint_path if chosen == wanted else chosen and str(chosen), *args, **kwargs)
+    return checkpoint_path if chosen == wanted else chosen and str(chosen)
 
 
 def claim_folders(fit: Fit, trainer: Trainer) -> None:

@@ -18,7 +18,7 @@ from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
-from lightning_fed.federation.trainer.checkpoint_folders import adapt_checkpointing, claim_folders
+from lightning_fed.federation.trainer.checkpoint_folders import claim_folders, look_on_all_disks
 from lightning_fed.federation.trainer.schedules import adapt_schedules
 from lightning_fed.federation.wandb_logging.adapter import WandbLogging
 
@@ -54,7 +54,7 @@ class Companion(EngineCallback):
         # What steps log is reduced over ranks already; what hooks log is compared if it is monitored.
         patches.ignore_warning(r"It is recommended to use `self\.log\(.*sync_dist=True")
         patches.hide_from_copies(pl_module)
-        adapt_checkpointing(self.federation, trainer, patches)
+        look_on_all_disks(self.federation.ranks, trainer, patches)
         note_original_parameters(pl_module)
         if stage == "fit":
             adapt_schedules(trainer, self.fit)

@@ -6,14 +6,14 @@ Shapes: C = clients on this rank that have rows, P = numbers in a row that algor
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Literal
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed._lightning import LightningModule, isolate_rng
-from lightning_fed.data.labels import labels_in_batches, labels_of
+from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.federation.clients.bank import ClientBank
@@ -25,12 +25,13 @@ from lightning_fed.federation.plan.participation import Participation
 from lightning_fed.federation.plan.phases import MAIN
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
-from lightning_fed.federation.plan.sources.loaders import batch_size_of
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.rounds.client_pass import Measure, each_client
+from lightning_fed.federation.rounds.consensus import consensus_distance, refresh_consensus
 from lightning_fed.federation.rounds.ends import hold_rows
 from lightning_fed.federation.steps.replicas import MeanOverReplicas
 from lightning_fed.federation.steps.rules import LocalRule
+from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.processes import FederationProcesses
 
 
@@ -57,8 +58,7 @@ class FederationFacts(FederationProcesses):
     """
 
     fit: Fit
-    _training_data: Any = None
-    _labels: np.ndarray | None = None
+    _data_loading: DataLoading
 
     round: int = of_federation("round", "Rounds that are over.")
     joint_index: int = of_federation("joint_index", "Joint steps that are done in the present round.")
@@ -136,12 +136,7 @@ class FederationFacts(FederationProcesses):
         Raises:
             ValueError: if the training data has no integer labels.
         """
-        if self._training_data is None and (sources := self.federation.sources) is not None:
-            with isolate_rng(include_cuda=False):
-                return labels_in_batches(sources.preview(client), f"client {client}'s labels")
-        if self._labels is None:
-            self._labels = labels_of(self._training_data.data_of_user)
-        return self._labels[self.shards[client]]
+        return self._data_loading.labels_of(client)
 
     def each_client(
         self,
@@ -164,31 +159,20 @@ class FederationFacts(FederationProcesses):
         Raises:
             RuntimeError: inside a local step, where the module is the client that takes it.
         """
-        assert self.lightning_module is not None
         if self.fit.has_joint_step and self.fit.joint_step.local.part is not None:
             raise RuntimeError(
                 "each_client cannot be called during a local step. Call it before or after, for example in "
                 "start_round, mix or server_step."
             )
+        clients = self.bank.present if clients is None else clients
         return each_client(
-            self.federation,
-            self.lightning_module,
-            function,
-            rows,
-            self.bank.present if clients is None else clients,
-            self._minibatches_of,
-            buffers,
+            self.federation, self._connected_module, function, rows, clients, self._minibatches_of, buffers
         )
 
     def _minibatches_of(self, client: int) -> Iterator[tuple[Any, int]]:
         """One pass over a client's training data, on the device, with the size of each minibatch."""
-        if self._training_data is None and (sources := self.federation.sources) is not None:
-            for batch in sources.preview(client):
-                yield self.batch_to_device(self.precision_plugin.convert_input(batch)), batch_size_of(batch)
-            return
-        for chunk in torch.as_tensor(self.shards[client], dtype=torch.int64).split(self.sampler.work.batch_size):
-            batch = self.precision_plugin.convert_input(self._training_data.collated(chunk))
-            yield self.batch_to_device(batch), len(chunk)
+        for batch, size in self._data_loading.minibatches_of(client, self.sampler.work.batch_size):
+            yield self.batch_to_device(self.precision_plugin.convert_input(batch)), size
 
     def ask_clients(self, clients: np.ndarray, function: Measure, model: Tensor) -> np.ndarray:
         """A number of each of some clients, float64 ``[clients]``, equal on every rank; a collective call.
@@ -200,14 +184,9 @@ class FederationFacts(FederationProcesses):
             function: see :meth:`each_client`.
             model: which they evaluate, ``[P]``.
         """
-        if not self.bank.keeps_rows:
-            hold_rows(self.federation, clients)
-        # Rows that were given out just now hold no statistics yet.
-        buffers = self.bank.consensus[1] if self.float_buffers == "mix" else None
-        mine = self.exchange.share_of(clients)
         values = torch.zeros(self.num_clients, dtype=torch.float64)
-        values[mine] = self.each_client(function, model, mine.tolist(), buffers).to(values)
-        self.bank.bind_consensus()  # for whom looks at the module between rounds
+        with self._asking(clients) as (mine, buffers):
+            values[mine] = self.each_client(function, model, mine, buffers).to(values)
         return self.exchange.sum(values).numpy()[clients]
 
     def ask_samples(self, clients: np.ndarray, function: Measure, model: Tensor, batch_size: int) -> list[np.ndarray]:
@@ -222,20 +201,16 @@ class FederationFacts(FederationProcesses):
         Raises:
             ValueError: if the function returns another shape.
         """
-        module = self.lightning_module
-        assert module is not None
-        if not self.bank.keeps_rows:
-            hold_rows(self.federation, clients)
-        sizes = [len(self.shards[client]) for client in clients]
+        module, sizes = self._connected_module, [len(self.shards[client]) for client in clients]
         values = torch.zeros(sum(sizes), dtype=torch.float64)
         of_client = dict(zip(clients.tolist(), values.split(sizes)))
 
         def load(client: int) -> Iterator[tuple[Any, int]]:
             seed_generators(derive_seed(Stream.DATA, self.seed, self.round, client, -1), module.device)
-            shard = torch.as_tensor(self.shards[client], dtype=torch.int64)
-            for chunk, out in zip(shard.split(batch_size), of_client[client].split(batch_size)):
-                batch = self.precision_plugin.convert_input(self._training_data.collated(chunk))
-                yield (self.batch_to_device(module._on_before_batch_transfer(batch)), out), len(chunk)
+            batches = self._data_loading.minibatches_of(client, batch_size)
+            for (batch, size), out in zip(batches, of_client[client].split(batch_size)):
+                batch = module._on_before_batch_transfer(self.precision_plugin.convert_input(batch))
+                yield (self.batch_to_device(batch), out), size
 
         def record(module: LightningModule, loaded: tuple[Any, Tensor]) -> float:
             with self.precision_plugin.forward_context():
@@ -248,7 +223,31 @@ class FederationFacts(FederationProcesses):
             out.copy_(found.flatten())
             return 0.0
 
-        buffers = self.bank.consensus[1] if self.float_buffers == "mix" else None
-        each_client(self.federation, module, record, model, self.exchange.share_of(clients).tolist(), load, buffers)
-        self.bank.bind_consensus()
+        with self._asking(clients) as (mine, buffers):
+            each_client(self.federation, module, record, model, mine, load, buffers)
         return [part.numpy() for part in self.exchange.sum(values).split(sizes)]
+
+    @contextmanager
+    def _asking(self, clients: np.ndarray) -> Iterator[tuple[list[int], Tensor | None]]:
+        """Inside, the clients have rows. Yields those of this rank, and the float buffers for them to use."""
+        if not self.bank.keeps_rows:
+            hold_rows(self.federation, clients)
+        # Rows that were given out just now hold no statistics yet.
+        yield self.exchange.share_of(clients).tolist(), self.bank.consensus[1] if self.float_buffers == "mix" else None
+        self.bank.bind_consensus()  # for whom looks at the module between rounds
+
+    def next_position(self) -> tuple[int, int]:
+        """The round that the federation has reached, and how many of its joint steps are done."""
+        return self.round, self.joint_index
+
+    def refresh_consensus(self) -> None:
+        """Make the module the consensus model of the rows as they are now; a collective call."""
+        refresh_consensus(self.federation)
+
+    def consensus_distance(self) -> float:
+        """``sqrt(mean_i ||x_i - x_bar||^2)`` over all clients' parameters, x_bar their mean; a collective call.
+
+        Of clients that keep no rows: over the last cohort, as it was when its round ended. With fault tolerance:
+        over this rank's clients, around the consensus model that this rank has.
+        """
+        return consensus_distance(self.federation)

@@ -1,24 +1,30 @@
-"""The processes of a federation: how ranks start, and the groups in which they meet."""
+"""The processes of a federation: how ranks start, and the collective calls of Lightning and of user code."""
 
 from __future__ import annotations
 
-import atexit
+import copy
 import os
 from contextlib import ExitStack
 from datetime import timedelta
-from typing import Any, Literal
+from functools import partial
+from pathlib import PosixPath
+from pickle import UnpicklingError
+from typing import Any, Literal, SupportsIndex, TypeVar
 
 import torch
-import torch.distributed as dist
+from torch import Tensor
 from typing_extensions import override
 
 from lightning_fed._lightning import (
     _IS_INTERACTIVE,
+    Accelerator,
     AsyncCheckpointIO,
     CheckpointIO,
+    DDPStrategy,
     LightningEnvironment,
+    LightningModule,
     TorchElasticEnvironment,
-    TrainerFn,
+    Trainer,
     _ForwardRedirection,
     _set_num_threads_if_needed,
     rank_zero_warn,
@@ -26,51 +32,41 @@ from lightning_fed._lightning import (
 )
 from lightning_fed.checks import check_choice, check_counts, check_num_clients, check_seconds, given
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
-from lightning_fed.federation.checks.settings import check_backend, check_transport
-from lightning_fed.federation.clients.logs import Logs
-from lightning_fed.federation.elastic.addresses import gloo_listening_at
-from lightning_fed.federation.elastic.exchange import ElasticExchange
-from lightning_fed.federation.elastic.peers import START_TIMEOUT, ElasticRanks, Peers
+from lightning_fed.federation.checks.settings import check_backend
+from lightning_fed.federation.elastic.peers import START_TIMEOUT, Peers
 from lightning_fed.federation.elastic.store import required_store_address
-from lightning_fed.federation.exchange.collective import CollectiveExchange
-from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.exchange.mixing import full_precision_matmul
-from lightning_fed.federation.exchange.process_groups import destroy_groups, federation_groups, site_groups
-from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
 from lightning_fed.federation.exchange.single_rank_group import has_single_rank_group
-from lightning_fed.federation.exchange.site_exchange import SiteExchange
 from lightning_fed.federation.extensions.fault_tolerance.launcher import ElasticScriptLauncher
-from lightning_fed.federation.extensions.sites.groups import SITES_VARIABLE, SiteStart, devices_of_site
+from lightning_fed.federation.extensions.sites.groups import SITES_VARIABLE, devices_of_site
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.launch.agreement import SAME_PROGRAM, agree_on_seed, program_facts, require_agreement
 from lightning_fed.federation.launch.ddp_arguments import check_components
 from lightning_fed.federation.launch.parent_script import part_from_parent
-from lightning_fed.federation.launch.ray_workers import join_ray, worker_context
+from lightning_fed.federation.launch.ray_workers import join_ray
 from lightning_fed.federation.plan.layout import Layout
-from lightning_fed.federation.trainer.collectives import FederationCollectives, Value
-from lightning_fed.federation.trainer.single_rank import SingleRankLauncher
+from lightning_fed.federation.trainer.connection import Connection
+from lightning_fed.federation.trainer.launchers import InProcessLauncher, SingleRankLauncher, adapted
+
+Value = TypeVar("Value")
+SCALARS = (str, bool, int, float, type(None))
 
 
-class FederationProcesses(FederationCollectives):
-    """Ranks that host clients.
+class FederationProcesses(DDPStrategy):
+    """The part of a federated strategy that stands in for ``DDPStrategy``; see ``FederatedStrategy`` for the arguments.
 
-    ``DDPStrategy`` is the base for its launchers and its place in Lightning (``torch.compile``, ``sync_dist``); the
-    module is never wrapped, and gradients never leave a client.
+    That is the base for its launchers and its place in Lightning (``torch.compile``, ``sync_dist``); the module is
+    never wrapped, and gradients never leave a client.
 
-    Args:
-        federation: gets its ranks and its exchange here.
-        num_clients: clients of the federation, N; by default one a host (a rank, or ``ranks_per_client`` ranks).
-        ranks_per_client: ranks that train one client together.
-        process_group_backend: of ``torch.distributed``; by default NCCL on GPUs and gloo on CPUs.
-        timeout: how long a rank waits for another one, in seconds or as a ``timedelta``.
-        start_method: how Lightning starts ranks when no launcher such as torchrun or SLURM has.
-        on_peer_loss: ``"raise"``: all ranks must live. ``"drop"``: those that live go on (an *elastic* federation).
-        ping_timeout: seconds in which a living rank of an elastic federation answers.
-        min_sites: how many ranks or sites of an elastic federation must be running.
-        start_timeout: seconds to wait for the others to start.
-        **components: the accelerator, devices and plugins that ``DDPStrategy`` accepts.
+    One object can serve successive Trainers, as libraries that store their Trainer arguments require. It hides a
+    Trainer's accelerator and CheckpointIO from the next, which would take them for conflicting arguments. Once it has
+    been used, it is pickled as a new one with the same settings; its state is in checkpoints.
     """
+
+    _arguments: dict[str, Any]  # of the constructor
+    _connected_accelerator: Accelerator | None = None
+    _connected_io: CheckpointIO | None = None
+    _first_flags: dict[str, Any] | None = None
 
     def __init__(
         self,
@@ -117,6 +113,45 @@ class FederationProcesses(FederationCollectives):
         self.start_timeout = start_timeout or (START_TIMEOUT if on_peer_loss == "drop" else timeout)
         self._site_ranks: tuple[int, ...] = ()
 
+    # ------------------------------------------------------------------------------------------- successive Trainers
+
+    @property
+    @override
+    def accelerator(self) -> Accelerator | None:
+        return self._accelerator or self._connected_accelerator
+
+    @accelerator.setter
+    def accelerator(self, accelerator: Accelerator) -> None:
+        self._accelerator = accelerator
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        if not self.federation.is_set_up:
+            return super().__reduce_ex__(protocol)  # as for ranks that are spawned
+        return partial(type(self), **self._arguments), ()
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> FederationProcesses:
+        made = memo[id(self)] = type(self).__new__(type(self))
+        vars(made).update(copy.deepcopy(vars(self), memo))
+        return made
+
+    @override
+    def connect(self, model: LightningModule) -> None:
+        super().connect(model)
+        if model._trainer is not None:
+            self._note_use(model.trainer)
+
+    def _note_use(self, trainer: Trainer) -> None:
+        self._connected_accelerator, self._accelerator = self.accelerator, None
+        self._connected_io, self._checkpoint_io = self.checkpoint_io, None
+        connector = trainer._accelerator_connector
+        flags = {"devices": connector._devices_flag, "precision": connector._precision_flag}
+        self._first_flags = self._first_flags or flags
+        if flags != self._first_flags:  # Lightning would silently keep the first ones
+            raise ValueError(
+                f"This {type(self).__name__} was used by a Trainer with {self._first_flags}, and cannot change to "
+                f"{flags}. Create a new strategy for this Trainer."
+            )
+
     @property
     @override
     def checkpoint_io(self) -> CheckpointIO:
@@ -136,6 +171,13 @@ class FederationProcesses(FederationCollectives):
             )
             io = io.checkpoint_io
         self._checkpoint_io = io
+
+    # --------------------------------------------------------------------------------------------------------- ranks
+
+    @property
+    def _connected_module(self) -> LightningModule:
+        assert self.lightning_module is not None
+        return self.lightning_module
 
     @property
     def num_clients(self) -> int:
@@ -166,7 +208,7 @@ class FederationProcesses(FederationCollectives):
 
     @property
     def is_elastic(self) -> bool:
-        """Whether ranks may die without the others; one rank alone has nobody to lose."""
+        """Whether fault tolerance is in effect, which takes several ranks."""
         return self.on_peer_loss == "drop" and self.world_size > 1
 
     @property
@@ -183,8 +225,9 @@ class FederationProcesses(FederationCollectives):
     @override
     def _configure_launcher(self) -> None:
         self._choose_launcher()
-        if self.world_size == 1:
-            self._launcher = SingleRankLauncher()
+        self._launcher = adapted(
+            SingleRankLauncher() if self.world_size == 1 else self._launcher or InProcessLauncher()
+        )
 
     def _choose_launcher(self) -> None:
         is_site = self.federation.policy.data == "own" or SITES_VARIABLE in os.environ
@@ -212,7 +255,7 @@ class FederationProcesses(FederationCollectives):
             if self.is_elastic:
                 required_store_address()
             self.set_world_ranks()
-            self._site_ranks = self._site_start().site_ranks(self._num_clients, self.ranks_per_client)
+            self._site_ranks = Connection(self).site_start().site_ranks(self._num_clients, self.ranks_per_client)
         with ExitStack() as stack:
             try:
                 torch.get_float32_matmul_precision()
@@ -222,120 +265,71 @@ class FederationProcesses(FederationCollectives):
 
     @override
     def setup_distributed(self) -> None:
-        """Start the process group, or meet the peers; a single rank has its group from the launcher."""
         reset_seed()
         self.set_world_ranks()
-        federation, layout = self.federation, self.layout
-        known = federation.exchange if federation.is_set_up else None
-        if self.world_size == 1:
-            federation.ranks = Ranks(device=self.root_device)
-            if known is None or known.layout != layout:
-                federation.exchange = LoopbackExchange(layout)
-            return
-        check_transport()
-        if (self.min_sites or 0) > layout.num_hosts:
-            raise ValueError(f"min_sites={self.min_sites} exceeds the {layout.num_hosts} of this run. Lower it.")
-        if self.is_elastic:
-            self._meet_peers(layout)
-        elif layout.site_ranks:
-            self._meet_sites(layout, known)
-        else:
-            self._meet_ranks(layout, known)
+        Connection(self).open(super().setup_distributed)
 
-    def _site_start(self) -> SiteStart:
-        assert self.cluster_environment is not None and self._timeout is not None
-        return SiteStart(self.cluster_environment, self.num_processes, self.start_timeout, self._timeout)
-
-    def _agree(self) -> None:
-        """Compare the settings, before any collective call that depends on them."""
-        assert self.lightning_module is not None
-        trainer = self.lightning_module.trainer
-        require_agreement(self.federation, "settings", program_facts(self, trainer), SAME_PROGRAM)
-        agree_on_seed(self.federation)
-
-    def _new_ranks(self, layout: Layout) -> Ranks:
-        """The ranks of the default process group, compared, and with the machine of each."""
-        ranks = self.federation.ranks = Ranks(self.global_rank, self.world_size, self.root_device)
-        ranks.site_of = [*map(layout.host_of_rank, range(self.world_size))] if layout.site_ranks else ()
-        self._agree()
-        if worker_context() is None:  # Ray merges the folders of all workers into one checkpoint
-            first_of_site = ranks.site_of.index(ranks.site_of[self.global_rank]) if ranks.are_sites else 0
-            ranks.machine_of = ranks.gather_plain(max(self.global_rank - self.local_rank, first_of_site))
-        return ranks
-
-    def _meet_ranks(self, layout: Layout, known: Exchange | None) -> None:
-        starts_group = not dist.is_initialized()
-        super().setup_distributed()
-        if starts_group and ":nccl" in dist.get_backend():  # Lightning does this only for the plain name "nccl"
-            atexit.register(destroy_groups)
-        ranks = self._new_ranks(layout)
-        hosts, ranks.replicas = federation_groups(layout, self.root_device, self._timeout)
-        if isinstance(known, CollectiveExchange) and known.layout == layout:
-            known.group = hosts  # a new one, if the user destroyed the old
-            return
-        self.federation.exchange = CollectiveExchange(
-            layout, layout.host_of_rank(self.global_rank), hosts, device=self.root_device, timeout=self._timeout
-        )
-
-    def _meet_sites(self, layout: Layout, known: Exchange | None) -> None:
-        """Sites communicate over gloo, which works across any network and between CPUs and GPUs."""
-        site_of = [*map(layout.host_of_rank, range(self.world_size))]
-        address = self._site_start().join_all(site_of)
-        ranks = self._new_ranks(layout)
-        with gloo_listening_at(address):
-            first_ranks, own = site_groups(layout, self._get_process_group_backend(), self._timeout)
-        ranks.divide_into_sites(site_of, own)
-        if isinstance(known, SiteExchange) and known.layout == layout:
-            known.group, known.site = first_ranks, ranks.site
-            return
-        host = site_of[self.global_rank]
-        self.federation.exchange = SiteExchange(layout, host, first_ranks, ranks.site)
-
-    def _meet_peers(self, layout: Layout) -> None:
-        """Only a fit needs peers: an elastic federation evaluates on each rank or site alone."""
-        assert self.lightning_module is not None and self._timeout is not None
-        federation, host = self.federation, layout.host_of_rank(self.global_rank)
-        if not isinstance(federation.ranks, ElasticRanks):
-            federation.ranks = ElasticRanks(self.global_rank, self.world_size, self.root_device)
-            federation.exchange = LoopbackExchange(layout, host)  # to evaluate alone
-        if layout.site_ranks:
-            group = self._site_start().join_site(layout.ranks_of(host), self._get_process_group_backend())
-            federation.ranks.divide_into_sites([*map(layout.host_of_rank, range(self.world_size))], group)
-        if self.lightning_module.trainer.state.fn != TrainerFn.FITTING:
-            return
-        federation.has_met_peers = False
-        if federation.ranks.site.is_global_zero:
-            federation.ranks.peers = peers = Peers(
-                host,
-                layout.num_hosts,
-                self.ping_timeout,
-                self._timeout.total_seconds(),
-                start_timeout=self.start_timeout,
-                minimum=self.min_sites,
-                global_rank=self.global_rank if layout.site_ranks else None,
-            )
-            exchange = ElasticExchange(layout, peers)
-            exchange.count_on(federation.exchange)
-            federation.exchange = exchange
-        self._agree()
-
-    @override
-    def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
-        """With a single rank no dimension is added, as ``LightningModule.all_gather`` documents."""
-        return tensor if has_single_rank_group() else super().all_gather(tensor, group, sync_grads)
+    # ---------------------------------------------------------------------------------------------- collective calls
 
     @override
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        return tensor if has_single_rank_group() else super().reduce(tensor, group, reduce_op)
+        """With ``data="own"``, tensors are reduced and gathered within a site."""
+        if has_single_rank_group():
+            return tensor
+        if (site := self._site_for(group)) is None:
+            return super().reduce(tensor, group, reduce_op)
+        return tensor if site.world_size == 1 else super().reduce(tensor, site.group, reduce_op)
+
+    @override
+    def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
+        if has_single_rank_group():  # no dimension is added, as LightningModule.all_gather documents
+            return tensor
+        if (site := self._site_for(group)) is None:
+            return super().all_gather(tensor, group, sync_grads)
+        return tensor.unsqueeze(0) if site.world_size == 1 else super().all_gather(tensor, site.group, sync_grads)
+
+    def _site_for(self, group: Any) -> Ranks | None:
+        """The site that takes the place of the default process group; None with shared data, or for another group."""
+        ranks = self.federation.ranks
+        return ranks.site if ranks.are_sites and group in (None, torch.distributed.group.WORLD) else None
+
+    @override
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        """Fault-tolerant ranks and sites decide alone; those of a process group together."""
+        ranks = self.federation.ranks
+        if not (ranks.is_elastic or ranks.are_sites):
+            return super().reduce_boolean_decision(decision, all)
+        decisions = ranks.lockstep.gather_plain(bool(decision))
+        return False not in decisions if all else True in decisions
 
     @override
     def broadcast(self, obj: Value, src: int = 0) -> Value:
-        return obj if has_single_rank_group() else super().broadcast(obj, src)
+        """Only ranks with shared data unpickle an object, and only one that is not a scalar or a string.
+
+        Raises:
+            ValueError: at sites, for anything but tensors, paths and plain Python values.
+        """
+        ranks, has_own_data = self.federation.ranks.lockstep, self.federation.policy.data == "own"
+        if has_single_rank_group():
+            return obj
+        if ranks.world_size == 1 or not torch.distributed.is_initialized():
+            return obj if has_own_data else super().broadcast(obj, src)
+        is_source = ranks.global_rank == src
+        is_sent = is_source and (has_own_data or type(obj) in SCALARS)
+        content = ranks.broadcast_bytes(encode([obj] if is_sent else []), src)
+        try:
+            with torch.serialization.safe_globals([PosixPath]):
+                received = decode(content)
+        except UnpicklingError:
+            raise ValueError(
+                "With data='own', broadcast sends only tensors, paths and plain Python values, because unpickling "
+                "other objects could run another site's code. Convert the object to a dict or a list."
+            ) from None
+        if not (received or has_own_data):
+            return super().broadcast(obj, src)
+        result: Value = obj if is_source else received[0]
+        return result
 
     def gather_plain(self, value: Any) -> list[Any]:
         """See :meth:`~lightning_fed.federation.exchange.ranks.Ranks.gather_plain`."""
         return self.federation.ranks.gather_plain(value)
-
-    def gather_logs(self, logs: Logs) -> list[Logs]:
-        """See :meth:`~lightning_fed.federation.exchange.ranks.Ranks.gather_logs`."""
-        return self.federation.ranks.gather_logs(logs)

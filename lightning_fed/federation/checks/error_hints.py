@@ -1,19 +1,26 @@
-"""Add the memory that a rank's clients need, and the options that reduce it, to an out-of-memory error."""
+"""Adds the cause and the fix to errors of torch that federated training makes likely."""
 
 from __future__ import annotations
 
 import torch
 from torch import nn
 
+from lightning_fed._lightning import _augment_message
 from lightning_fed.federation.clients.state import declared
 from lightning_fed.federation.federation import Federation
 
 
-def explain_out_of_memory(error: BaseException, federation: Federation, module: nn.Module) -> None:
+def add_hints(error: BaseException, federation: Federation, module: nn.Module | None) -> None:
     """Extend the message in place, so that handlers such as Lightning's batch size finder still recognize the error."""
-    if isinstance(error, torch.cuda.OutOfMemoryError) and federation.is_set_up:
+    if isinstance(error, torch.cuda.OutOfMemoryError) and federation.is_set_up and module is not None:
         options = "; ".join(memory_options(federation))
         error.args = (f"{error}\n{memory_needed(federation, module)} To use less device memory: {options}.",)
+    _augment_message(
+        error,
+        pattern="Expected more than 1 value per channel when training",
+        new_message="BatchNorm cannot train on one sample, and a client has a minibatch of one: set drop_last=True "
+        "in the training loader, which leaves out the last, smaller minibatch of a pass, or use GroupNorm.",
+    )
 
 
 def memory_needed(federation: Federation, module: nn.Module) -> str:

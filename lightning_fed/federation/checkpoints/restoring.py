@@ -1,0 +1,262 @@
+"""Gives new clients, the algorithm and the federation the state of a checkpoint that has been opened."""
+
+from __future__ import annotations
+
+import copy
+import math
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import groupby
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.compression import Layer
+from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint, refusing_by_name
+from lightning_fed.federation.checkpoints.saving import ALGORITHM, block_name, norm_layers
+from lightning_fed.federation.clients.applied_rates import AppliedRates
+from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.phases import MAIN
+from lightning_fed.federation.plan.virtual_clock import VirtualClock
+from lightning_fed.federation.rounds.consensus import exchanged_part, refresh_consensus
+from lightning_fed.federation.rounds.ends import hold_rows
+from lightning_fed.federation.rounds.written import take_over_loaded
+
+
+def restore_clients(
+    saved: FederationCheckpoint, federation: Federation, fitting: bool, begin: Callable[[], None]
+) -> None:
+    """Restore all but the optimizers, with what user code has changed in the model; ``begin`` sets up the algorithm."""
+    loaded = [vector.clone() for vector in federation.bank.consensus]
+    restore(saved, federation)
+    if not fitting:
+        restore_own_values(saved, federation.bank)
+    restore_written(saved, federation)
+    take_over_loaded(federation, loaded, edits(saved, loaded), begin)
+
+
+@refusing_by_name
+def restore(saved: FederationCheckpoint, federation: Federation) -> None:
+    """Rows, buffers, counters, bytes, the algorithm's state, and the position in the run."""
+    bank, exchange = federation.bank, federation.exchange
+    check_order(saved, bank.whole_layers)
+    saved.sharding, saved.shared_layers = federation.sharding, len(bank.shared_layers)
+    federation.round, federation.joint_index = saved.header["round"], saved.header["joint_index"]
+    federation.epoch_start = saved.epoch_start(rounds_per_epoch=1)  # until the training data are known
+    federation.applied_rates = AppliedRates(saved.header.get("applied_rates"))
+    bank.training.model = saved.header.get("model", MAIN)
+    federation.turns[:] = saved.header["turns"]
+    federation.legacy_data_order = saved.header.get("legacy_data_order", False)
+    federation.numbers_by_size = saved.header.get("numbers_by_size", True)
+    exchange.sent_bytes[:] = np.array(saved.header["sent_bytes"], dtype=np.int64)
+    exchange.deals_evenly &= saved.header.get("sources") is None
+    exchange.server_bytes = saved.header["server_bytes"]
+    require_own_clients(saved, federation)
+    if federation.clock is not None:
+        restore_clock(saved, federation.clock)
+    for parameter, is_frozen in frozen_parameters(saved, bank):  # a callback does not unfreeze some again
+        parameter.requires_grad_(parameter.requires_grad or not is_frozen)
+    for name, norm in norm_layers(bank.module).items():  # fine-tuning callbacks freeze their statistics too
+        norm.track_running_stats = saved.header.get("track_running_stats", {}).get(name, norm.track_running_stats)
+    if not saved.restarts_clients:
+        federation.state.load_of_all(copy.deepcopy(saved.load(ALGORITHM)))  # first: a secret names the cohort
+    federation.participation.load_state(saved.header["participation"])
+    if federation.local_privacy is not None:
+        federation.local_privacy.load_state(saved.header["accountants"])
+    chosen = saved.header["cohorts"]
+    federation.set_cohorts(None if chosen is None else [np.array(cohort, dtype=np.int64) for cohort in chosen])
+    if not federation.algorithm.keeps_rows and federation.joint_index:
+        hold_rows(federation, federation.cohort)
+    matrices = [(bank.rows.matrix, "rows"), (bank.buffers.matrix, "buffers")]
+    if federation.may_undo_steps and federation.joint_index:
+        federation.buffers_before = torch.empty_like(bank.buffers.matrix)
+        matrices.append((federation.buffers_before, "buffers_before"))
+    own_state = federation.state.of_clients()
+    without_rows = {*exchange.clients} - {*exchange.holders.tolist()}
+    for start, stop, content in blocks(saved, federation):
+        if saved.weights and start in exchange.clients and content["running"] is not None:
+            saved.logged.append(copy.deepcopy(content["running"]))
+        saved.positions |= copy.deepcopy(content.get("positions", {}))
+        positions = dict(clients_of_block(federation, start, stop, content))
+        for clients, state in content["clients"]:
+            idle = without_rows if state["own"] else ()  # module attributes persist between rounds
+            if rows := {client: row for row, client in enumerate(clients) if client in positions or client in idle}:
+                saved.states.append((rows, state))
+        at_home = {client: position for client, position in positions.items() if position is not None}
+        for client, position in at_home.items() if bank.counters.width else ():
+            bank.set_counters(client, content["counters"][position])
+        places = {client - bank.clients.start: position for client, position in at_home.items()}
+        for name, matrix in own_state.items():
+            copy_rows(content["own"][name], matrix, places)
+        with_rows = filter(bank.has_row, positions)
+        slots = {bank.slot(client): saved_row(saved, client, content["present"]) for client in with_rows}
+        for matrix, name in matrices:
+            copy_rows(content[name], matrix, slots)
+    if federation.sources is not None:  # a `setup` hook may have requested the data already
+        federation.sources.restore(saved.positions)
+    federation.state.hold(stores=False)
+    federation.consensus_is_stale = True
+
+
+@refusing_by_name
+def restore_written(saved: FederationCheckpoint, federation: Federation) -> None:
+    """What hooks had written into the consensus model, and no client had yet; a collective call."""
+    if saved.header["written"] or (federation.ranks.are_sites and not federation.ranks.is_elastic):
+        refresh_consensus(federation)  # at all sites, if any may have written
+    # Other ranks round a mean otherwise, and that is nothing that was written.
+    rounding = 0.0 if saved.header.get("hosts", len(saved.header["blocks"])) == federation.layout.num_hosts else 1e-6
+    vectors, model = federation.bank.consensus, saved.header["written"]
+    if model and saved.sharding is not None:
+        model = [saved.sharding.part_of_rows(model[0], saved.shapes), *model[1:]]
+    if model and saved.is_of_another_site(federation):
+        vectors, model = exchanged_part(federation, vectors), exchanged_part(federation, model)
+    for vector, written in zip(vectors, model):
+        changed = ~torch.isclose(vector, written.to(vector), rtol=rounding, atol=rounding)
+        vector[changed] = written.to(vector)[changed]
+
+
+def frozen_parameters(saved: FederationCheckpoint, bank: ClientBank) -> Iterator[tuple[Tensor, bool]]:
+    """Each parameter, and whether it was frozen; matched by position, since names may have changed."""
+    return zip(bank.parameters, (name in saved.header["frozen"] for name, _ in saved.header["layers"]["rows"]))
+
+
+def require_own_clients(saved: FederationCheckpoint, federation: Federation) -> None:
+    """Raise a ValueError if this is one disk's part of a checkpoint, and this rank's clients are in another."""
+    blocks, hosts, exchange = saved.header["blocks"], saved.header.get("hosts"), federation.exchange
+    if hosts is None or (exchange.deals_evenly and not federation.joint_index):
+        return
+    clients = {client for start, stop in blocks for client in range(start, stop)}
+    if not clients >= {*exchange.clients} or (exchange.deals_evenly and hosts != federation.layout.num_hosts):
+        raise ValueError(
+            f"The checkpoint {str(saved.path)!r} has only clients {sorted(clients)[:10]}, because its run saved on "
+            f"several disks, but {federation.ranks.name(federation.ranks.global_rank)} needs clients "
+            f"{[*exchange.clients][:10]}. Resume with the same ranks on the same disks, or load only its weights "
+            "with `load_from_checkpoint`."
+        )
+
+
+def check_order(saved: FederationCheckpoint, layers: Sequence[Layer]) -> None:
+    """Refuse a module whose parameters come in another order: rows are read by place, so that names may change.
+
+    Raises:
+        ValueError: naming the first two that differ.
+    """
+    stored = saved.header["layers"]["rows"]
+    names = {name for name, _ in stored}
+    for (name, shape), layer in zip(stored, layers):
+        if list(shape) != list(layer.shape) or (name != layer.name and layer.name in names):
+            raise ValueError(
+                f"The checkpoint {str(saved.path)!r} has {name!r} {list(shape)} where this module has "
+                f"{layer.name!r} {list(layer.shape)}. Client models are restored by position, so keep the order "
+                "of parameters, or load only the weights with `load_from_checkpoint`."
+            )
+
+
+def edits(saved: FederationCheckpoint, loaded: Sequence[Tensor]) -> list[Tensor]:
+    """Where the module has loaded other numbers than the file has: masks of rows, float buffers, integer buffers.
+
+    Args:
+        loaded: what the module has.
+    """
+    if saved.has_edited_weights:
+        return [torch.ones_like(vector, dtype=torch.bool) for vector in loaded]
+    masks = []
+    for (kind, layers), vector in zip(saved.header["layers"].items(), loaded):
+        weights = saved.weights
+        if kind == "rows" and (sharding := saved.sharding) is not None:
+            weights = {name: sharding.part_of(weights[name]) for name, _ in layers if name in weights}
+            layers = [(name, sharding.local_shape(shape)) for name, shape in layers]
+        parts = vector.split([math.prod(shape) for _, shape in layers])
+        if kind != "rows":  # a hook may have resized a buffer, which then left the rows
+            sizes = {name: math.prod(shape) for name, shape in layers}
+            present = sizes.keys() & weights.keys()
+            weights = {name: weights[name] for name in present if weights[name].numel() == sizes[name]}
+        stored = [weights.get(name, part).flatten().to(part.device) for (name, _), part in zip(layers, parts)]
+        # A module is loaded before it becomes float64.
+        eps, tiny = torch.finfo(torch.float32).eps, torch.finfo(torch.float32).tiny
+        masks.append(~torch.isclose(vector, torch.cat([*stored, vector[:0]]).to(vector), rtol=eps, atol=tiny))
+    return masks
+
+
+def saved_row(saved: FederationCheckpoint, client: int, present: list[int]) -> int:
+    """Which row of a file is a client's.
+
+    Raises:
+        ValueError: if it has none, because the run that saved it kept no rows of idle clients.
+    """
+    row = bisect_left(present, client)
+    if present[row : row + 1] != [client]:
+        raise ValueError(
+            f"The checkpoint {str(saved.path)!r} has no model for client {client}: it was saved with "
+            "evaluate='consensus' and float_buffers='mix', which do not keep the models of idle clients. Use the "
+            "same settings, or load only its weights with `load_from_checkpoint`."
+        )
+    return row
+
+
+def restore_clock(saved: FederationCheckpoint, clock: VirtualClock) -> None:
+    state = saved.header.get("clock")
+    if state is not None:
+        clock.load_state(state)
+    else:
+        rank_zero_warn(f"{str(saved.path)!r} was saved without a clock, so virtual time starts at the resumed round.")
+
+
+@refusing_by_name
+def restore_training(saved: FederationCheckpoint, bank: ClientBank, keeps_states: bool) -> None:
+    """What exists in a fit only: the clients' optimizers, loss scalers and gradients.
+
+    Args:
+        bank: of the clients.
+        keeps_states: of optimizers; else these begin anew.
+    """
+    for parameter, is_frozen in frozen_parameters(saved, bank):  # only now: configure_optimizers may leave these out
+        parameter.requires_grad_(not is_frozen)
+    while saved.states:
+        rows, state = saved.states.pop()
+        bank.load_states(rows, state if keeps_states else {**state, "optimizers": [], "other optimizers": {}})
+    bank.training.detach()  # from what Lightning's file has of the client that was bound
+
+
+@refusing_by_name
+def restore_own_values(saved: FederationCheckpoint, bank: ClientBank) -> None:
+    """Instead, to evaluate: what clients have changed in the module beside their rows."""
+    for rows, state in saved.states:
+        bank.load_own_values(rows, state)
+
+
+def blocks(saved: FederationCheckpoint, federation: Federation) -> Iterator[tuple[int, int, dict[str, Any]]]:
+    """Yields (start, stop, content) for each file that may tell of this rank's clients."""
+    mine, exchange = federation.exchange.clients, federation.exchange
+    for start, stop in () if saved.restarts_clients else saved.header["blocks"]:
+        if exchange.deals_evenly or range(max(start, mine.start), min(stop, mine.stop)):
+            yield start, stop, saved.load(block_name(start, stop))
+
+
+def copy_rows(saved: Tensor, matrix: Tensor, rows: Mapping[int, int]) -> None:
+    """``matrix[row] = saved[rows[row]]``, neighbours at once, and without a second matrix on its device."""
+    pairs = sorted(rows.items())[-1 if matrix.stride(0) == 0 else 0 :]  # replicas of one model have one row together
+    for _, run in groupby(range(len(pairs)), key=lambda i: (pairs[i][0] - i, pairs[i][1] - i)):
+        first, *others = run
+        (row, saved_row), length = pairs[first], 1 + len(others)
+        matrix.narrow(0, row, length).copy_(saved.narrow(0, saved_row, length))
+
+
+def clients_of_block(
+    federation: Federation, start: int, stop: int, content: dict[str, Any]
+) -> Iterator[tuple[int, int | None]]:
+    """Yields (client, its position in the file's block) for each client of this rank that a file tells of.
+
+    The position is None for clients that are not at home anywhere, of which only the present ones have a state.
+    """
+    mine, exchange = federation.exchange.clients, federation.exchange
+    if exchange.deals_evenly:
+        for client in set(content["present"]) & set(exchange.present.tolist()):
+            yield client, None
+        return
+    for client in range(max(start, mine.start), min(stop, mine.stop)):
+        yield client, client - start

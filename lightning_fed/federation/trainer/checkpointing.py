@@ -1,0 +1,216 @@
+"""What happens when Lightning saves, loads and removes a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+from torch.optim import Optimizer
+
+from lightning_fed._lightning import CheckpointIO, LightningModule, Trainer, TrainerFn, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.compat.storage import upgrade_checkpoint, versioned
+from lightning_fed.federation.algorithm import AUXILIARY
+from lightning_fed.federation.checkpoints.choosing import choose_checkpoint
+from lightning_fed.federation.checkpoints.client_models import ClientModels
+from lightning_fed.federation.checkpoints.disks import find_disk
+from lightning_fed.federation.checkpoints.durable_files import UrlPath, path_of
+from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
+from lightning_fed.federation.checkpoints.protection import protect
+from lightning_fed.federation.checkpoints.resaved_files import weights_checksum
+from lightning_fed.federation.checkpoints.restoring import restore_training
+from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
+from lightning_fed.federation.checkpoints.saving import CheckpointWriter, remove_checkpoint, remove_replaced
+from lightning_fed.federation.checkpoints.settings import require_equal
+from lightning_fed.federation.checkpoints.stopped_fits import (
+    LastStep,
+    copy_last_step,
+    goes_on_after,
+    stops_within_epoch,
+)
+from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
+from lightning_fed.federation.clients.optimizer_state import plain_optimizer
+from lightning_fed.federation.extensions.sharding.module import whole_state
+from lightning_fed.federation.fit import Fit
+from lightning_fed.federation.module.initial_model import common_tensors
+from lightning_fed.federation.plan.numbering import require_unplanned
+from lightning_fed.federation.rounds.consensus import warn_of_last_model
+from lightning_fed.federation.trainer.data_loading import DataLoading
+
+# A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
+LEFT_OUT = (
+    "the federated strategy that saved this: without it the clients' models, their optimizers and the server's state "
+    "are left out, and training goes on from the consensus model"
+)
+
+
+class Checkpointing:
+    """The checkpoints of one strategy.
+
+    Attributes:
+        resume: the checkpoint that was loaded, until all of it is restored.
+        was_fitted_in_workers: forked or spawned ranks had the clients, and have ended.
+    """
+
+    def __init__(self, fit: Fit, data: DataLoading) -> None:
+        self.fit, self.federation, self._data = fit, fit.federation, data
+        self.resume: FederationCheckpoint | None = None
+        self.was_fitted_in_workers = False
+        self._last_step: LastStep | None = None  # of a fit that was stopped within an epoch
+
+    def keeping_last_step(self, trainer: Trainer, settings: dict[str, Any]) -> Patches:
+        """Inside, the state is copied before a stopped fit validates and ends its epoch (``stopped_fits.py``)."""
+        loop, fit = trainer.fit_loop.epoch_loop, self.fit
+        on_advance_end = loop.on_advance_end
+
+        def after_batch(*args: Any) -> None:
+            self._last_step = None
+            if stops_within_epoch(trainer, self.federation, settings):
+                self._last_step = copy_last_step(
+                    trainer, self.federation, fit.running, fit.between_steps.engine_at_work
+                )
+            on_advance_end(*args)
+
+        def after_fit() -> None:
+            if self._last_step is not None:
+                self._last_step.final_weights = weights_checksum(trainer.lightning_module.state_dict())
+
+        self._last_step = None
+        patches = Patches()
+        patches.callback(after_fit)
+        patches.set(loop, "on_advance_end", after_batch)
+        return patches
+
+    def state_dict(self, module: LightningModule) -> dict[str, Any]:
+        """The weights of the ordinary file: the whole consensus model, without the algorithm's own parameters."""
+        federation, trainer = self.federation, module.trainer
+        if federation.has_bank and trainer.state.fn == TrainerFn.FITTING:
+            bank, bound = federation.bank, federation.bank.bound
+            warn_of_last_model(federation, "a checkpoint", "save with every_n_epochs (resuming is exact in both cases)")
+            with self.fit.between_steps.engine_at_work():
+                with bank.keeping_edits() if trainer.state.finished else nullcontext():
+                    trainer.strategy.refresh_consensus()  # type: ignore[attr-defined]
+                state = bank.state_dict()
+                if bound is not None:
+                    bank.bind_client(bound)
+        else:
+            state = module.state_dict()
+        for name in [name for name in state if name.startswith(f"{AUXILIARY}.")]:
+            del state[name]
+        return state if federation.sharding is None else whole_state(state, federation.sharding, trainer.is_global_zero)
+
+    def save(self, strategy: Any, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any) -> None:
+        """The ordinary file holds the consensus model; the clients' states are written beside it, sharded by rank."""
+        federation, module, io = self.federation, strategy.lightning_module, strategy.checkpoint_io
+        versioned(checkpoint)
+        if federation.is_set_aside and "optimizer_states" in checkpoint:
+            rank_zero_warn(
+                "save_checkpoint: the module's weights differ from the trained ones, for example after "
+                "`test(ckpt_path='best')`. This file has no client state, so a federated fit cannot resume from it."
+            )
+        elif self.was_fitted_in_workers and not federation.has_bank and "optimizer_states" in checkpoint:
+            rank_zero_warn(
+                "save_checkpoint: the clients' state ended with the forked or spawned ranks, so this file has only the "
+                "consensus model. To resume or export clients, save during the fit with ModelCheckpoint."
+            )
+        disk = find_disk(federation, (path := path_of(filepath)).parent)
+        if federation.sharding is not None and (disk.count > 1 or isinstance(path, UrlPath)):
+            raise ValueError(
+                f"With shard_client=True all ranks write into one folder, but {str(path.parent)!r} is a URL, or is not "
+                "shared by all nodes. Set the `dirpath` of ModelCheckpoint to a folder on a shared file system."
+            )
+        self.fit.folders.is_writer[path.parent] = disk.is_writer
+        if "optimizer_states" not in checkpoint or not federation.has_bank:
+            if disk.is_writer:
+                protect(path)
+                io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
+                remove_replaced(path)
+            return
+        if disk.is_idle:
+            return
+        if not self.fit.has_joint_step:
+            raise ValueError(
+                "save_checkpoint: this Trainer has trained nothing, so there is no federated state to save. Keep the "
+                "checkpoint that was loaded, or call save_checkpoint(path, weights_only=True)."
+            )
+        data = self._data.settings(federation.sampler.work, federation.sampler.rounds_per_epoch)
+        settings = {**strategy.fixed_settings, **data, **optimizer_names(strategy.optimizers)}
+        writer = CheckpointWriter(federation, io, path, disk, self.fit.running.saved(), storage_options)
+        checkpoint["callbacks"] = {**checkpoint.get("callbacks", {}), LEFT_OUT: {}}
+        checkpoint[METRICS_KEY] = {
+            name: value.detach().cpu() for name, value in module.trainer.callback_metrics.items()
+        }
+        if federation.peers is not None:
+            self.fit.folders.take_over()
+        last_step = self._last_step
+        add_last_step = None if last_step is None or last_step.is_outdated(module) else last_step.add_to
+        writer.write(checkpoint, settings, self.fit.folders.depth_of(path), add_last_step)
+
+    def load(self, strategy: Any, wanted: str | Path, weights_only: bool, read: Callable[..., Any]) -> dict[str, Any]:
+        """Read the ordinary file with ``read``, and prepare :attr:`resume` if it is a federated checkpoint."""
+        federation, trainer, io = self.federation, strategy.lightning_module.trainer, strategy.checkpoint_io
+        path, clients = choose_checkpoint(federation.ranks.lockstep, io, path_of(wanted))
+        checkpoint: dict[str, Any] = read(str(path), weights_only=weights_only)
+        upgrade_checkpoint(checkpoint, path)
+        checkpoint.get("callbacks", {}).pop(LEFT_OUT, None)
+        fitting = trainer.state.fn == TrainerFn.FITTING
+        resume = self.resume = FederationCheckpoint.read(checkpoint, path, clients, io, required=fitting)
+        if resume is None:
+            return checkpoint
+        if fitting:
+            resume.handle_missing_directory(federation.ranks.lockstep, strategy.on_missing_state == "restart")
+            if goes_on_after(checkpoint, trainer):
+                resume.return_to_last_step(checkpoint)
+        if fitting or federation.policy.evaluate != "consensus":
+            resume.open_files(checkpoint, strategy, weights_only)
+        if resume.is_of_another_site(federation):
+            self._take_personal_values(trainer.lightning_module, checkpoint, resume)
+        if fitting:
+            if trainer.train_dataloader is not None and resume.header.get("numbers_by_size", True):
+                require_unplanned(self._data.dataset)
+            guard(checkpoint)
+        return checkpoint
+
+    def _take_personal_values(
+        self, module: LightningModule, checkpoint: dict[str, Any], resume: FederationCheckpoint
+    ) -> None:
+        """Replace the personalized parameters and local buffers of the site that wrote a file with this site's."""
+        federation = self.federation
+        policy, client = federation.policy, federation.exchange.clients.start
+        if resume.restarts_clients or not (policy.own_parameters or policy.float_buffers == "local"):
+            return
+        common = common_tensors(module, federation)
+        models = ClientModels(resume.path, personal=False, weights_only=resume.weights_only)
+        personal = {name: value for name, value in models.get(client, {}).items() if name not in common}
+        checkpoint["state_dict"].update(personal)
+        resume.weights = resume.weights and resume.weights | personal
+
+    def load_optimizers(self, optimizers: Sequence[Optimizer], checkpoint: dict[str, Any]) -> None:
+        """Restore their hyperparameters, and the rest of what the clients need to go on training."""
+        keeps_states = unguard(checkpoint, len(optimizers))
+        if keeps_states and self.resume is not None:
+            require_equal(self.resume.header["settings"], optimizer_names(optimizers), str(self.resume.path))
+        for optimizer, saved in zip(optimizers, checkpoint["optimizer_states"]):
+            plain = plain_optimizer(optimizer)
+            plain.load_state_dict(saved)
+            for group, settings in zip(optimizer.param_groups, plain.param_groups):
+                group.update(settings)
+        if self.resume is not None:
+            restore_training(self.resume, self.federation.bank, keeps_states)
+            self.fit.running.published = checkpoint[METRICS_KEY]
+            for logged in self.resume.logged:
+                self.fit.running.resume(logged)
+            self.resume = None
+
+    def remove(self, filepath: str | Path, io: CheckpointIO) -> None:
+        """Delete a checkpoint, on the rank that has written it."""
+        ranks, path = self.federation.ranks, path_of(filepath)
+        known = [writes for folder, writes in self.fit.folders.is_writer.items() if path.is_relative_to(folder)]
+        if known[0] if known and (ranks.are_sites or not ranks.is_elastic) else ranks.is_global_zero:
+            remove_checkpoint(path, io)
+
+
+def optimizer_names(optimizers: Sequence[Optimizer]) -> dict[str, str]:
+    return {"optimizer": ", ".join(type(optimizer).__name__ for optimizer in optimizers)}

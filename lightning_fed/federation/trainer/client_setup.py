@@ -1,0 +1,202 @@
+"""Creates the clients of a Trainer call from the user's module, or restores them from a checkpoint."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, _optimizers_to_device, rank_zero_warn
+from lightning_fed.federation.callbacks.probes import early_probes, probe_tensors
+from lightning_fed.federation.checkpoints.folders import saving_callbacks
+from lightning_fed.federation.checkpoints.restoring import restore_clients
+from lightning_fed.federation.checks.runtime_checks import new_parameters
+from lightning_fed.federation.checks.settings import rows_include_frozen
+from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.rows import trainable_parameters
+from lightning_fed.federation.clients.state import declared
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.fit import Fit
+from lightning_fed.federation.launch.agreement import (
+    SAME_MODEL,
+    compare_optimizers,
+    compare_schedules,
+    model_facts,
+    require_agreement,
+)
+from lightning_fed.federation.module.auxiliary import Auxiliary
+from lightning_fed.federation.module.initial_model import common_tensors, start_alike
+from lightning_fed.federation.module.lazy_layers import initialize_lazy_layers
+from lightning_fed.federation.module.memory_format import kept_memory_format
+from lightning_fed.federation.plan.phases import check_phases
+from lightning_fed.federation.rounds.evaluation import Evaluation
+from lightning_fed.federation.trainer.checkpointing import Checkpointing
+from lightning_fed.federation.trainer.data_loading import DataLoading
+from lightning_fed.federation.trainer.sync_batchnorm import batch_norm_within_clients
+
+
+class ClientSetup:
+    """The ``setup`` of one strategy, which it calls back where algorithms may override a step."""
+
+    def __init__(self, fit: Fit, checkpointing: Checkpointing, data: DataLoading) -> None:
+        self.fit, self.federation, self._checkpointing, self._data = fit, fit.federation, checkpointing, data
+        self._given_own_parameters = fit.federation.policy.own_parameters
+        self._auxiliary = Auxiliary()
+        self._buffer_shapes: dict[str, list[int]] | None = None  # in the rows of a checkpoint
+
+    def run(self, strategy: Any, trainer: Trainer) -> None:
+        """Prepare the module, the clients and, in a fit, their training; a collective call."""
+        federation, module, stack = self.federation, strategy._connected_module, strategy._until_teardown
+        fitting, is_sharded = trainer.state.fn == TrainerFn.FITTING, federation.sharding is not None
+        stack.enter_context(batch_norm_within_clients(self.fit, strategy._layer_sync is not None))
+        strategy.accelerator.setup(trainer)
+        strategy.model = strategy.precision_plugin.convert_module(strategy.model)
+        for extension in federation.extensions:
+            extension.check_module(module)
+        if not is_sharded:
+            strategy.model_to_device()
+        if fitting:
+            initialize_lazy_layers(module, strategy.exchange.clients[0])
+        strategy.prepare(module)
+        check_phases(type(strategy).__name__, strategy.phases, strategy.extra_models)
+        stack.enter_context(self._auxiliary.attached(module, federation))
+        federation.policy.own_parameters = [*self._given_own_parameters, *strategy.personal_parameters()]
+        # FSDP makes views of a block's inputs, for which torch's BatchNorm can be wrong in channels-last format.
+        stack.enter_context(kept_memory_format(module, converts_inputs=not is_sharded))
+        federation.status = None
+        if strategy.world_size > 1:
+            strategy._agree_on_model(module, fitting)
+        for extension in federation.extensions:
+            extension.wrap_module(module, stack)
+        self._setup_clients(strategy, module, fitting)
+        if fitting:
+            self._setup_training(strategy, module)
+        else:
+            strategy.setup_precision_plugin()
+        self.fit.evaluation = Evaluation(federation, module, strategy.batch_to_device)
+
+    def _setup_clients(self, strategy: Any, module: LightningModule, fitting: bool) -> None:
+        """Create the clients, keep those of an earlier fit that this one continues, or read them from a checkpoint."""
+        federation, resume = self.federation, self._checkpointing.resume
+        federation.is_set_aside, self._checkpointing.resume = False, None
+        if resume is not None and (fitting or federation.policy.evaluate != "consensus"):
+            if (
+                strategy._is_optimizer_state_auto
+                and resume.header["settings"].get("optimizer_state", "reset") == "reset"
+            ):
+                federation.policy.optimizer_state = strategy._settings["optimizer_state"] = "reset"  # as the run began
+            resume.check(strategy.fixed_settings, strategy._overridden_defaults)
+            strategy.seed = resume.header["seed"]  # before the algorithm is set up, whose messages may be random
+            self._buffer_shapes = resume.buffer_shapes
+            strategy._begin(module)
+            restore_clients(resume, federation, fitting, self.fit.begin_algorithm)
+            self._checkpointing.resume = self._data.resumed = resume if fitting else None
+        elif self.fit.has_clients_of(module) and federation.bank.is_exported_unchanged(module):
+            federation.bank.to(strategy.root_device)
+        elif fitting:
+            self._buffer_shapes = self._data.resumed = None
+            strategy._begin(module)
+        elif federation.policy.evaluate == "consensus":
+            federation.is_set_aside = True
+        else:
+            has_forked = self._checkpointing.was_fitted_in_workers
+            why = "they ended with the ranks of `fit`" if has_forked else "call `fit` with this Trainer first"
+            raise ValueError(
+                f"evaluate={strategy.evaluate!r} needs the clients' own models, and there are none ({why}). Pass the "
+                "`ckpt_path` of a federated run, saved without save_weights_only, or set evaluate='consensus'."
+            )
+
+    def _setup_training(self, strategy: Any, module: LightningModule) -> None:
+        federation, trainer = self.federation, module.trainer
+        with self._auxiliary.hidden(module):
+            strategy.setup_optimizers(trainer)
+        self._auxiliary.join(module, strategy.optimizers)
+        if (
+            new_parameters(federation, module)
+            and self._checkpointing.resume is None
+            and not federation.ranks.is_elastic
+        ):
+            federation.bank.export()  # configure_optimizers has created or unfrozen some, so the rows are made again
+            strategy.model_to_device()
+            start_alike(module, federation, fitting=True, resumes=False)
+            strategy._begin(module)
+        # These algorithms take this rank's learning rates for those of all clients.
+        compare_optimizers(
+            federation, strategy.optimizers, strategy.gathers_gradients or bool(declared(strategy, "own"))
+        )
+        compare_schedules(federation, strategy.lr_scheduler_configs)
+        strategy.setup_precision_plugin()
+        if strategy._num_clients is None and strategy.num_clients == 1:
+            rank_zero_warn(
+                f"{type(strategy).__name__} trains one client, which is ordinary training: there is one rank, and "
+                f"num_clients is not set. For a federation pass strategy={type(strategy).__name__}(num_clients=...)."
+            )
+        _optimizers_to_device(strategy.optimizers, strategy.root_device)
+        self.fit.start_training(module)
+        strategy._until_teardown.enter_context(self._checkpointing.keeping_last_step(trainer, strategy._settings))
+        for extension in federation.extensions:
+            extension.start_training(self.fit.joint_step.local, strategy._until_teardown)
+
+    def agree_on_model(self, module: LightningModule, fitting: bool) -> None:
+        """Check that all ranks have the same kind of model and checkpoint, and give them the same weights."""
+        federation, resume = self.federation, self._checkpointing.resume
+        facts = {"module": type(module).__name__, **model_facts(common_tensors(module, federation))}
+        require_agreement(federation, "model", facts, SAME_MODEL)
+        if fitting and not federation.ranks.is_elastic:
+            position = resume and (resume.header["round"], resume.header["joint_index"])
+            kept = [len(callback.best_k_models) for callback in saving_callbacks(module.trainer)]
+            facts = {"a checkpoint of the round and step": position, "checkpoints known to ModelCheckpoint": kept}
+            require_agreement(federation, "checkpoint", facts, "Resume from the same checkpoint in its own folder.")
+        is_continued = federation.ranks.are_sites and self.fit.has_clients_of(module)
+        start_alike(module, federation, fitting, resumes=resume is not None or is_continued)
+
+    def create_clients(self, module: LightningModule) -> None:
+        """Everything as it is before the first round."""
+        federation = self.federation
+        algorithm, exchange, policy = federation.algorithm, federation.exchange, federation.policy
+        bank = ClientBank(
+            module,
+            exchange.clients,
+            algorithm.one_model,
+            algorithm.keeps_rows,
+            in_host_memory=policy.rows_device == "cpu",
+            own_parameters=policy.own_parameters,
+            with_frozen=rows_include_frozen(module),
+            probes=early_probes(federation, module),
+            sharding=federation.sharding,
+            buffer_shapes=self._buffer_shapes,
+        )
+        federation.start_over(bank)
+        if federation.sharding is not None:
+            exchange.whole_width = sum(layer.size for layer in bank.whole_layers[: len(bank.shared_layers)])
+        exchange.deals_evenly = not has_client_state(federation, module)
+        exchange.hold(np.arange(federation.num_clients if algorithm.keeps_rows else 0))
+        bank.hold(exchange.present.tolist())
+        for extension in federation.extensions:
+            extension.reset(module)
+        exchange.reset_counts()
+        exchange.riders = bank.buffers if policy.float_buffers == "mix" else None
+        if federation.clock is not None:
+            federation.clock.reset()
+        self.fit.begin_algorithm()
+        self.fit.clients_of = module, module.trainer
+
+    def count_parameters(self, module: LightningModule) -> int:
+        """The elements of a whole row, also before there are clients."""
+        if self.fit.has_clients_of(module):  # steps may freeze layers
+            return sum(layer.size for layer in self.federation.bank.whole_layers)
+        probes = probe_tensors(self.federation, module)
+        in_rows = trainable_parameters(module, rows_include_frozen(module)).values()
+        return sum(parameter.numel() for parameter in in_rows if id(parameter) not in probes)
+
+
+def has_client_state(federation: Federation, module: LightningModule) -> bool:
+    """Whether a client keeps anything between rounds; otherwise any rank can train it."""
+    algorithm, bank = federation.algorithm, federation.bank
+    if (
+        federation.policy.optimizer_state == "keep"
+        or getattr(module.trainer.precision_plugin, "scaler", None) is not None
+    ):
+        return True
+    has_state = algorithm.keeps_rows or bool(declared(algorithm, "own")) or bool(bank.counters.width)
+    return has_state or bank.own.may_change or federation.sources is not None

@@ -1,0 +1,178 @@
+"""Turns the user's loaders into those of a federation, and reads the training data of single clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader
+
+from lightning_fed._lightning import Trainer, isolate_rng
+from lightning_fed.data.client_loaders import ClientLoaders
+from lightning_fed.data.labels import labels_in_batches, labels_of
+from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
+from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
+from lightning_fed.federation.data.data_checks import require_common_dataset, require_same_classes, require_same_plan
+from lightning_fed.federation.data.own_splits import own_split_loaders
+from lightning_fed.federation.data.training_data import SourceSetup, unwrap, uses_indices
+from lightning_fed.federation.extensions.sites.data import site_loaders
+from lightning_fed.federation.fit import Fit
+from lightning_fed.federation.plan.loader import batching_of, check_shards, client_shards, federated_loader, order_of
+from lightning_fed.federation.plan.local_work import LocalWork
+from lightning_fed.federation.plan.numbering import apply_numbering, check_files, client_ids_of
+from lightning_fed.federation.plan.sources.client_sources import PlanLoader
+from lightning_fed.federation.plan.sources.loaders import batch_size_of, nominal_size
+from lightning_fed.federation.rounds.evaluation import shard_for_evaluation
+from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, divide_minibatches, has_plain_order
+
+
+class DataLoading:
+    """The data of one strategy.
+
+    Attributes:
+        dataset: the indexed training data, if there is any.
+        resumed: the checkpoint of the fit, until its settings have been compared with the training loader.
+    """
+
+    def __init__(self, fit: Fit) -> None:
+        self.fit, self.federation = fit, fit.federation
+        self.dataset: Any = None
+        self.resumed: FederationCheckpoint | None = None
+        self._labels: np.ndarray | None = None
+        self._order = ""  # of training samples, as the user's loader says
+
+    def process(self, dataloader: object, trainer: Trainer) -> object:
+        """Give a training loader the client-aware sampler, and let ranks share an evaluation loader's samples."""
+        federation = self.federation
+        site, evaluate = federation.ranks.site, federation.policy.evaluate
+        has_own_data = federation.policy.data == "own"
+        if trainer.predicting and not (evaluate == "personal" and isinstance(dataloader, ClientLoaders)):
+            return dataloader
+        if trainer.training:
+            data = unwrap(dataloader, federation.num_clients, joins=not has_own_data)
+            data = site_loaders(data, federation) if has_own_data else data
+            plan_rounds: Callable[[], object] = partial(self._training_loader, data, trainer)
+            for extension in federation.extensions:
+                plan_rounds = partial(extension.training_loader, data, plan_rounds)
+            return plan_rounds()
+        if isinstance(dataloader, ClientLoaders):
+            return HostedLoaders(dataloader, federation)
+        if evaluate == "personal" and not has_own_data:
+            return own_split_loaders(dataloader, self.dataset, trainer, federation)
+        if isinstance(dataloader, DataLoader) and has_plain_order(dataloader):
+            if len({*site.gather_plain(len(dataloader.dataset))}) > 1:  # type: ignore[arg-type]
+                return dataloader  # the user has divided the samples
+            return shard_for_evaluation(dataloader, site.world_size, site.global_rank, evaluate)
+        return divide_minibatches(dataloader, federation)
+
+    def _training_loader(self, dataloader: Any, trainer: Trainer) -> object:
+        """Plan the rounds for the user's data, and return the loader of joint steps."""
+        federation = self.federation
+        strategy: Any = trainer.strategy
+        apply_numbering(dataloader, federation.numbers_by_size)
+        federation.client_ids = None if federation.ranks.are_sites else client_ids_of(dataloader)
+        check_files(strategy, federation.client_ids)
+        indexed = uses_indices(dataloader, self.resumed)
+        batch_size, shuffle, drop_last = (
+            batching_of(dataloader) if indexed else (nominal_size(dataloader), False, False)
+        )
+        self._order = order_of(dataloader) if indexed else ""
+        work = LocalWork(
+            batch_size=batch_size,
+            local_epochs=federation.epochs_per_turn,
+            local_steps=federation.steps_per_turn,
+            accumulate=trainer.accumulate_grad_batches,
+            shuffle=shuffle,
+            drop_last=drop_last,
+            ranks_per_client=len(federation.layout.ranks_of(federation.exchange.host)),
+            replica=federation.layout.replica_of_rank(federation.ranks.global_rank),
+            phases=len(federation.algorithm.phases),
+            turns=federation.whole_turns,
+        )
+        legacy_order = federation.legacy_data_order
+        planned: list[Any]  # for each client, a sequence of as many samples as its minibatches are planned for
+        if indexed:
+            require_common_dataset(federation, dataloader.dataset)
+            require_same_classes(federation, dataloader)
+            planned = client_shards(dataloader.dataset, federation.num_clients, federation.seed, sort=not legacy_order)
+            check_shards(planned, work)
+            sources, federation.shards = None, planned
+        else:
+            setup = SourceSetup(federation, trainer, work, self.fit.epoch_limit.of_user(trainer), self.resumed)
+            sources, federation.shards = setup.open(dataloader)
+            planned = [range(batches * work.client_batch_size) for batches in sources.batches]
+            federation.exchange.deals_evenly = False  # a client stays on the rank that has its source
+        federation.sources = sources
+        rounds = federation.policy.rounds_per_epoch
+        rounds = rounds if isinstance(rounds, int) else work.rounds_per_pass(planned)
+        work, rounds = self.fit.epoch_limit.apply(trainer, work, rounds, max(map(len, planned)))
+        mine = self.settings(work, rounds)
+        require_same_plan(federation, {name: mine[name] for name in mine if not name.startswith("minibatches")})
+        if self.resumed is not None:
+            require_equal(self.resumed.header["settings"], mine, str(self.resumed.path))
+            federation.epoch_start = self.resumed.epoch_start(rounds)
+            self.resumed = None
+        for extension in federation.extensions:
+            extension.before_sampler()
+        federation.sampler = strategy.make_sampler(
+            dataloader,
+            shards=planned,
+            clients=federation.exchange.clients,
+            work=work,
+            cohorts_of=federation.cohorts_of,
+            seed=federation.seed,
+            rounds_per_epoch=rounds,
+            next_position=strategy.next_position,
+            takes_part=federation.takes_part,
+            share_of=federation.exchange.share_of,
+            foresees=not federation.participation.looks,
+            epoch_start=partial(getattr, federation, "epoch_start"),
+            turns=partial(getattr, federation, "turns"),
+            turns_in=None if federation.has_even_turns else federation.turns_in,
+            counted=federation.counted_turns,
+            order=getattr(dataloader.sampler, "order", None) if indexed else None,
+            indexed=indexed,
+        )
+        if federation.phases[-1].after_mix and not federation.joint_index:
+            federation.set_cohorts()  # they may depend on where epochs and the fit end
+        federation.sampler.advances_idle_clients = legacy_order
+        federation.sampler.pads_rounds = federation.participation.may_be_empty
+        self.fit.epoch_limit.cap_validation_interval(trainer, federation.sampler.max_steps_per_epoch)
+        if sources is not None:
+            self.dataset, self._labels = sources.dataset, None
+            return PlanLoader(dataloader, sources, federation.sampler)
+        loader = federated_loader(dataloader, federation.sampler, federation.seed)
+        self.dataset, self._labels = loader.dataset, None
+        return loader
+
+    def settings(self, work: LocalWork, rounds: int) -> dict[str, Any]:
+        """What the training data decides, and a resumed run must share."""
+        federation = self.federation
+        if (sources := federation.sources) is None:
+            return data_settings(work, rounds, federation.shards, self._order)
+        settings = data_settings(work, rounds, [], self._order)
+        if not federation.ranks.are_sites:
+            return settings | {"minibatches per client": sources.batches, "ranks per loader": work.ranks_per_client}
+        del settings["batch_size"]  # each site has its own
+        # With fault tolerance other sites may be absent.
+        known = federation.exchange.clients if federation.ranks.is_elastic else range(federation.num_clients)
+        return settings | {f"minibatches of client {client}": sources.batches[client] for client in known}
+
+    def labels_of(self, client: int) -> np.ndarray:
+        """The classes of a client's training samples."""
+        if self.dataset is None and (sources := self.federation.sources) is not None:
+            with isolate_rng(include_cuda=False):
+                return labels_in_batches(sources.preview(client), f"client {client}'s labels")
+        if self._labels is None:
+            self._labels = labels_of(self.dataset.data_of_user)
+        return self._labels[self.federation.shards[client]]
+
+    def minibatches_of(self, client: int, batch_size: int) -> Iterator[tuple[Any, int]]:
+        """One pass over a client's training data, with the size of each minibatch; a stream keeps its own sizes."""
+        if self.dataset is None and (sources := self.federation.sources) is not None:
+            return ((batch, batch_size_of(batch)) for batch in sources.preview(client))
+        chunks = torch.as_tensor(self.federation.shards[client], dtype=torch.int64).split(batch_size)
+        return ((self.dataset.collated(chunk), len(chunk)) for chunk in chunks)

@@ -1,0 +1,86 @@
+"""Adapts the strategy's launcher, which encloses a whole Trainer call, also what precedes and follows all hooks."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack, nullcontext
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+
+from lightning_fed._lightning import PACKAGE, Trainer, _Launcher
+from lightning_fed._lightning.patches import Patches, patched
+from lightning_fed.federation.exchange.process_groups import destroy_groups
+from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.exchange.single_rank_group import init_single_rank_group
+from lightning_fed.federation.extensions.sites.extension import metrics_within
+from lightning_fed.federation.trainer.checkpoint_folders import adapt_connector
+
+RESULTS = "lightning_fed"  # among those that forked or spawned ranks return
+
+
+class InProcessLauncher(_Launcher):
+    """For a strategy that has no processes to start."""
+
+    @property
+    def is_interactive_compatible(self) -> bool:
+        return True
+
+    def launch(self, function: Callable[..., Any], *args: Any, trainer: Trainer | None = None, **kwargs: Any) -> Any:
+        return function(*args, **kwargs)
+
+    def kill(self, signum: int) -> None:
+        """There is no other process to signal."""
+
+
+class SingleRankLauncher(InProcessLauncher):
+    """Gives a single rank a default process group during each Trainer call, as ``DDPStrategy`` does."""
+
+    def launch(self, function: Callable[..., Any], *args: Any, trainer: Trainer | None = None, **kwargs: Any) -> Any:
+        if dist.is_initialized():  # the user's group, or that of an enclosing Trainer call
+            return function(*args, **kwargs)
+        with ExitStack() as stack:
+            stack.callback(destroy_groups)
+            init_single_rank_group()
+            # Synchronizing stacks or concatenates a metric's states, which code for one device does not expect.
+            stack.enter_context(metrics_within(Ranks()))
+            # Around `prepare_data`, Lightning would create a gloo group, which listens on the network.
+            data_connector = sys.modules[f"{PACKAGE}.trainer.connectors.data_connector"]
+            stack.enter_context(patched(data_connector, "_InfiniteBarrier", nullcontext))
+            return function(*args, **kwargs)
+
+
+def adapted(launcher: Any) -> Any:
+    """Make a launcher patch the Trainer in each process, and return the strategy's results from its processes.
+
+    It keeps its class, which Lightning checks.
+    """
+    launcher.launch = partial(launch, launcher)
+    if hasattr(launcher, "get_extra_results"):
+        launcher.get_extra_results = partial(collect_results, launcher)
+        launcher.update_main_process_results = partial(take_results, launcher)
+    return launcher
+
+
+def launch(launcher: _Launcher, function: Any, *args: Any, trainer: Trainer | None = None, **kwargs: Any) -> Any:
+    function = function if trainer is None else partial(run, trainer, function)  # `spawn` pickles it
+    return type(launcher).launch(launcher, function, *args, trainer=trainer, **kwargs)
+
+
+def run(trainer: Trainer, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    with Patches() as patches:
+        adapt_connector(trainer, patches)
+        return function(*args, **kwargs)
+
+
+def collect_results(launcher: Any, trainer: Trainer) -> dict[str, Any]:
+    strategy: Any = trainer.strategy
+    return {**type(launcher).get_extra_results(launcher, trainer), RESULTS: strategy._worker_results()}
+
+
+def take_results(launcher: Any, trainer: Trainer, extra: dict[str, Any]) -> None:
+    strategy: Any = trainer.strategy
+    type(launcher).update_main_process_results(launcher, trainer, extra)
+    strategy._take_worker_results(trainer, extra[RESULTS])
