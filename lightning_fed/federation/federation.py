@@ -261,6 +261,11 @@ class Federation:
         """Whether this rank's clients train in a round; collective within a site."""
         return all(extension.takes_part(round) for extension in self.extensions)
 
+    @property
+    def has_asked_rule(self) -> bool:
+        """Whether a rule that looks at the training has already chosen the present round's cohort."""
+        return self.participation.looks and (self.round, self.num_clients, self.seed) in self._cohorts
+
     def set_cohorts(self, cohorts: list[np.ndarray] | None = None) -> None:
         """Go on with those of the present round of an interrupted run; None: ask the rule again, which has changed."""
         self._cohorts = {} if cohorts is None else {(self.round, self.num_clients, self.seed): cohorts}

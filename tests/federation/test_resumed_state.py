@@ -217,3 +217,14 @@ def test_a_callback_saves_again_what_it_has_loaded(kind, changed):
     assert changed.keys() <= initial.keys()
     callback.load_state_dict(initial | changed)
     assert dict(leaves(callback.state_dict())) == dict(leaves(initial | changed))
+
+
+def test_a_cohort_is_chosen_once_in_a_run_that_is_resumed_twice(tmp_path):
+    """Rounds differ in length, so Lightning prefetches the next epoch before the interrupted one is finished."""
+    options = {"participation": fed.ClientCurriculum(1, rounds=4, start=1.0)}
+    whole = run(tmp_path, "fedavg", **options)
+    assert "2.1" not in whole  # the first resume is after the last step of its epoch
+    once = run(tmp_path / "once", "fedavg", tmp_path / f"{WITHIN}.ckpt", **options)
+    torch.save(once["2.end"]["saved"], tmp_path / "again.ckpt")
+    twice = run(tmp_path / "twice", "fedavg", tmp_path / "again.ckpt", **options)
+    assert dict(leaves(twice["3.end"])) == dict(leaves(whole["3.end"]))

@@ -282,6 +282,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -
     all_layers = {"rows": bank.whole_layers, "buffers": bank.buffer_layers, "counters": bank.counter_layers}
     # By what was seen before the round, or by settings of the Trainer that may change on resume.
     is_chosen = federation.joint_index and (federation.participation.looks or federation.phases[-1].after_mix)
+    is_chosen = is_chosen or federation.has_asked_rule  # a resumed run prefetches before it finishes an epoch
     return {
         "settings": dict(settings),
         "round": federation.round,
