@@ -44,7 +44,7 @@ from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, seed_generators
 from lightning_fed.federation.plan.secret import Secret
 from lightning_fed.federation.steps.local_step import LocalStep
-from lightning_fed.second_pass import ignore_log, logging_by
+from lightning_fed.second_pass import unlogged, untraced
 
 CHECKPOINT = "budget-exhausted.ckpt"
 TRIED_CLIENTS = 3  # of a rank, on whose samples the step is tried; one alone may have a single class
@@ -173,7 +173,7 @@ class DPSGD(Extension):
         if len(self._tried) < TRIED_CLIENTS and part.client not in self._tried:
             self._try_step(part, lambda batch: step(batch, *args, **kwargs))
         gradients = self._gradients
-        with nullcontext() if part.size else self._local.untraced():
+        with nullcontext() if part.size else untraced(self._local.module):
             output = gradients.per_sample(partial(step, batch, *args, **kwargs), max(part.size, 1))
         generator = self._secret.torch_generator(Stream.PRIVACY, self.federation.round, part.client, part.index)
         noisy = gradients.noisy_sum(generator, is_empty=not part.size)
@@ -192,7 +192,7 @@ class DPSGD(Extension):
 
         before = local.bank.rows.bound.clone()
         try:
-            with local.untraced():
+            with untraced(module):
                 check_independence(self._gradients, self._data[part.client], transferred_step)
         except RuntimeError as error:
             if "BackwardHookFunction" not in str(error):
@@ -251,7 +251,7 @@ class DPSGD(Extension):
             rank_zero_info(f"The privacy budget is exhausted. Saved {path}")
 
     def _end_epoch(self, module: LightningModule, hook: Callable[[], None]) -> None:
-        with logging_by(module, ignore_log):  # it usually logs what the steps have collected
+        with unlogged(module):  # it usually logs what the steps have collected
             hook()
         module.log("fed/sample_epsilon", float(self.accountants.epsilons().max()), batch_size=1)
 
