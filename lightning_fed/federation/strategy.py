@@ -30,6 +30,7 @@ from lightning_fed._lightning import (
     Trainer,
     TrainerFn,
 )
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_known, given
 from lightning_fed.constraints import Member, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
@@ -264,7 +265,7 @@ class FederatedStrategy(Algorithm, FederationFacts):
         self._checkpointing = Checkpointing(self.fit, self._data_loading)
         self._client_setup = ClientSetup(self.fit, self._checkpointing, self._data_loading)
         self._given_seed = seed
-        self._until_teardown = ExitStack()
+        self._until_teardown = Patches()
         self.sample_privacy, self.on_missing_state = sample_privacy, on_missing_state
         self._dp_sgd = federation.local_privacy = None if sample_privacy is None else DPSGD(sample_privacy, self)
 

@@ -14,7 +14,7 @@ from lightning_fed.federation.checkpoints.manifest import (
     UNFINISHED,
     Manifest,
     examine,
-    files_of,
+    files_with,
     find_newest_complete,
     manifests_below,
     manifests_in,
@@ -163,7 +163,7 @@ def parts_in(folders: Sequence[Path], wanted: Path | None) -> dict[str, Part]:
     return {
         manifest.token: Part(files[0], directory, manifest)
         for directory, manifest in manifests.items()
-        if manifest.disks > 1 and (files := files_of(manifest, directory.parent))
+        if manifest.disks > 1 and (files := files_with(manifest.ordinary, directory.parent))
     }
 
 

@@ -301,7 +301,7 @@ def find_newest_complete(place: Path) -> Path | None:
         reverse=True,
     )
     for directory in by_progress:
-        if files := files_of(manifests[directory], directory.parent):
+        if files := files_with(manifests[directory].ordinary, directory.parent):
             if not (wrong := manifests[directory].damage(directory)):
                 return files[0]
             warn_of_skipping(files[0], wrong)
@@ -341,13 +341,8 @@ def manifests_in(folder: Path) -> Iterator[tuple[Path, Manifest]]:
                 yield path, manifest
 
 
-def files_of(manifest: Manifest, folder: Path) -> list[Path]:
-    """The ordinary files of a folder that a manifest tells of: one, and copies of it."""
-    return files_with(manifest.ordinary, folder)
-
-
 def files_with(digest: Digest, folder: Path) -> list[Path]:
-    """The files of a folder that have a digest."""
+    """The files of a folder that have a digest: an ordinary file, and copies of it."""
     filesystem, size = get_filesystem(folder), digest.size
     written = [path for path in files_in(folder) if path.suffix != TEMPORARY]
     same_size = [path for path in written if filesystem.size(str(path)) == size]
@@ -371,7 +366,9 @@ def remove_unused(directories: Iterable[Path]) -> None:
     """Delete clients' directories that no ordinary file beside them needs, also none that was renamed or copied."""
     for directory in directories:
         manifest = Manifest.read(directory, insists=True)
-        is_needed = files_of(manifest, directory.parent) if manifest else has_manifest(directory)  # unreadable: keep
+        is_needed = (
+            files_with(manifest.ordinary, directory.parent) if manifest else has_manifest(directory)
+        )  # unreadable: keep
         if not is_needed:
             delete(directory)
 

@@ -110,15 +110,11 @@ class Preemption:
 
     def _save_nothing(self) -> None:
         for callback in self._checkpoint_callbacks():
-            self._patches.set(callback, "on_exception", save_nothing)
+            self._patches.set(callback, "on_exception", lambda *_: None)
 
     def _checkpoint_callbacks(self) -> list[Callback]:
         callbacks: list[Callback] = self.trainer.callbacks  # type: ignore[attr-defined]
         return [callback for callback in callbacks if isinstance(callback, Checkpoint)]
-
-
-def save_nothing(trainer: Trainer, *args: Any) -> None:
-    """What checkpoint callbacks do instead after some exceptions."""
 
 
 def all_are_at(place: str, fit: int) -> bool:

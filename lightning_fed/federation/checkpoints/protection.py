@@ -7,7 +7,7 @@ from pathlib import Path
 
 from lightning_fed._lightning import get_filesystem, rank_zero_warn
 from lightning_fed.federation.checkpoints.durable_files import UrlPath, move, was_written_here
-from lightning_fed.federation.checkpoints.manifest import Manifest, damage, directories_for, files_in, files_of, peek
+from lightning_fed.federation.checkpoints.manifest import Manifest, damage, directories_for, files_in, files_with, peek
 
 
 def protect(path: Path) -> None:
@@ -28,7 +28,8 @@ def protect(path: Path) -> None:
     directories = [
         directory
         for directory in directories_for(path)
-        if not (manifest := Manifest.read(directory, insists=True)) or {*files_of(manifest, path.parent)} <= {path}
+        if not (manifest := Manifest.read(directory, insists=True))
+        or {*files_with(manifest.ordinary, path.parent)} <= {path}
     ]  # a renamed checkpoint still needs the others
     folder = path.with_name(f"damaged-{uuid.uuid4().hex[:8]}")
     for part in (path, *directories):

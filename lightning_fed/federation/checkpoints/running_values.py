@@ -10,6 +10,7 @@ from torchmetrics import Metric
 
 from lightning_fed._lightning import Callback, LightningModule
 from lightning_fed.federation.clients.logs import ClientLogs, LogEntry
+from lightning_fed.federation.clients.placement import moved
 
 
 class EpochSums(ABC):
@@ -123,15 +124,10 @@ class RunningValues:
 def add_state(metric: Metric, state: dict[str, Any]) -> None:
     """Take what another object of the class has accumulated into account, before what this one has."""
     count = state["_update_count"]
-    theirs = {name: moved(state[name], metric) for name in metric._defaults}
+    theirs = {name: moved(state[name], metric.device) for name in metric._defaults}
     if metric._update_count:
         metric._update_count += count
         metric._reduce_states(theirs)
     else:
         metric.__dict__.update(theirs, _update_count=count)
     metric._computed = None
-
-
-def moved(value: Any, metric: Metric) -> Any:
-    """A state on the device of its metric."""
-    return value.to(metric.device) if isinstance(value, Tensor) else [part.to(metric.device) for part in value]

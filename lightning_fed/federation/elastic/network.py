@@ -1,4 +1,4 @@
-"""The wires of an elastic federation: ranks may die, stop or be slow at any moment, and the others go on.
+"""The transport of a fault-tolerant federation: any rank may fail, stop or be slow, and the others go on.
 
 Everything rests on a ``TCPStore`` that no rank hosts. Small notes are queues in the store; tensors travel over
 :mod:`links <lightning_fed.federation.elastic.links>` between two ranks, which are made when first used and made anew
@@ -65,6 +65,7 @@ class PeerNetwork:
         signatures: of all that is sent.
         store: a client for small reads and writes of the thread that made this object.
         most_bytes: of tensors in one message; a larger one is refused before there is memory for it.
+        wire_bytes: of the tensors that this rank has handed to links so far.
         has_linked: whether a link to or from another rank has ever been made.
 
     Raises:
@@ -108,7 +109,7 @@ class PeerNetwork:
         self._closed = False
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
-        self._wire_bytes = 0
+        self.wire_bytes = 0
         self._unsettled: Counter[int] = Counter()
         self._ping_numbers = itertools.count()
         self._answers: dict[int, set[int]] = {}
@@ -124,11 +125,6 @@ class PeerNetwork:
         self._mail.start()
         # An interpreter must not end under threads that wait in C++.
         atexit.register(self.close)
-
-    @property
-    def wire_bytes(self) -> int:
-        """Bytes of tensors that this rank has handed to links so far."""
-        return self._wire_bytes
 
     def note(self, rank: int, header: dict[str, Any]) -> None:
         """Send a small message through the store.
@@ -164,7 +160,7 @@ class PeerNetwork:
         with self._lock:
             self._check(rank)
             self._unsettled[rank] += 1
-            self._wire_bytes += parcel.num_bytes
+            self.wire_bytes += parcel.num_bytes
             if rank not in self._senders:
                 self._senders[rank] = SenderThread(
                     rank,

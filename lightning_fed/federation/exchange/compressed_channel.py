@@ -163,33 +163,23 @@ class CompressedChannel:
         return {key: state for key, state in states.items() if state is not None}
 
 
+@dataclass
 class SentMessages:
     """Messages of one communication, on their way.
 
-    Args:
-        channel: that sent them.
+    Attributes:
         clients: of this rank.
-        step: of the channel.
-        parts: the messages of each part.
+        parts: the messages of each of the channel's parts.
         warm_starts: what each part's compressor kept before.
         kept: what some of the own messages say, by part and client.
     """
 
-    def __init__(
-        self,
-        channel: CompressedChannel,
-        clients: range,
-        step: int,
-        parts: list[SharedMessages],
-        warm_starts: list[Tensor | None],
-        kept: dict[tuple[int, int], DenseVector],
-    ) -> None:
-        self._warm_starts = warm_starts
-        self._kept = kept
-        self._channel = channel
-        self._clients = clients
-        self._step = step
-        self._parts = parts
+    channel: CompressedChannel
+    clients: range
+    step: int
+    parts: list[SharedMessages]
+    warm_starts: list[Tensor | None]
+    kept: dict[tuple[int, int], DenseVector]
 
     def add_received_(self, rows_CP: Tensor, weights_CN: Matrix, own: Sequence[Weighted] = ()) -> None:
         """``row_i += sum_j w_ij C(v_j)``, in the order of j on every rank; waits for the messages.
@@ -200,23 +190,21 @@ class SentMessages:
             own: what each client of this rank adds of its own message to its own row.
         """
         by_sender = csc_array(weights_CN)
-        for index, (part, shared) in enumerate(zip(self._channel.parts, self._parts)):
+        for index, (part, shared) in enumerate(zip(self.channel.parts, self.parts)):
             for client, message in zip(shared.senders, shared.receive()):
-                vector = self._kept.pop((index, client), None) or self._channel.unpack(
-                    index, message, client, self._step
-                )
+                vector = self.kept.pop((index, client), None) or self.channel.unpack(index, message, client, self.step)
                 column = slice(*by_sender.indptr[client : client + 2])
                 for slot, weight in zip(by_sender.indices[column].tolist(), by_sender.data[column].tolist()):
                     vector.add_to_(rows_CP[slot, part.columns], weight)
-                if client in self._clients:
+                if client in self.clients:
                     for matrix, weight in own:
-                        vector.add_to_(matrix[client - self._clients.start, part.columns], weight)
+                        vector.add_to_(matrix[client - self.clients.start, part.columns], weight)
 
     def discard(self) -> None:
         """Let the messages come, for nothing, as if they had never been sent."""
-        for shared in self._parts:
+        for shared in self.parts:
             shared.receive()
-        for part, before in zip(self._channel.parts, self._warm_starts):
+        for part, before in zip(self.channel.parts, self.warm_starts):
             if part.compressor.state is not None and before is not None:
                 part.compressor.state.copy_(before)
 

@@ -18,7 +18,7 @@ method                called                                        what changes
 ``gather_rows``       any time between two local steps              nothing
 ===================== ============================================= ==============================================
 
-Every one of them is called by all ranks of the federation, in the same order, while the module embodies no client (the
+Every one of them is called by all ranks of the federation, in the same order, while no client is bound to the module (the
 engine sees to that in the methods of an :class:`~lightning_fed.federation.algorithm.Algorithm`). Bytes are counted per
 *client* (what the algorithm sends, whichever ranks host sender and receiver), so the counts equal the algorithm's
 formula and do not depend on the layout; ``wire_bytes`` counts what really left this rank.
@@ -33,7 +33,7 @@ from abc import ABC, abstractmethod
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -48,6 +48,7 @@ from lightning_fed.federation.exchange.mixing import (
     messages_sent,
     plan_mixing,
     plan_pairs,
+    summed_columns,
     travelling_columns,
 )
 from lightning_fed.federation.plan.layout import Layout
@@ -57,17 +58,11 @@ from lightning_fed.topology.mixing_matrix import Matrix
 CACHED_MATRICES = 32
 
 
-class SharedMessages:
-    """Messages on their way.
+class SharedMessages(NamedTuple):
+    """Messages on their way: their senders, sorted, and what waits for them and returns them ``[M, B]``."""
 
-    Args:
-        senders: whose messages come, sorted client numbers.
-        receive: waits, and returns the messages ``[M, B]`` in that order.
-    """
-
-    def __init__(self, senders: Sequence[int], receive: Callable[[], Tensor]) -> None:
-        self.senders = senders
-        self.receive = receive
+    senders: Sequence[int]
+    receive: Callable[[], Tensor]
 
 
 class Exchange(ABC):
@@ -345,7 +340,10 @@ class Exchange(ABC):
 
         It is summed in float64 (which clients share a rank must not show), and rounded to ``dtype``, by default rows'.
         """
-        return self._weighted_sum(rows_CP, weights_N, torch.float64).to(dtype or rows_CP.dtype)
+        mean = rows_CP.new_empty(rows_CP.shape[1], dtype=dtype)
+        for columns in summed_columns(rows_CP):
+            mean[columns] = self._weighted_sum(rows_CP[:, columns], weights_N, torch.float64)
+        return mean
 
     def sum_along(self, tensor: Tensor, receive: Callable[[Tensor], None]) -> None:
         """Sum a few numbers over the hosts, if possible in the message of the next :meth:`average`.

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import numpy as np
-import torch
 from torch import Tensor
 
 from lightning_fed.federation.exchange.exchange import Exchange, SharedMessages
-from lightning_fed.federation.exchange.mixing import MixingPlan, columns_per_block, summed_columns
+from lightning_fed.federation.exchange.mixing import MixingPlan, columns_per_block
 from lightning_fed.topology.mixing_matrix import Matrix
 
 
@@ -16,13 +14,6 @@ class LoopbackExchange(Exchange):
 
     def sum(self, tensor: Tensor) -> Tensor:
         return tensor
-
-    @torch.no_grad()
-    def average(self, rows_CP: Tensor, weights_N: np.ndarray, dtype: torch.dtype | None = None) -> Tensor:
-        mean = rows_CP.new_empty(rows_CP.shape[1], dtype=dtype)
-        for columns in summed_columns(rows_CP):
-            mean[columns] = self._part_of_sum(rows_CP[:, columns], weights_N, torch.float64)
-        return mean
 
     def _mix(self, rows_CP: Tensor, plan: MixingPlan) -> None:
         for block in rows_CP.split(columns_per_block(rows_CP), dim=1):

@@ -60,12 +60,11 @@ class Checkpointing:
         self.was_fitted_in_workers = False
         self._last_step: LastStep | None = None  # of a fit that was stopped within an epoch
 
-    def keeping_last_step(self, trainer: Trainer, settings: dict[str, Any]) -> Patches:
-        """Inside, the state is copied before a stopped fit validates and ends its epoch (``stopped_fits.py``)."""
+    def keep_last_step(self, trainer: Trainer, settings: dict[str, Any], patches: Patches) -> None:
+        """Copy the state before a stopped fit validates and ends its epoch (``stopped_fits.py``)."""
         loop, fit = trainer.fit_loop.epoch_loop, self.fit
-        on_advance_end = loop.on_advance_end
 
-        def after_batch(*args: Any) -> None:
+        def after_batch(on_advance_end: Callable[..., None], *args: Any) -> None:
             self._last_step = None
             if stops_within_epoch(trainer, self.federation, settings):
                 self._last_step = copy_last_step(
@@ -78,10 +77,8 @@ class Checkpointing:
                 self._last_step.final_weights = weights_checksum(trainer.lightning_module.state_dict())
 
         self._last_step = None
-        patches = Patches()
         patches.callback(after_fit)
-        patches.set(loop, "on_advance_end", after_batch)
-        return patches
+        patches.wrap(loop, "on_advance_end", after_batch)
 
     def state_dict(self, module: LightningModule) -> dict[str, Any]:
         """The weights of the ordinary file: the whole consensus model, without the algorithm's own parameters."""

@@ -48,7 +48,7 @@ class ClientSetup:
         """Prepare the module, the clients and, in a fit, their training; a collective call."""
         federation, module, stack = self.federation, strategy._connected_module, strategy._until_teardown
         fitting, is_sharded = trainer.state.fn == TrainerFn.FITTING, federation.sharding is not None
-        stack.enter_context(batch_norm_within_clients(self.fit, strategy._layer_sync is not None))
+        batch_norm_within_clients(self.fit, strategy._layer_sync is not None, stack)
         strategy.accelerator.setup(trainer)
         strategy.model = strategy.precision_plugin.convert_module(strategy.model)
         for extension in federation.extensions:
@@ -133,7 +133,7 @@ class ClientSetup:
             )
         _optimizers_to_device(strategy.optimizers, strategy.root_device)
         self.fit.start_training(module)
-        strategy._until_teardown.enter_context(self._checkpointing.keeping_last_step(trainer, strategy._settings))
+        self._checkpointing.keep_last_step(trainer, strategy._settings, strategy._until_teardown)
         for extension in federation.extensions:
             extension.start_training(self.fit.joint_step.local, strategy._until_teardown)
 

@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.steps.replicas import MeanOverReplicas
 
 
-@contextmanager
-def batch_norm_within_clients(fit: Fit, all_layers: bool) -> Iterator[None]:
-    """Inside, ``nn.SyncBatchNorm`` uses the client's ranks instead of the default process group.
+def batch_norm_within_clients(fit: Fit, all_layers: bool, patches: Patches) -> None:
+    """Let ``nn.SyncBatchNorm`` use the client's ranks instead of the default process group.
 
     Args:
         fit: whose clients.
         all_layers: whether other batch normalization layers are synchronized too, as with ``sync_batchnorm=True``.
+        patches: that end with the strategy's teardown.
     """
     plain, group, is_sharded = _BatchNorm.forward, fit.federation.ranks.replicas, fit.federation.sharding is not None
 
@@ -32,12 +29,9 @@ def batch_norm_within_clients(fit: Fit, all_layers: bool) -> Iterator[None]:
         # The gradients of a sharded client are weighted before the backward pass, and all others after it.
         return synchronized(layer, input, float(part.weight > 0) if is_sharded else part.weight, group)
 
-    replacement = plain if group is None else forward
-    with (
-        patched(nn.SyncBatchNorm, "forward", replacement),
-        patched(_BatchNorm, "forward", replacement if all_layers else plain),
-    ):
-        yield
+    patches.set(nn.SyncBatchNorm, "forward", plain if group is None else forward)
+    if all_layers and group is not None:
+        patches.set(_BatchNorm, "forward", forward)
 
 
 def synchronized(layer: _BatchNorm, input: Tensor, weight: float, group: dist.ProcessGroup) -> Tensor:
