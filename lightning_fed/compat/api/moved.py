@@ -41,6 +41,7 @@ MOVED = {
     "federation.direct_calls": "federation.steps.direct_calls",
     "federation.durable_files": "federation.checkpoints.durable_files",
     "federation.elastic.leaders_model": "federation.elastic.snapshots",
+    "federation.elastic.roll_call": "federation.elastic.rendezvous",
     "federation.elastic.shared_state": "federation.elastic.snapshots",
     "federation.elastic_exchange": "federation.elastic.exchange",
     "federation.elastic_launcher": "federation.trainer.elastic_launcher",

@@ -1,4 +1,4 @@
-"""The same exchange where ranks may die: who lives, what was heard, and the wires between them.
+"""The fault-tolerant exchange: membership, messages and transport.
 
 `store_host.py` is started by its path, so no file here may bear the name of a standard module.
 """

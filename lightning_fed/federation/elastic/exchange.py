@@ -1,9 +1,9 @@
-"""Rows that meet over a network whose ranks may die, stop or come back.
+"""The exchange of ranks that may fail, stop or come back.
 
 Nobody waits for everybody. In gossip a rank waits for its neighbours, as long as they answer pings, and two ranks agree
 in the store whether their exchange has taken place, so the mixing matrix stays symmetric and doubly stochastic on those
-that live. A server's average is made by the leader. A rank that was away finds that rounds have passed without it: it
-skips its local work until it meets the others again.
+that are running. The leader computes a server's average. A rank that was away finds that rounds have passed without it,
+and skips its local work until it meets the others again.
 
 A *step* is ``(round, number of the communication in the round)``, by which ranks tell late messages from new ones.
 """
@@ -34,7 +34,7 @@ from lightning_fed.topology.mixing_matrix import Entries, Matrix, entries_of, wi
 
 
 class ElasticExchange(Exchange):
-    """Clients over ranks that may die.
+    """Clients over fault-tolerant ranks.
 
     ``sum`` and ``gather_rows`` know this rank's clients only. ``sent_bytes`` is exact for them; of the others it holds
     what they should have sent, which the leader corrects whenever it evaluates.
@@ -131,7 +131,7 @@ class ElasticExchange(Exchange):
 
     @torch.no_grad()
     def mix_(self, rows_CP: Tensor, weights_NN: Matrix) -> None:
-        """One gossip step with the neighbours that live; the weight of the others goes to the client itself."""
+        """One gossip step with the running neighbours; the weight of the others goes to the client itself."""
         plan = self._plan(weights_NN, rows_CP)
         arrived = self._swap(rows_CP, plan)
         lost = frozenset((plan.send.keys() | plan.receive.keys()) - arrived.keys())

@@ -1,4 +1,4 @@
-"""Links between two ranks that may die: a gloo group of two for each direction.
+"""Links between two ranks that may fail: a gloo group of two for each direction.
 
 A timeout or a death breaks every connection of a gloo group, so no two links share one. What travels is JSON and
 tensors; nothing that comes from another rank is ever unpickled.

@@ -1,4 +1,4 @@
-"""The ranks of a federation in which they may die: each speaks for itself, and one of the living leads."""
+"""The ranks of a fault-tolerant federation: each acts alone, and one of those that are running leads."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LOOK_INTERVAL = 0.02
 
 
 class Peers:
-    """What one rank has of the others: the wires, the thread that listens, and who is alive.
+    """What one rank has of the others: the network, the thread that listens, and which of them are running.
 
     Sites take part through their first ranks, which are numbered by site here.
 

@@ -86,7 +86,7 @@ class Snapshots:
         return False
 
     def final_model(self) -> list[Tensor]:
-        """The leader's model at the end of the fit; waits for it, or sends it to all that live."""
+        """The leader's model at the end of the fit; waits for it, or sends it to all running ranks."""
         while not self._final:
             self.survivors.update()
             if self.survivors.is_leader:
@@ -108,7 +108,7 @@ class Snapshots:
         return self._final
 
     def _deliver(self) -> None:
-        """Wait until all have the model that live, however long that takes."""
+        """Wait until all running ranks have the model, however long that takes."""
         while not self.network.flush(self.survivors.ping_timeout):
             if not any(map(self.network.is_sending, self.survivors.living())):
                 break

@@ -1,4 +1,4 @@
-"""The store of an elastic federation: hosted by a process that is none of its ranks, so that any rank may die.
+"""The store of a fault-tolerant federation: hosted by a process that is none of its ranks, so any rank may fail.
 
 Run as a script, it serves on a socket that it inherits until all ranks are gone. It imports nothing of this package,
 to start fast.

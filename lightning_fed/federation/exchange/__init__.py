@@ -1,4 +1,4 @@
-"""How rows and messages meet on ranks that all live.
+"""Communication between ranks, without fault tolerance.
 
 Algorithms call `Exchange` and what is built on it (compressed channels, robust rules); they never call
 `torch.distributed`.

@@ -1,4 +1,4 @@
-"""The exchange of several ranks that all live, over a process group."""
+"""The exchange of several ranks over a process group."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ REMOTE_BLOCK_BYTES = 64 * 2**20
 
 
 class CollectiveExchange(Exchange):
-    """Clients over the ranks of a process group (NCCL or gloo); all ranks must live.
+    """Clients over the ranks of a process group (NCCL or gloo); if one fails, all do.
 
     Rows travel point to point, once for each rank that needs them, only along edges that cross ranks.
 

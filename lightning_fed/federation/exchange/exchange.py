@@ -18,7 +18,7 @@ method                called                                        what changes
 ``gather_rows``       any time between two local steps              nothing
 ===================== ============================================= ==============================================
 
-Every one of them is called by all ranks of the federation, in the same order, while no client is bound to the module (the
+Every one of them is called by all ranks of the federation, in the same order, while no client is bound (the
 engine sees to that in the methods of an :class:`~lightning_fed.federation.algorithm.Algorithm`). Bytes are counted per
 *client* (what the algorithm sends, whichever ranks host sender and receiver), so the counts equal the algorithm's
 formula and do not depend on the layout; ``wire_bytes`` counts what really left this rank.

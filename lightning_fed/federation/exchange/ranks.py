@@ -22,7 +22,7 @@ all_gather_single: Callable[..., Any] = getattr(dist, "all_gather_single", None)
 
 
 class Ranks:
-    """The ranks of a federation that all live, or one alone.
+    """The ranks of a federation without fault tolerance, or one alone.
 
     Args:
         global_rank: this one's number.
@@ -32,7 +32,7 @@ class Ranks:
         group: the process group of these ranks; by default that of all.
 
     Attributes:
-        is_elastic: whether ranks may die without the others.
+        is_elastic: whether the others go on if a rank fails.
         site_of: the site of each rank, if sites have their own data; else empty.
         machine_of: for each rank, the first rank of its node and site, with which it shares a disk.
     """

@@ -22,7 +22,7 @@ def join_ray(strategy: DDPStrategy, on_peer_loss: str) -> bool:
         whether it runs in one.
 
     Raises:
-        ValueError: if ranks may die, for Ray lets none live on.
+        ValueError: with fault tolerance, since Ray stops all workers when one fails.
     """
     context = worker_context()
     if context is None:

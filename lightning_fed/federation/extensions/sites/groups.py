@@ -17,7 +17,7 @@ from torch.distributed.constants import default_pg_timeout
 
 from lightning_fed._lightning import ClusterEnvironment
 from lightning_fed.federation.elastic.addresses import gloo_listening_at, own_address, route_to
-from lightning_fed.federation.elastic.roll_call import RollCall, call_roll
+from lightning_fed.federation.elastic.rendezvous import Rendezvous, rendezvous
 from lightning_fed.federation.elastic.secret import SECRET_VARIABLE
 from lightning_fed.federation.elastic.store import connect_store, is_loopback, store_address
 from lightning_fed.federation.exchange.process_groups import destroy_groups
@@ -88,13 +88,11 @@ class SiteStart:
         equal = (self.local_size,) * (self.world_size // self.local_size)
         if self.address is None:
             return equal
-        roll = self._call("machines", range(self.world_size), live=False)
-        if not roll.missing:
-            return tuple(Counter(roll.machines.values()).values())
-        if sum(equal) != self.world_size or any(
-            m != rank - rank % self.local_size for rank, m in roll.machines.items()
-        ):
-            raise self._absence([f"rank {rank}" for rank in roll.missing])
+        met = self._meet("machines", range(self.world_size), live=False)
+        if not met.missing:
+            return tuple(Counter(met.machines.values()).values())
+        if sum(equal) != self.world_size or any(m != rank - rank % self.local_size for rank, m in met.machines.items()):
+            raise self._absence([f"rank {rank}" for rank in met.missing])
         return equal
 
     def join_all(self, site_of: list[int]) -> str | None:
@@ -115,16 +113,16 @@ class SiteStart:
         store = self._connect()
         own_address(self.address[0], store)
         if not dist.is_initialized():
-            roll = self._call("all", range(self.world_size))
-            if roll.missing:
-                raise self._absence([f"site {site}" for site in sorted({site_of[rank] for rank in roll.missing})])
-            if roll.strangers:
-                others = ", ".join(f"site {site}" for site in sorted({site_of[rank] for rank in roll.strangers}))
+            met = self._meet("all", range(self.world_size))
+            if met.missing:
+                raise self._absence([f"site {site}" for site in sorted({site_of[rank] for rank in met.missing})])
+            if met.strangers:
+                others = ", ".join(f"site {site}" for site in sorted({site_of[rank] for rank in met.strangers}))
                 raise ValueError(
                     f"{others} and site {site_of[self.rank]} use a different secret. Set {SECRET_VARIABLE} to the same "
                     "value at all sites."
                 )
-            prefixed, mine = dist.PrefixStore(roll.token, store), own_address(self.address[0], store)
+            prefixed, mine = dist.PrefixStore(met.token, store), own_address(self.address[0], store)
             self._initialize("gloo", mine, range(self.world_size), self.timeout, store=prefixed)
         return own_address(self.address[0], store)
 
@@ -145,13 +143,13 @@ class SiteStart:
             )
         if not dist.is_initialized():
             assert self.address is not None
-            roll, store = self._call(f"site of rank {ranks.start}", ranks, at_least=60.0), self._connect()
-            if roll.missing:
-                raise self._absence([f"rank {rank}" for rank in roll.missing])
+            met, store = self._meet(f"site of rank {ranks.start}", ranks, at_least=60.0), self._connect()
+            if met.missing:
+                raise self._absence([f"rank {rank}" for rank in met.missing])
             mine = "127.0.0.1" if len(ranks) <= self.local_size else own_address(self.address[0], store)
             # The site's other ranks wait here while its first rank waits for other sites.
             timeout = max(self.timeout, default_pg_timeout) + timedelta(seconds=self.seconds)
-            prefixed = dist.PrefixStore(roll.token, store)
+            prefixed = dist.PrefixStore(met.token, store)
             self._initialize(backend, mine, ranks, timeout, store=prefixed)
         return dist.group.WORLD
 
@@ -162,9 +160,9 @@ class SiteStart:
         except ConnectionError as error:
             raise ConnectionError(f"rank {self.rank} of site {self.cluster.node_rank()}: {error}") from None
 
-    def _call(self, name: str, ranks: range, live: bool = True, at_least: float = 0.0) -> RollCall:
+    def _meet(self, name: str, ranks: range, live: bool = True, at_least: float = 0.0) -> Rendezvous:
         name = f"{name} of {self.world_size}"
-        return call_roll(self._connect(), name, self.rank, ranks, self.machine, max(self.seconds, at_least), live=live)
+        return rendezvous(self._connect(), name, self.rank, ranks, self.machine, max(self.seconds, at_least), live=live)
 
     def _absence(self, names: list[str]) -> ConnectionError:
         return ConnectionError(

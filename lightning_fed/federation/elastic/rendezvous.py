@@ -16,8 +16,8 @@ POLL_SECONDS = 0.05
 
 
 @dataclass
-class RollCall:
-    """The result of a roll call.
+class Rendezvous:
+    """Which ranks have met.
 
     Attributes:
         token: the same on all ranks that have answered, and new at each start; a prefix for their keys.
@@ -32,9 +32,9 @@ class RollCall:
     strangers: list[int]
 
 
-def call_roll(
+def rendezvous(
     store: Any, name: str, rank: int, ranks: Sequence[int], machine: int, seconds: float, *, live: bool = True
-) -> RollCall:
+) -> Rendezvous:
     """Wait until some ranks have started.
 
     Each rank enters a random word, and then a hash of all words that it sees. A store may hold the entries of an
@@ -42,7 +42,7 @@ def call_roll(
 
     Args:
         store: a client of the store.
-        name: of the roll call, the same on all its ranks.
+        name: of the rendezvous, the same on all its ranks.
         rank: this one.
         ranks: all that take part.
         machine: the first rank of this machine.
@@ -50,7 +50,7 @@ def call_roll(
         live: whether ranks must answer now; else an earlier entry counts too.
     """
     word, signatures = secrets.token_hex(8), Signatures(secret_of_run(), name)
-    keys = {other: f"lightning_fed/roll call/{name}/{other}" for other in ranks}
+    keys = {other: f"lightning_fed/roll call/{name}/{other}" for other in ranks}  # as earlier releases name them
     mine = {"word": word, "proof": signatures.sign(b"", word).decode(), "machine": machine, "token": ""}
     deadline = time.monotonic() + seconds
     while True:
@@ -67,7 +67,7 @@ def call_roll(
     strangers = [
         other for other, each in answers.items() if each["proof"].encode() != signatures.sign(b"", each["word"])
     ]
-    return RollCall(token, {other: entry["machine"] for other, entry in answers.items()}, missing, strangers)
+    return Rendezvous(token, {other: entry["machine"] for other, entry in answers.items()}, missing, strangers)
 
 
 def read_entry(store: Any, key: str, like: dict[str, Any]) -> dict[str, Any]:
