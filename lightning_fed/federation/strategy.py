@@ -1,7 +1,7 @@
 """The Strategy that turns a Trainer into a federation: rounds of local steps, then one communication.
 
-Here are its settings and the hooks that Lightning calls, which hand the work on to ``trainer/`` and ``fit.py``. An
-algorithm overrides the methods of :class:`~lightning_fed.federation.algorithm.Algorithm`.
+Here are its settings and the hooks that Lightning calls, which hand the work on to ``trainer/`` and ``fit.py``.
+An algorithm overrides the methods of :class:`~lightning_fed.federation.algorithm.Algorithm`.
 """
 
 from __future__ import annotations
@@ -301,7 +301,7 @@ class FederatedStrategy(Algorithm, FederationFacts):
         """The sample-level epsilon that each client has spent, ``[N]``; infinite without ``sample_privacy``."""
         return np.full(self.num_clients, np.inf) if self._dp_sgd is None else self._dp_sgd.accountants.epsilons()
 
-    # ------------------------------------------------------------------------------------------------------ set-up
+    # ------------------------------------------------------------------------------------------------------- setup
 
     @override
     def connect(self, model: LightningModule) -> None:

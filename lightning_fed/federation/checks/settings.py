@@ -53,11 +53,7 @@ def listed_rules(local_rule: LocalRule | Sequence[LocalRule] | None) -> list[Loc
 
 
 def check_second_passes(rules: Sequence[LocalRule]) -> None:
-    """Refuse two rules that both evaluate a minibatch again.
-
-    Raises:
-        ValueError: naming both.
-    """
+    """Raise a ValueError for two rules that both evaluate a minibatch again."""
     twice = [type(rule).__name__ for rule in rules if rule.takes_second_pass]
     if len(twice) > 1:
         raise ValueError(
@@ -80,11 +76,7 @@ def check_backend(process_group_backend: str | None) -> None:
 
 
 def check_transport() -> None:
-    """Refuse an encryption of gloo's links that would not take place.
-
-    Raises:
-        ValueError: naming the variable of the environment that asks for it.
-    """
+    """Raise a ValueError for an encryption of gloo's links that would not take place."""
     transport = os.environ.get(TRANSPORT)
     certificates = [name for name in os.environ if name.startswith(f"{TRANSPORT}_TCP_TLS")]
     if certificates and transport != "TCP_TLS":
@@ -116,11 +108,7 @@ def check_undecided(federation: dict[str, Any], **instead: str) -> None:
 
 
 def check_training(federation: Federation, module: LightningModule) -> None:
-    """Refuse a module, its optimizers and its schedulers if the federation cannot train them.
-
-    Raises:
-        ValueError: naming the setting.
-    """
+    """Raise a ValueError for a module, its optimizers and its schedulers if the federation cannot train them."""
     if is_param_in_hook_signature(module.training_step, "dataloader_iter", explicit=True):
         raise ValueError(
             f"{type(module).__name__}.training_step takes dataloader_iter and fetches batches itself, but in a "

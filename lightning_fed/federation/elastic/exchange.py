@@ -108,21 +108,13 @@ class ElasticExchange(Exchange):
         return values_N
 
     def share(self, messages_CB: Tensor, support_NN: Matrix) -> SharedMessages:
-        """Refused: who misses one packed message can never again follow the sender's state.
-
-        Raises:
-            ValueError: always.
-        """
+        """Not supported: who misses one packed message can never again follow the sender's state."""
         raise ValueError(
             "Compressed messages do not support fault tolerance. Remove the compressor, or use on_peer_loss='raise'."
         )
 
     def pair_(self, rows_CP: Tensor, pairs: Sequence[tuple[int, int]], a: float = 0.5) -> None:
-        """Refused: only :meth:`mix_` settles with the other rank whether an exchange has taken place.
-
-        Raises:
-            ValueError: always.
-        """
+        """Not supported: only :meth:`mix_` settles with the other rank whether an exchange has taken place."""
         raise ValueError(
             "Pairwise exchange does not support fault tolerance. Call mix_ instead, or use on_peer_loss='raise'."
         )
