@@ -34,6 +34,8 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_known, given
 from lightning_fed.constraints import Member, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
+from lightning_fed.federation.checkpoints.choosing import choose_checkpoint
+from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import (
     constructor_settings,
@@ -487,7 +489,13 @@ class FederatedStrategy(Algorithm, FederationFacts):
 
     @override
     def load_checkpoint(self, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:
-        return self._checkpointing.load(self, checkpoint_path, weights_only is not False, super().load_checkpoint)
+        path, directory = choose_checkpoint(
+            self.federation.ranks.lockstep, self.checkpoint_io, path_of(checkpoint_path)
+        )
+        weights_only = weights_only is not False
+        checkpoint = super().load_checkpoint(str(path), weights_only=weights_only)
+        self._checkpointing.open(self, checkpoint, path, directory, weights_only)
+        return checkpoint
 
     @override
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:

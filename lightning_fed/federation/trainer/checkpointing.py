@@ -13,7 +13,6 @@ from lightning_fed._lightning import CheckpointIO, LightningModule, Trainer, Tra
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.compat.storage import upgrade_checkpoint, versioned
 from lightning_fed.federation.algorithm import AUXILIARY
-from lightning_fed.federation.checkpoints.choosing import choose_checkpoint
 from lightning_fed.federation.checkpoints.client_models import ClientModels
 from lightning_fed.federation.checkpoints.disks import find_disk
 from lightning_fed.federation.checkpoints.durable_files import UrlPath, path_of
@@ -145,17 +144,17 @@ class Checkpointing:
         add_last_step = None if last_step is None or last_step.is_outdated(module) else last_step.add_to
         writer.write(checkpoint, settings, self.fit.folders.depth_of(path), add_last_step)
 
-    def load(self, strategy: Any, wanted: str | Path, weights_only: bool, read: Callable[..., Any]) -> dict[str, Any]:
-        """Read the ordinary file with ``read``, and prepare :attr:`resume` if it is a federated checkpoint."""
+    def open(
+        self, strategy: Any, checkpoint: dict[str, Any], path: Path, clients: Path | None, weights_only: bool
+    ) -> None:
+        """Prepare :attr:`resume` if the file that was read is a federated checkpoint; ``clients`` is its directory."""
         federation, trainer, io = self.federation, strategy.lightning_module.trainer, strategy.checkpoint_io
-        path, clients = choose_checkpoint(federation.ranks.lockstep, io, path_of(wanted))
-        checkpoint: dict[str, Any] = read(str(path), weights_only=weights_only)
         upgrade_checkpoint(checkpoint, path)
         checkpoint.get("callbacks", {}).pop(LEFT_OUT, None)
         fitting = trainer.state.fn == TrainerFn.FITTING
         resume = self.resume = FederationCheckpoint.read(checkpoint, path, clients, io, required=fitting)
         if resume is None:
-            return checkpoint
+            return
         if fitting:
             resume.handle_missing_directory(federation.ranks.lockstep, strategy.on_missing_state == "restart")
             if goes_on_after(checkpoint, trainer):
@@ -168,7 +167,6 @@ class Checkpointing:
             if trainer.train_dataloader is not None and resume.header.get("numbers_by_size", True):
                 require_unplanned(self._data.dataset)
             guard(checkpoint)
-        return checkpoint
 
     def _take_personal_values(
         self, module: LightningModule, checkpoint: dict[str, Any], resume: FederationCheckpoint
