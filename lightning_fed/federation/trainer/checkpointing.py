@@ -81,8 +81,8 @@ class Checkpointing:
 
     def state_dict(self, module: LightningModule) -> dict[str, Any]:
         """The weights of the ordinary file: the whole consensus model, without the algorithm's own parameters."""
-        federation, trainer = self.federation, module.trainer
-        if federation.has_bank and trainer.state.fn == TrainerFn.FITTING:
+        federation = self.federation
+        if federation.has_bank and (trainer := module.trainer).state.fn == TrainerFn.FITTING:
             bank, bound = federation.bank, federation.bank.bound
             warn_of_last_model(federation, "a checkpoint", "save with every_n_epochs (resuming is exact in both cases)")
             with self.fit.between_steps.engine_at_work():
@@ -95,7 +95,11 @@ class Checkpointing:
             state = module.state_dict()
         for name in [name for name in state if name.startswith(f"{AUXILIARY}.")]:
             del state[name]
-        return state if federation.sharding is None else whole_state(state, federation.sharding, trainer.is_global_zero)
+        return (
+            state
+            if federation.sharding is None
+            else whole_state(state, federation.sharding, module.trainer.is_global_zero)
+        )
 
     def save(self, strategy: Any, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any) -> None:
         """The ordinary file holds the consensus model; the clients' states are written beside it, sharded by rank."""
