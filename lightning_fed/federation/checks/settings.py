@@ -9,47 +9,16 @@ from typing import Any
 import torch.distributed as dist
 from torch.optim import Optimizer
 
-from lightning_fed._lightning import (
-    LightningModule,
-    LRSchedulerConfig,
-    _MockOptimizer,
-    is_param_in_hook_signature,
-)
-from lightning_fed.checks import check_counts, check_kinds, check_names, given
+from lightning_fed._lightning import LightningModule, _MockOptimizer, is_param_in_hook_signature
+from lightning_fed.checks import check_kinds, check_names, given
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.callbacks.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.clients.optimizer_state import has_evaluation_point, with_inner
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.plan.participation import Participation
-from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.steps.rules import LocalRule
 
 # What gloo's links are made of; by default plain TCP.
 TRANSPORT = "GLOO_DEVICE_TRANSPORT"
-
-
-def check_work(local_epochs: int, local_steps: int | None) -> None:
-    """Refuse a round's local work that is no count, or is given twice.
-
-    Raises:
-        ValueError: naming the setting.
-    """
-    check_counts(local_epochs=local_epochs, **given(local_steps=local_steps))
-    if local_steps is not None and local_epochs != 1:
-        raise ValueError(
-            f"local_epochs={local_epochs} and local_steps={local_steps} both set the length of local training. Pass "
-            "only one of them."
-        )
-
-
-def check_parts(participation: object, clock: object) -> None:
-    """Refuse parts of a strategy that are no such parts; None stands for a default.
-
-    Raises:
-        ValueError: naming the setting.
-    """
-    check_kinds(Participation, **given(participation=participation))
-    check_kinds(VirtualClock, **given(clock=clock))
 
 
 def check_sharding(algorithm: Algorithm, ranks_per_client: int, data: str) -> None:
@@ -84,11 +53,7 @@ def listed_rules(local_rule: LocalRule | Sequence[LocalRule] | None) -> list[Loc
 
 
 def check_second_passes(rules: Sequence[LocalRule]) -> None:
-    """Refuse two rules that both evaluate a minibatch again.
-
-    Raises:
-        ValueError: naming both.
-    """
+    """Raise a ValueError for two rules that both evaluate a minibatch again."""
     twice = [type(rule).__name__ for rule in rules if rule.takes_second_pass]
     if len(twice) > 1:
         raise ValueError(
@@ -111,11 +76,7 @@ def check_backend(process_group_backend: str | None) -> None:
 
 
 def check_transport() -> None:
-    """Refuse an encryption of gloo's links that would not take place.
-
-    Raises:
-        ValueError: naming the variable of the environment that asks for it.
-    """
+    """Raise a ValueError for an encryption of gloo's links that would not take place."""
     transport = os.environ.get(TRANSPORT)
     certificates = [name for name in os.environ if name.startswith(f"{TRANSPORT}_TCP_TLS")]
     if certificates and transport != "TCP_TLS":
@@ -146,12 +107,8 @@ def check_undecided(federation: dict[str, Any], **instead: str) -> None:
             raise ValueError(f"{name}={federation[name]!r} cannot be set for this algorithm: {way_out}.")
 
 
-def check_training(federation: Federation, module: LightningModule, schedulers: Sequence[LRSchedulerConfig]) -> None:
-    """Refuse a module, its optimizers and its schedulers if the federation cannot train them.
-
-    Raises:
-        ValueError: naming the setting.
-    """
+def check_training(federation: Federation, module: LightningModule) -> None:
+    """Raise a ValueError for a module, its optimizers and its schedulers if the federation cannot train them."""
     if is_param_in_hook_signature(module.training_step, "dataloader_iter", explicit=True):
         raise ValueError(
             f"{type(module).__name__}.training_step takes dataloader_iter and fetches batches itself, but in a "
@@ -170,11 +127,24 @@ def check_training(federation: Federation, module: LightningModule, schedulers: 
             "automatic_optimization=False. Return the loss from training_step instead."
         )
     check_stepped(federation, module)
-    check_participation(federation)
-    if federation.algorithm.gathers_gradients:
-        check_gathering(federation)
-    else:
-        check_schedulers(schedulers, federation.ranks.is_elastic)
+    rule, policy = federation.participation, federation.policy
+    if rule.has_partial_work and federation.whole_turns == 1:
+        raise ValueError(
+            f"{type(rule).__name__} lets clients stop early, but a round has only one local epoch or step. Set "
+            "local_epochs or local_steps to 2 or more."
+        )
+    if rule.looks and policy.rounds_per_epoch != 1:
+        raise ValueError(
+            f"{type(rule).__name__} selects each cohort from the current training state, but the "
+            f"{policy.rounds_per_epoch} rounds of an epoch are planned together: set rounds_per_epoch=1."
+        )
+    if federation.algorithm.gathers_gradients and policy.local_steps != 1:
+        raise ValueError(
+            f"{type(federation.algorithm).__name__} exchanges gradients at every step, but local_steps="
+            f"{policy.local_steps}: set local_steps=1 (and rounds_per_epoch='pass')."
+        )
+    for extension in federation.extensions:
+        extension.check_training(trainer)
 
 
 def rows_include_frozen(module: LightningModule) -> bool:
@@ -222,55 +192,6 @@ def check_stepped(federation: Federation, module: LightningModule) -> None:
                     f"parameter of {type(module).__name__}, so clients would share it. Make it an nn.Parameter, and "
                     "put layers into an nn.ModuleList instead of a list."
                 )
-
-
-def check_participation(federation: Federation) -> None:
-    """Refuse settings under which a cohort would have to be known before its rule can look at the training.
-
-    Raises:
-        ValueError: naming the rule and the setting.
-    """
-    rule, rounds = federation.participation, federation.policy.rounds_per_epoch
-    if rule.has_partial_work and federation.whole_turns == 1:
-        raise ValueError(
-            f"{type(rule).__name__} lets clients stop early, but a round has only one local epoch or step. Set "
-            "local_epochs or local_steps to 2 or more."
-        )
-    if not rule.looks:
-        return
-    name = f"{type(rule).__name__} selects each cohort from the current training state"
-    if rounds != 1:
-        raise ValueError(f"{name}, but the {rounds} rounds of an epoch are planned together: set rounds_per_epoch=1.")
-    if federation.ranks.is_elastic:
-        raise ValueError(f"{name}, which can differ between ranks under fault tolerance. Use on_peer_loss='raise'.")
-
-
-def check_schedulers(configs: Sequence[LRSchedulerConfig], is_elastic: bool) -> None:
-    """Reject learning rates that depend on the metrics of one rank.
-
-    Raises:
-        ValueError: naming the scheduler.
-    """
-    watching = [config for config in configs if config.reduce_on_plateau]
-    if watching and is_elastic:
-        raise ValueError(
-            f"The scheduler {type(watching[0].scheduler).__name__} monitors {watching[0].monitor!r}, which with "
-            "on_peer_loss='drop' not every rank sees in every epoch. Use a scheduler that depends only on the epoch."
-        )
-
-
-def check_gathering(federation: Federation) -> None:
-    """Refuse settings under which the clients' gradients cannot meet at every step.
-
-    Raises:
-        ValueError: naming the setting.
-    """
-    name, local_steps = type(federation.algorithm).__name__, federation.policy.local_steps
-    if local_steps != 1:
-        raise ValueError(
-            f"{name} exchanges gradients at every step, but local_steps={local_steps}: set local_steps=1 (and "
-            "rounds_per_epoch='pass')."
-        )
 
 
 def listed_patterns(patterns: str | Sequence[str] | None, setting: str = "own_parameters") -> Sequence[str]:

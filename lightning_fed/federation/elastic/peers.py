@@ -1,4 +1,4 @@
-"""The ranks of a federation in which they may die: each speaks for itself, and one of the living leads."""
+"""The ranks of a fault-tolerant federation: each acts alone, and one of those that are running leads."""
 
 from __future__ import annotations
 
@@ -13,11 +13,10 @@ from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.logs import LogEntry, Logs
 from lightning_fed.federation.elastic.addresses import INTERFACE_VARIABLE
 from lightning_fed.federation.elastic.events import PeerEvents
-from lightning_fed.federation.elastic.leaders_model import LeadersModel
 from lightning_fed.federation.elastic.meetings import Meetings
 from lightning_fed.federation.elastic.network import PeerNetwork, Received
 from lightning_fed.federation.elastic.secret import SECRET_VARIABLE, secret_of_run
-from lightning_fed.federation.elastic.shared_state import SharedState
+from lightning_fed.federation.elastic.snapshots import Snapshots
 from lightning_fed.federation.elastic.store import is_loopback, next_fit_name, required_store_address
 from lightning_fed.federation.elastic.survivors import Survivors
 from lightning_fed.federation.exchange.ranks import Ranks
@@ -28,7 +27,7 @@ LOOK_INTERVAL = 0.02
 
 
 class Peers:
-    """What one rank has of the others: the wires, the thread that listens, and who is alive.
+    """What one rank has of the others: the network, the thread that listens, and which of them are running.
 
     Sites take part through their first ranks, which are numbered by site here.
 
@@ -40,11 +39,6 @@ class Peers:
         start_timeout: seconds to wait for the others to start, or to return if too few are left.
         minimum: how many must be running in every round; by default two at the start, and one later.
         global_rank: of this process, if the peers are sites.
-
-    Attributes:
-        model: for gossip, see there.
-        state: see there.
-        meetings: of sites, see there.
 
     Raises:
         RuntimeError: if there is no store that outlives the ranks.
@@ -77,8 +71,7 @@ class Peers:
         self.are_sites, self.start_timeout, self.minimum = global_rank is not None, start_timeout, minimum
         self.events = PeerEvents(self.network)
         self.survivors = Survivors(self.network, ping_timeout)
-        self.model = LeadersModel(self.network, self.events, self.survivors)
-        self.state = SharedState(self.network, self.events, self.survivors)
+        self.snapshots = Snapshots(self.network, self.events, self.survivors)
         self.meetings = Meetings(self.network, ping_timeout)
         self._refusal = self.network.store.value("refusal", str.strip)  # empty once ranks train
         self._is_remote = not is_loopback(address[0])
@@ -124,11 +117,6 @@ class Peers:
     def object_to(self, why: str) -> None:
         """Unless the others train already, make them raise a ValueError: else they would go on without this rank."""
         self._refusal.compare_set(None, why)
-
-    def refuse(self, why: str) -> NoReturn:
-        """Raise a ValueError here and, unless they train already, on all others."""
-        self.object_to(why)
-        raise ValueError(why)
 
     def start(self) -> None:
         """Listen, and give slower ranks time to start; once a fit.
@@ -275,6 +263,13 @@ class ElasticRanks(Ranks):
 
     def gather_plain(self, value: Any) -> list[Any]:
         return [value]
+
+    def first_entered(self, topic: str, value: Any) -> dict[str, Any]:
+        def enter(peers: Peers) -> dict[str, Any]:
+            rank, first = peers.first_to_tell(topic, value)
+            return {peers.names([rank]): first}
+
+        return self.site.of_first(lambda: {} if self.peers is None else enter(self.peers))
 
     def gather_sites(self, name: str, value: Any) -> dict[int, Any]:
         """Of the sites that are running; outside a fit of this one alone."""

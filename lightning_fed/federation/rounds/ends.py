@@ -14,7 +14,6 @@ from lightning_fed.federation.clients.handover import hand_over
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.phases import MAIN
-from lightning_fed.federation.rounds.catching_up import mix_with_survivors
 from lightning_fed.federation.rounds.consensus import refresh_consensus, update_coherence
 from lightning_fed.federation.rounds.nonfinite import nonfinite_slots, settle_nonfinite
 from lightning_fed.federation.rounds.status import send_status_along, sends_status_along
@@ -36,8 +35,8 @@ def start_round(federation: Federation) -> None:
     federation.dropped, federation.status = np.array([], dtype=np.int64), None
     if federation.may_undo_steps:
         federation.buffers_before = bank.buffers.matrix.clone()
-    if federation.shard_checks is not None:
-        federation.shard_checks.start_round()
+    for extension in federation.extensions:
+        extension.start_round()
     algorithm.start_round(federation.rows, bank.buffers.matrix, federation.exchange)
 
 
@@ -136,19 +135,18 @@ def communicate(federation: Federation) -> None:
     """Check the clients' main models, and aggregate them."""
     algorithm, exchange = federation.algorithm, federation.exchange
     federation.state.models.activate(MAIN)
-    if federation.shard_checks is not None:
-        federation.shard_checks.check(ends_round=True)
+    for extension in federation.extensions:
+        extension.end_local_training()
     if federation.clock is not None:
         algorithm.pass_time(federation.clock, federation.cohort, federation.local_steps)
     algorithm.corrupt_rows(federation.rows, exchange)
-    if federation.ranks.is_elastic:
-        mix_with_survivors(federation, partial(mix, federation))
-    else:
-        if sends_status_along(federation):
-            send_status_along(federation)
-        elif not algorithm.settles_nonfinite:
-            settle_nonfinite(federation)
-        mix(federation)
+    if any(extension.communicate(partial(mix, federation)) for extension in federation.extensions):
+        return
+    if sends_status_along(federation):
+        send_status_along(federation)
+    elif not algorithm.settles_nonfinite:
+        settle_nonfinite(federation)
+    mix(federation)
 
 
 def mix(federation: Federation) -> None:
@@ -173,12 +171,10 @@ def mix(federation: Federation) -> None:
 
 def hold_rows(federation: Federation, clients: np.ndarray) -> None:
     """Give rows, and their own state, to these clients (sorted) alone, on all ranks."""
-    if federation.has_state:
-        federation.state.store()
+    federation.state.store()
     federation.exchange.hold(clients)
     federation.bank.hold(federation.exchange.present.tolist())
-    if federation.has_state:
-        federation.state.hold()
+    federation.state.hold()
 
 
 def leave_out_round(federation: Federation) -> None:

@@ -14,15 +14,13 @@ from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.checks.runtime_checks import check_monitors, check_unchanged
 from lightning_fed.federation.data.training_data import request_whole
 from lightning_fed.federation.data.visible_loader import show_minibatches
-from lightning_fed.federation.extensions.fault_tolerance.leader_only import leave_to_leader, log_apart
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
-from lightning_fed.federation.trainer.checkpoint_folders import adapt_checkpointing, claim_folders
+from lightning_fed.federation.trainer.checkpoint_folders import claim_folders, look_on_all_disks
 from lightning_fed.federation.trainer.schedules import adapt_schedules
-from lightning_fed.federation.trainer.site_hooks import SiteHooks
 from lightning_fed.federation.wandb_logging.adapter import WandbLogging
 
 
@@ -32,8 +30,6 @@ class Companion(EngineCallback):
     Args:
         fit: the parts of the engine that run the present fit.
     """
-
-    _site: SiteHooks | None = None
 
     def __init__(self, fit: Fit) -> None:
         self.fit, self.federation = fit, fit.federation
@@ -53,19 +49,13 @@ class Companion(EngineCallback):
         # Every batch would begin with a broadcast that keeps the ranks in lock step, and that pairs with other
         # collectives as soon as one rank has more batches.
         patches.set(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", lambda: None)
-        if self.federation.ranks.is_elastic:
-            leave_to_leader(self.federation, trainer, patches)
-            if not self.federation.ranks.is_global_zero:
-                log_apart(self.federation, trainer)
+        for extension in self.federation.extensions:
+            extension.setup(trainer, patches)
         self._wandb.setup()
         # What steps log is reduced over ranks already; what hooks log is compared if it is monitored.
         patches.ignore_warning(r"It is recommended to use `self\.log\(.*sync_dist=True")
         patches.hide_from_copies(pl_module)
-        adapt_checkpointing(self.federation, trainer, patches)
-        if self.federation.ranks.are_sites:
-            self._site = SiteHooks(self.fit, pl_module)
-            self._site.install()
-
+        look_on_all_disks(self.federation.ranks, trainer, patches)
         note_original_parameters(pl_module)
         if stage == "fit":
             adapt_schedules(trainer, self.fit)
@@ -140,29 +130,22 @@ class Companion(EngineCallback):
         with self.fit.joint_step.hooks.named("training_step"):  # callbacks may log the same names in this hook
             self.fit.joint_step.local.logs.publish_step()
         self.fit.between_steps.seal()
-        if self._site is not None and self.federation.joint_batch.parts:
-            self._site.has_trained = True
+        for extension in self.federation.extensions:
+            extension.end_batch()
         if self._preemption is not None:
             self._preemption.look(self.federation.joint_batch.is_last_of_round)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if self._site is not None and self.federation.ranks.is_elastic:
-            self._site.compare_best()
-        peers = self.federation.peers
-        if peers is not None:
-            peers.survivors.end()
-            if self.federation.ranks.is_global_zero and trainer.should_stop and not peers.is_stopped:
-                peers.stop()
+        for extension in reversed(self.federation.extensions):
+            extension.end_training(trainer)
         self._wandb.on_train_end()
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        federation, ranks, peers = self.federation, self.federation.ranks, self.federation.peers
-        if ranks.is_elastic and ranks.site.of_first(lambda: peers is not None and peers.is_stopped):
-            trainer.should_stop = True
+        federation, ranks = self.federation, self.federation.ranks
         self.fit.running.take()
-        if self._site is not None:
-            self._site.publish_training()
-        else:
+        for extension in federation.extensions:
+            extension.end_epoch(trainer)
+        if not ranks.are_sites:
             self.fit.joint_step.local.logs.publish_epoch(ranks.gather_training_logs)
         self.fit.running.end_epoch()
         self._end_round(trainer)
