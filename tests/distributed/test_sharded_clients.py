@@ -14,6 +14,7 @@ import torch.nn.functional as F
 from federations import CLASSES, FEATURES, clients, samples, silent_trainer
 from marks import ignore_checkpoint_notices
 from ranks import run_ranks
+from saved_weights import saved_weights
 from torch import nn
 from torch.utils.data import DataLoader
 from torchmetrics.classification import MulticlassAccuracy
@@ -251,6 +252,39 @@ def one_client(folder):
         with pytest.raises(ValueError, match=words):
             run(make, True, rounds=1, world=2, **settings)
     return whole[0]
+
+
+class Deep(Blocks):
+    """Sixteen blocks, every other one frozen, after layers that autocast does not convert."""
+
+    def __init__(self):
+        super().__init__(partial(torch.optim.SGD, lr=0.05))
+        self.embed = nn.Sequential(self.embed, nn.BatchNorm1d(WIDTH), nn.LayerNorm(WIDTH))
+        self.blocks = nn.ModuleList(nn.Linear(WIDTH, WIDTH).requires_grad_(index % 2 == 0) for index in range(16))
+        self.held, self.example_input_array = [], torch.ones(2, FEATURES)
+
+    def training_step(self, batch, batch_idx):
+        with saved_weights(WIDTH**2) as count:
+            output = super().training_step([value.repeat_interleave(2, 0) for value in batch], batch_idx)
+        self.held.append(count())
+        self.timeouts = [timeout_of(group) for group in self.device_mesh.get_all_groups()] if self.device_mesh else []
+        return output
+
+
+def timeout_of(group):
+    return group._get_backend(torch.device("cpu")).options._timeout.total_seconds()  # torch has no public getter
+
+
+def in_mixed_precision():
+    settings = {"module": Deep, "rounds": 1, "world": 2, "precision": "bf16-mixed", "enable_model_summary": True}
+    whole, parts = (run(partial(FedAvgStrategy, timeout=7200), shard, **settings) for shard in (False, True))
+    assert (set(whole[1].held), set(parts[1].held)) == ({16}, {0})
+    np.testing.assert_allclose(outcome(*parts)[0], outcome(*whole)[0], rtol=0, atol=1e-3)
+    assert parts[1].timeouts == [7200, 7200]
+
+
+def test_mixed_precision_keeps_no_whole_block_and_the_groups_have_the_timeout():
+    run_ranks(2, in_mixed_precision)
 
 
 def test_memory_the_module_after_the_fit_and_errors(tmp_path):

@@ -17,7 +17,7 @@ from lightning_fed.federation.checkpoints.durable_files import Digest, digest_of
 from lightning_fed.federation.clients.sharding import Shape, Sharding
 from lightning_fed.federation.clients.stacked_states import is_plain_tensor
 from lightning_fed.federation.clients.values import MAPPINGS
-from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part
+from lightning_fed.module_state.tensor_subclasses import is_sharded
 
 SHARDED = "key in the distributed checkpoint"
 METADATA = ".metadata"  # a pickle, which is left to torch's tools
@@ -71,6 +71,7 @@ def write_shards(
     """
     import torch.distributed.checkpoint as dcp
 
+    sharding = sharding.on_host()
     sizes = [sharding.local_shape(shape).numel() for shape in shapes]
     tensors: dict[str, Tensor] = {}
 
@@ -129,15 +130,13 @@ def read_shards(content: Any, directory: Path, shapes: Sequence[Shape], sharding
     import torch.distributed.checkpoint as dcp
 
     tensors: dict[str, Tensor] = {}
-    targets: list[tuple[Tensor, Tensor]] = []
+    sharding = sharding and sharding.on_host()
 
     def local_shape(shape: Shape) -> torch.Size:
         return torch.Size(shape) if sharding is None else sharding.local_shape(shape)
 
     def request(key: str, target: Tensor, shape: Shape) -> None:
         tensors[key] = target if sharding is None else sharding.distributed(target, shape)
-        if sharding is not None and sharding.mesh.device_type != "cpu":  # a DTensor has a copy on its device
-            targets.append((target, local_part(tensors[key])))
 
     def allocate(value: Any, path: tuple[Any, ...]) -> Any:
         if isinstance(value, Tensor):
@@ -164,8 +163,6 @@ def read_shards(content: Any, directory: Path, shapes: Sequence[Shape], sharding
         dcp.state_dict_loader._load_state_dict(tensors, Reader(directory), no_dist=True)
     except dcp.CheckpointException as error:
         raise ValueError("; ".join(f"{failure!r}" for failure, _ in error.failures.values())) from None
-    for target, loaded in targets:
-        target.copy_(loaded)
     return content
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from lightning_fed.autocast_copies import FreeAutocastCopies
 from lightning_fed.fsdp import sharded_parts
 
 if TYPE_CHECKING:
@@ -35,13 +37,14 @@ class Sharding:
     Attributes:
         mesh: of these ranks.
         root: what is sharded: a :class:`StepRoot`, or the module if it shards itself; None before and after a run.
+        uses_autocast: whether the steps run in mixed precision.
     """
 
     def __init__(self, mesh: DeviceMesh) -> None:
         self.mesh = mesh
         self.index, self.size = mesh.get_local_rank(), mesh.size()
         self.root: nn.Module | None = None
-        self._is_running = False
+        self.uses_autocast = self._is_running = False
 
     def run(self, step: Callable[[], Any]) -> Any:
         """Run a step of the module."""
@@ -49,7 +52,8 @@ class Sharding:
             return step()
         self._is_running = True
         try:
-            output = self.root(step) if isinstance(self.root, StepRoot) else step()
+            with FreeAutocastCopies() if self.uses_autocast else nullcontext():
+                output = self.root(step) if isinstance(self.root, StepRoot) else step()
         finally:
             self._is_running = False
         if output is None or not torch.is_grad_enabled():  # no backward pass follows
@@ -69,6 +73,10 @@ class Sharding:
 
     # ------------------------------------------------------------------------------------------------ parts and wholes
 
+    def on_host(self) -> Sharding:
+        """The same ranks, for DTensors that stay in host memory and never communicate."""
+        return Sharding(type(self.mesh).from_group(self.mesh.get_group(), "cpu"))
+
     def local_shape(self, shape: Shape) -> torch.Size:
         """As ``torch.chunk`` divides: the last ranks may have fewer entries, or none."""
         return self.part_of(torch.empty(shape, device="meta")).shape
@@ -87,7 +95,7 @@ class Sharding:
         return torch.cat([part.flatten(lead) for part in parts], dim=lead)
 
     def distributed(self, part: Tensor, shape: Shape) -> Tensor:
-        """The DTensor of which this rank has ``part``."""
+        """The DTensor of which this rank has ``part``, which is moved to the device of the mesh."""
         from torch.distributed.tensor import DTensor, Shard
 
         stride = torch.empty(shape, device="meta").stride()

@@ -8,14 +8,14 @@ from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh
 
 from lightning_fed.federation.plan.layout import Layout
 
 # Each NCCL communicator holds GPU memory, so all Trainers of a process share their subgroups. Keyed by the default
 # group, with which `destroy_process_group` destroys them.
 _subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[object, dist.ProcessGroup]] = WeakKeyDictionary()
-_meshes: WeakKeyDictionary[dist.ProcessGroup, dict[object, DeviceMesh]] = WeakKeyDictionary()
+_timeouts: WeakKeyDictionary[dist.ProcessGroup, timedelta | None] = WeakKeyDictionary()  # of the latest federation
 
 
 def communication_device(device: torch.device, group: dist.ProcessGroup | None = None) -> torch.device:
@@ -33,6 +33,7 @@ def federation_groups(
     """This rank's group across hosts, and its group within the host (None with one rank per client); collective."""
     ranks, size = list(range(layout.num_ranks)), layout.ranks_per_client
     hosts, replicas = _default_group(), None
+    _timeouts[hosts] = timeout
     if size > 1:
         hosts = _own_subgroup([ranks[replica::size] for replica in range(size)], timeout)
         replicas = _own_subgroup([ranks[first : first + size] for first in ranks[::size]], timeout)
@@ -42,12 +43,12 @@ def federation_groups(
 
 
 def client_mesh(layout: Layout, device: torch.device) -> DeviceMesh:
-    """The ranks of this rank's host, with the dimensions that ``ModelParallelStrategy`` gives a module; collective."""
-    known, key = _meshes.setdefault(_default_group(), {}), (layout.ranks_per_client, device.type)
-    if key not in known:
-        shape, names = (layout.num_hosts, layout.ranks_per_client, 1), ("client", "data_parallel", "tensor_parallel")
-        known[key] = init_device_mesh(device.type, shape, mesh_dim_names=names)
-    return known[key]
+    """The groups of :func:`federation_groups` as a mesh with ``ModelParallelStrategy``'s dimensions; collective."""
+    ranks, timeout = torch.arange(layout.num_ranks).view(layout.num_hosts, -1, 1), _timeouts[_default_group()]
+    groups = [_own_subgroup(ranks.movedim(dim, -1).flatten(0, 1).tolist(), timeout) for dim in range(3)]
+    return DeviceMesh.from_group(
+        groups, device.type, ranks, mesh_dim_names=("client", "data_parallel", "tensor_parallel")
+    )
 
 
 def site_groups(layout: Layout, backend: str, timeout: timedelta | None) -> tuple[dist.ProcessGroup, dist.ProcessGroup]:

@@ -84,7 +84,7 @@ def sharded(module: LightningModule, federation: Federation) -> Iterator[None]:
     assert sharding is not None
     for loop in (trainer.validate_loop, trainer.test_loop, trainer.predict_loop):
         loop.inference_mode = False  # FSDP reuses the memory that it gathers into
-    sharding.root = module
+    sharding.root, sharding.uses_autocast = module, trainer.precision.endswith("-mixed")
     with nullcontext() if sharded_parts(module) else sharded_in_blocks(module, sharding):
         trainer.strategy.model_to_device()
         federation.shard_checks = ShardChecks(sharding, module)

@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from lightning_fed.autocast_copies import FreeAutocastCopies
 from lightning_fed.fsdp import shard_blocks, sharded_parts
 
 
@@ -17,23 +18,27 @@ def shard_network(module: nn.Module, mesh: DeviceMesh) -> None:
     """Shard a network, starting from the first rank's weights as under DDP; a collective call."""
     broadcast(module.parameters(), mesh)
     shard_blocks(module, mesh)
-    avoid_inference_mode(module)
+    adapt_modes(module, mesh.device_type)
 
 
-def avoid_inference_mode(module: nn.Module) -> None:
-    """Run a module under ``no_grad`` where its caller is in inference mode, as ``Trainer.validate`` is on GPUs.
+def adapt_modes(module: nn.Module, device_type: str) -> None:
+    """Free autocast's copies of a module's weights, and run it under ``no_grad`` in place of inference mode.
 
-    FSDP keeps the tensors that it first gathers weights into, and training could not use inference tensors.
+    ``Trainer.validate`` uses inference mode on GPUs. FSDP keeps the tensors that it first gathers weights into, and
+    training could not use inference tensors.
     """
     modes = ExitStack()
 
-    def leave(*_: object) -> None:
+    @torch.compiler.disable
+    def enter(*_: object) -> None:
         if torch.is_inference_mode_enabled():
             modes.enter_context(torch.inference_mode(False))
             modes.enter_context(torch.no_grad())
+        if torch.is_autocast_enabled(device_type):
+            modes.enter_context(FreeAutocastCopies())
 
-    module.register_forward_pre_hook(leave, prepend=True)
-    module.register_forward_hook(lambda *_: modes.close(), always_call=True)
+    module.register_forward_pre_hook(enter, prepend=True)
+    module.register_forward_hook(torch.compiler.disable(lambda *_: modes.close()), always_call=True)
 
 
 def broadcast(tensors: Iterable[Tensor], mesh: DeviceMesh) -> None:
