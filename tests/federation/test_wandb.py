@@ -24,7 +24,9 @@ from torch.utils.data import DataLoader, IterableDataset
 from wandb_files import OfflineRun, offline_runs, quiet_environment
 
 from lightning_fed import FedAvgStrategy, GossipStrategy
+from lightning_fed.cli import FederatedCLI
 from lightning_fed.data import ClientDataModule
+from lightning_fed.federation.wandb_logging import clients as client_table
 from lightning_fed.federation.wandb_logging.config import without_secrets
 from lightning_fed.partition import Dirichlet
 from lightning_fed.privacy import UserLevelPrivacy
@@ -103,6 +105,96 @@ def test_a_resumed_fit_continues_its_run_unless_it_is_renamed(tmp_path: Path) ->
     with pytest.warns(UserWarning, match=f"WandbLogger\\(id='{runs[1].id}'\\)"):
         fit(logger, ckpt_path=second.best_model_path)
     assert logger.version == opened
+
+
+class Service:
+    """Stands in for the online service behind ``wandb.init``. The runs that it accepts are disabled ones."""
+
+    def __init__(self, monkeypatch):
+        self.init, self.deleted, self.outage, self.opened = wandb.init, set(), None, []
+        monkeypatch.setattr(wandb, "init", self)
+
+    def __call__(self, **arguments):
+        if arguments.get("mode") != "offline":
+            if self.outage is not None:
+                raise self.outage
+            if arguments["id"] in self.deleted:
+                raise wandb.errors.CommError("the run was deleted")
+        run = self.init(**{**arguments, "mode": "disabled"})
+        self.opened.append({**arguments, "id": run.id})
+        return run
+
+
+@pytest.fixture
+def service(monkeypatch):
+    return Service(monkeypatch)
+
+
+@pytest.fixture
+def saved(service):
+    return fit(WandbLogger(), max_epochs=1).checkpoint_callback.best_model_path
+
+
+def test_a_deleted_run_is_replaced_once(service, saved):
+    service.deleted.add(deleted := service.opened[0]["id"])
+    with pytest.warns(UserWarning, match=f"could not open the run {deleted} .*was deleted") as caught:
+        second = fit(WandbLogger(), ckpt_path=saved)
+    assert not [each for each in caught if "To continue the earlier run" in str(each.message)]
+    third = fit(WandbLogger(), ckpt_path=second.checkpoint_callback.best_model_path, max_epochs=3)
+    assert third.strategy.round == 3
+    assert deleted != service.opened[1]["id"] == service.opened[2]["id"]
+    for demand in ({"id": deleted}, {"resume": "must"}):
+        with pytest.raises(wandb.errors.CommError, match="was deleted"):
+            fit(WandbLogger(**demand), ckpt_path=saved)
+
+
+def test_the_run_continues_offline_in_an_outage_but_not_after_a_failed_login(service, saved):
+    service.outage = wandb.errors.CommError("timed out")
+    with pytest.warns(UserWarning, match="timed out.*Logging offline"):
+        assert fit(WandbLogger(), ckpt_path=saved).strategy.round == 2
+    assert (service.opened[1]["id"], service.opened[1]["mode"]) == (service.opened[0]["id"], "offline")
+    service.outage = wandb.errors.AuthenticationError("wrong key")
+    with pytest.raises(wandb.errors.AuthenticationError):
+        fit(WandbLogger(), ckpt_path=saved)
+
+
+def test_the_command_line_continues_a_run(service, monkeypatch):
+    def opened(epochs, *more):
+        trainer = {
+            "accelerator": "cpu",
+            "max_epochs": epochs,
+            "limit_val_batches": 0,
+            "callbacks": [{"class_path": "ModelCheckpoint", "init_args": {"dirpath": "saved", "save_last": True}}],
+            "strategy": {"class_path": "FedAvgStrategy", "init_args": {"local_steps": 1}},
+            "logger": {"class_path": "WandbLogger"},
+        }
+        parts = ["--model=ImageClassifier", "--model.model=mlp", "--data=DigitsDataModule", "--data.num_clients=2"]
+        FederatedCLI(["fit", "--config", json.dumps({"trainer": trainer}), *parts, *more])
+        wandb.finish()
+        return service.opened[-1]["id"], service.opened[-1]["resume"]
+
+    monkeypatch.setattr("sys.argv", ["lightning-fed"])
+    first, _ = opened(1)
+    assert opened(2, "--ckpt_path=saved/last.ckpt") == (first, "allow")
+
+
+@pytest.mark.parametrize(("resume", "variable"), [("never", None), (None, "never")])
+def test_a_wish_not_to_resume_is_kept(service, saved, monkeypatch, resume, variable):
+    if variable:
+        monkeypatch.setenv("WANDB_RESUME", variable)
+    fit(WandbLogger(resume=resume), ckpt_path=saved)
+    assert service.opened[1]["id"] != service.opened[0]["id"] and service.opened[1]["resume"] == resume
+
+
+def test_a_large_table_keeps_the_clients_that_trained(service, monkeypatch):
+    monkeypatch.setattr(client_table, "MAX_ROWS", 5)
+    logger, tables = WandbLogger(), []
+    logger.log_table = lambda name, columns, rows, step: tables.append([dict(zip(columns, row)) for row in rows])
+    with pytest.warns(UserWarning, match="lists the 5 of 30 clients"):
+        trainer = fit(logger, FedAvgStrategy(num_clients=30, cohort_size=2), data=DataLoader(samples(60), 2))
+    [table], sent = tables, trainer.strategy.exchange.sent_bytes
+    assert len(table) == 5 and sum(row["rounds_trained"] for row in table) == 4
+    assert all(row["bytes_sent"] == sent[row["client"]] for row in table)
 
 
 @pytest.mark.parametrize("log_model", [True, "all"])
@@ -190,6 +282,25 @@ class KillsFirstLeader(Callback):
         if trainer.global_rank == 0 and trainer.current_epoch == 2:
             wandb.teardown()  # writes the buffered records
             os.kill(os.getpid(), signal.SIGKILL)
+
+
+def resume_deleted_run(folder, path, deleted):
+    os.environ.update(quiet_environment(folder))
+    os.environ.pop("WANDB_SERVICE", None)
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        service = Service(monkeypatch)
+        service.deleted.add(deleted)
+        strategy = FedAvgStrategy(num_clients=3, on_peer_loss="drop")
+        trainer = fit(WandbLogger(save_dir=folder), strategy, ckpt_path=path, devices=2)
+    return trainer.checkpoint_callback.dirpath, [(each["id"], each["mode"]) for each in service.opened]
+
+
+def test_fault_tolerant_ranks_share_a_folder_after_the_run_was_deleted(tmp_path, service):
+    first = fit(WandbLogger(), FedAvgStrategy(num_clients=3), max_epochs=1).checkpoint_callback
+    with ElasticRanks(2, resume_deleted_run, tmp_path, first.best_model_path, service.opened[0]["id"]) as ranks:
+        results = ranks.results(timeout=180)
+    (folder, [run]), (other_folder, other_runs) = results[0], results[1]
+    assert folder == other_folder and run == (service.opened[0]["id"], "offline") and not other_runs
 
 
 def fit_with_failing_leader(folder: Path, data: str) -> str:

@@ -6,9 +6,13 @@ import re
 from collections import defaultdict
 from typing import Any
 
-from lightning_fed._lightning import Trainer
+import numpy as np
+
+from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
+
+MAX_ROWS = 10_000  # as many as W&B keeps in a run's own copy of a table
 
 
 def is_private(federation: Federation) -> bool:
@@ -31,20 +35,31 @@ def samples_of_clients(federation: Federation) -> list[int | None]:
     return samples
 
 
+def listed_clients(federation: Federation) -> list[int]:
+    """At most ``MAX_ROWS`` clients in ascending order, preferring those that have trained most often."""
+    if federation.num_clients > MAX_ROWS:
+        rank_zero_warn(f"W&B: the table lists the {MAX_ROWS} of {federation.num_clients} clients that trained most.")
+    return sorted(np.argsort(-np.asarray(federation.turns), kind="stable")[:MAX_ROWS].tolist())
+
+
 def client_table(fit: Fit, trainer: Trainer) -> tuple[list[str], list[list[Any]]]:
-    """Column names, and one row per client with its size, its communication and its latest metrics."""
+    """Column names, and one row per listed client with its size, its communication and its latest metrics."""
     federation = fit.federation
-    layout, clients = federation.layout, range(federation.num_clients)
+    layout, clients = federation.layout, listed_clients(federation)
+
+    def listed(values: Any) -> dict[int, Any]:
+        return {client: values[client] for client in clients}
+
     columns: dict[str, dict[int, Any]] = defaultdict(dict, client=dict(zip(clients, clients)))
     if federation.client_ids is not None:
-        columns["id"] = dict(enumerate(federation.client_ids))
+        columns["id"] = listed(federation.client_ids)
     if federation.ranks.are_sites:
         columns["site"] = {client: site for site in range(layout.num_hosts) for client in layout.clients_of(site)}
-    columns["samples"] = dict(enumerate(samples_of_clients(federation)))
+    columns["samples"] = listed(samples_of_clients(federation))
     # In the other cases, turns also count rounds in which a client did not train, or count a round several times.
     if not (federation.ranks.is_elastic or federation.legacy_data_order or len(federation.algorithm.phases) > 1):
-        columns["rounds_trained"] = dict(enumerate(federation.turns.tolist()))
-    columns["bytes_sent"] = dict(enumerate(federation.exchange.sent_bytes.tolist()))
+        columns["rounds_trained"] = listed(federation.turns.tolist())
+    columns["bytes_sent"] = listed(federation.exchange.sent_bytes.tolist())
     for name, value in trainer.callback_metrics.items():
         if (found := re.fullmatch(r"(.+)/(client|site)_(\d+)", name)) is None:
             continue

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from lightning_fed._lightning import Trainer, WandbLogger, rank_zero_warn
+from lightning_fed._lightning.patches import patched
 from lightning_fed.federation.checkpoints.durable_files import path_of, read_mapped
 from lightning_fed.federation.checkpoints.manifest import find_newest_complete
 from lightning_fed.federation.federation import Federation
@@ -46,10 +47,36 @@ class RunIdentity:
         if self._is_free:
             run_id = self.id or self._stored(checkpoint)
         if peers is not None and self._is_free:
-            agreed = peers.first_to_tell(PROPOSED, run_id or uuid.uuid4().hex[:8])[1]
+            agreed = peers.first_to_tell(PROPOSED, run_id or new_id())[1]
             run_id = run_id or agreed
         self._use(run_id)
         self.follow_leader()
+        if self._is_free and run_id and run_id == self._stored(checkpoint):
+            self._open_or_replace(run_id)
+
+    def _open_or_replace(self, run_id: str) -> None:
+        """Open the checkpoint's run. If that fails, open a new run, or else log offline."""
+        if resume_mode(self._arguments) == "must" or (failure := self._try_to_open()) is None:
+            return
+        self._wants_resume = False
+        # The service never accepts the id of a deleted run again. Fault-tolerant ranks must keep it all the same,
+        # because the others may already have named their checkpoint folder after it.
+        if self.federation.peers is None and self._try_to_open(id=new_id()) is None:
+            outcome = f"Logging to the new run {self.id}."
+        elif not is_login_error(failure) and self._try_to_open(mode="offline") is None:
+            outcome = "Logging offline. Upload the run with `wandb sync`, under a new --id if it was deleted."
+        else:
+            return  # Lightning tries again, and raises the error
+        rank_zero_warn(f"W&B: could not open the run {run_id} ({type(failure).__name__}: {failure}). {outcome}")
+
+    def _try_to_open(self, **changes: Any) -> Exception | None:
+        """Open the run, if this rank logs, with other arguments for ``wandb.init``; returns the error, if any."""
+        try:
+            with patched(self.loggers[0], "_wandb_init", {**self._arguments, **changes}):
+                _ = self.loggers[0].experiment
+        except Exception as error:
+            return error
+        return None
 
     def announce(self) -> None:
         """Tell later leaders which run this rank has opened."""
@@ -90,12 +117,30 @@ class RunIdentity:
                 logger._id = run_id  # names the default checkpoint folder, also on ranks that open no run
                 if self._is_free:
                     logger._wandb_init["id"] = run_id
+                if continues_runs(logger._wandb_init):
+                    logger._wandb_init["resume"] = resume_mode(logger._wandb_init)
+
+
+def new_id() -> str:
+    return uuid.uuid4().hex[:8]
+
+
+def is_login_error(error: Exception) -> bool:
+    from wandb.errors import AuthenticationError, UsageError
+
+    return isinstance(error, (AuthenticationError, UsageError))  # the latter if there is no API key
+
+
+def resume_mode(arguments: dict[str, Any]) -> Any:
+    """The ``resume`` argument of ``wandb.init``. The command line passes None instead of the logger's default."""
+    resume = arguments.get("resume")
+    return os.environ.get("WANDB_RESUME", "allow") if resume is None else resume
 
 
 def continues_runs(arguments: dict[str, Any]) -> bool:
     """Whether these arguments of ``wandb.init`` leave the choice of run to an id."""
     is_branch = arguments.get("fork_from") or arguments.get("resume_from")
-    return arguments.get("resume") in ("allow", "must") and not is_branch
+    return resume_mode(arguments) in ("allow", "must") and not is_branch
 
 
 def is_run_id(value: Any) -> bool:
