@@ -85,10 +85,10 @@ class Clamping(Blocks):
 class HeadOfRank(Blocks):
     def __init__(self):
         super().__init__()
-        self.heads = nn.ModuleDict({str(rank): nn.Linear(CLASSES, CLASSES) for rank in range(2)})
+        self.heads = nn.ModuleList(nn.Linear(CLASSES, CLASSES) for _ in range(2))  # each is a block
 
     def forward(self, x):
-        return self.heads[str(self.global_rank)](super().forward(x))
+        return self.heads[self.global_rank](super().forward(x))
 
 
 class Spectral(Blocks):

@@ -119,7 +119,7 @@ class ClientGroups:
 
         Parameters are replaced by their ids. Callbacks keep per-client state under a name.
         """
-        own = {name: state[name] for name in state if isinstance(name, str) and name != ADDED}
+        own: dict[Any, Any] = {name: state[name] for name in state if isinstance(name, str) and name != ADDED}
         common: dict[Any, Any] = {ADDED: state[ADDED]} if ADDED in state else {}
         for parameter in (each for each in self.bank.parameters if each in state):
             shape = (*stacked, *self._shapes[id(parameter)])

@@ -165,7 +165,7 @@ class JointStep:
                 missing_losses.warn("collate_fn has returned None, so the client skips this minibatch.")
                 parts = [part for part in parts if part.batch is not None]
         local, gradient_step = self.local, self.local.gradient_step
-        take_step = local.direct_step(optimizer) if self._is_plain else lightning
+        take_step: Callable[..., Any] = local.direct_step(optimizer) if self._is_plain else lightning
         step, see_ends = local.lean(step), self.hooks.see_ends
         for part in parts:
             with local.turn(part):

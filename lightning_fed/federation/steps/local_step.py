@@ -239,9 +239,6 @@ class LocalStep:
         self.part = None
         return gradient
 
-    def untraced(self) -> AbstractContextManager[None]:
-        return untraced(self.module)
-
     # ----------------------------------------------------------------------------------------------- optimizer steps
 
     @contextmanager

@@ -38,7 +38,8 @@ def reduce_unused_parameters(sharding: Sharding) -> None:
     parts = sharded_parts(sharding.root) if sharding.root is not None else []
     if not parts or not hasattr(parts[0], "set_reduce_scatter_unused_params"):  # older versions of torch lack it
         return
-    undo, parameters, used = ExitStack(), [], set()
+    undo, used = ExitStack(), set()
+    parameters: list[Tensor] = []
 
     def note_use(part: Any, number: int, _: Tensor) -> None:
         part.set_reduce_scatter_unused_params(True, recurse=False)

@@ -113,6 +113,7 @@ class VectorizedStep:
     @contextmanager
     def _as_one_client(self, tensors: Sequence[Tensor], context: dict[str, Tensor]) -> Iterator[list[LogCall]]:
         """Inside, the module has these tensors and this ``client_context``, and ``self.log`` appends to a list."""
+        entries: list[tuple[dict[str, Any], str, Any]]
         entries = [(owner, name, tensor) for places, tensor in zip(self._places, tensors) for owner, name in places]
         entries += [(vars(self.module), "client_context", context)] if context else []
         originals = [(owner, name, owner.get(name)) for owner, name, _ in entries]
