@@ -299,3 +299,17 @@ def test_the_walk_over_the_sources_finds(source: str) -> None:
 )
 def test_the_walk_over_the_sources_leaves_alone(source: str) -> None:
     assert not unsafe_parts(source)
+
+
+def test_torchs_variable_allows_objects_unless_the_argument_forbids_them(tmp_path, mark, monkeypatch):
+    trainer, path = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=1), tmp_path / "run.ckpt"
+    module, data = Classifier(), loaders(clients(2))
+    module.hparams["object"] = Bomb(mark)
+    trainer.fit(module, *data)
+    trainer.save_checkpoint(path)
+    monkeypatch.setenv("TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD", "1")
+    with pytest.raises(ValueError, match="could run code"):
+        trainer.test(module, data[1], path, verbose=False, weights_only=True)
+    assert not mark.exists()
+    trainer.test(module, data[1], path, verbose=False)
+    assert mark.exists()

@@ -36,6 +36,7 @@ from lightning_fed.constraints import Member, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.checkpoints.choosing import choose_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import path_of
+from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import (
     constructor_settings,
@@ -492,7 +493,7 @@ class FederatedStrategy(Algorithm, FederationFacts):
         path, directory = choose_checkpoint(
             self.federation.ranks.lockstep, self.checkpoint_io, path_of(checkpoint_path)
         )
-        weights_only = weights_only is not False
+        weights_only = loads_weights_only(weights_only)
         checkpoint = super().load_checkpoint(str(path), weights_only=weights_only)
         self._checkpointing.open(self, checkpoint, path, directory, weights_only)
         return checkpoint

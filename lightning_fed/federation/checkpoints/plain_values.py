@@ -21,6 +21,13 @@ _KINDS = {type(np.dtype(kind)) for kind in np.typecodes["AllInteger"] + "?efd"}
 torch.serialization.add_safe_globals([_read_number, np.dtype, *_KINDS])
 
 
+def loads_weights_only(weights_only: bool | None) -> bool:
+    """True unless the user has opted out: by the argument or, if that is None, by torch's environment variable."""
+    if weights_only is None:
+        return os.environ.get("TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD") not in ("1", "y", "yes", "true")
+    return weights_only is not False
+
+
 @contextmanager
 def plain_values(path: str | os.PathLike[str]) -> Iterator[None]:
     """Inside, a file is loaded with torch's ``weights_only=True``; a refusal names the class and the way out.

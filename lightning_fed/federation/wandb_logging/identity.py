@@ -14,6 +14,7 @@ from lightning_fed._lightning import Trainer, WandbLogger, rank_zero_warn
 from lightning_fed._lightning.patches import patched
 from lightning_fed.federation.checkpoints.durable_files import path_of, read_mapped
 from lightning_fed.federation.checkpoints.manifest import find_newest_complete
+from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
 from lightning_fed.federation.federation import Federation
 
 KEY = "lightning_fed_wandb"  # in a checkpoint
@@ -158,7 +159,7 @@ def upcoming_checkpoint(trainer: Trainer) -> dict[str, Any]:
         frame = frame.f_back
     if frame is None or not frame.f_locals.get("ckpt_path"):
         return {}
-    path, weights_only = path_of(frame.f_locals["ckpt_path"]), frame.f_locals.get("weights_only") is not False
+    path, weights_only = path_of(frame.f_locals["ckpt_path"]), loads_weights_only(frame.f_locals.get("weights_only"))
     try:
         return read_mapped(path, weights_only=weights_only)
     except FileNotFoundError:
