@@ -19,6 +19,7 @@ from lightning.pytorch.callbacks import WeightAveraging
 from lightning.pytorch.strategies import ModelParallelStrategy
 from lightning.pytorch.utilities.model_helpers import is_overridden
 from ranks import run_ranks
+from saved_weights import saved_weights
 from small_consistency import SeedsEachStep
 from small_denoisers import coloured, dit_config, unet_config
 from small_distillations import distance
@@ -179,6 +180,20 @@ def training_of_a_transformer() -> None:
     like_ddp(make, DataLoader(coloured(8), 4), max_epochs=1)
 
 
+def mixed_precision_keeps_no_whole_block() -> None:
+    held, gradients = [], []
+    for strategy in ("ddp_find_unused_parameters_true", sharded()):
+        module = f_distill()
+        gradients.append(mean_gradients(fit(module, strategy, precision="bf16-mixed", max_steps=4)))
+        for network in (module.denoiser, module.teacher):
+            with saved_weights(20) as count, torch.autocast("cpu"):
+                output = network(torch.ones(2, 1, 2, 2, requires_grad=True), torch.ones(2), torch.arange(2))
+            held.append(count())
+            output.sum().backward()
+    assert held == [4, 4, 0, 0]
+    torch.testing.assert_close(*gradients, rtol=0, atol=0.02 * float(gradients[0].abs().max()))
+
+
 def resumes(make: Callable[[], Any], is_distributed: bool, *callbacks: pl.Callback) -> None:
     """From after the first step, where the average lags behind and an optimizer may not have stepped."""
     strategy, path = partial(sharded, save_distributed_checkpoint=is_distributed), f"distributed_{is_distributed}.ckpt"
@@ -241,6 +256,7 @@ CASES: dict[str, Callable[[], None]] = {
         consistency_distillation_with_validation,
         guidance_distillation,
         training_of_a_transformer,
+        mixed_precision_keeps_no_whole_block,
         export_as_documented,
         refusals,
     )
