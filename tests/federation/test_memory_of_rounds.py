@@ -108,9 +108,9 @@ def test_only_so_much_of_the_messages_stays_unpacked(compressor: Compressor, kep
     rows, exchange = torch.ones(N, P), LoopbackExchange(Layout(N))
     channel = CompressedChannel(compressor, LAYERS, rows, seed=0)
     sent = channel.send(lambda place, out: out.copy_(rows[place]), exchange.everyone, exchange, 0)
-    assert len(sent._kept) == kept
+    assert len(sent.kept) == kept
     sent.add_received_(rows, RING)
-    assert not sent._kept
+    assert not sent.kept
 
 
 def test_the_error_of_a_message_in_parts_is_that_of_the_whole(monkeypatch: pytest.MonkeyPatch) -> None:
