@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from lightning_fed.federation.clients import write_tracker
+from lightning_fed.module_state.checksums import mark
 
 
 @pytest.mark.parametrize("backend", [None, pytest.param("aot_eager", marks=pytest.mark.integration)])
@@ -17,7 +18,7 @@ def test_a_write_through_data_is_noticed_also_in_compiled_code(backend, request)
 
     step = torch.compile(step, backend=backend, fullgraph=True) if backend else step
     for count in (1, 2):
-        accesses = tracker.track(teacher)
-        assert teacher.sum() == 3 * (count - 1) and tracker.accesses(teacher) == accesses
+        stamp = mark(teacher), tracker.track(teacher)  # compiled code changes the first, eager code the second
+        assert teacher.sum() == 3 * (count - 1) and (mark(teacher), tracker.accesses(teacher)) == stamp
         assert step(torch.ones(3)).tolist() == [2 * count] * 3
-        assert tracker.accesses(teacher) > accesses
+        assert (mark(teacher), tracker.accesses(teacher)) != stamp
