@@ -52,6 +52,7 @@ class ClientBank:
         buffers: float buffers ``[C, B]`` (BatchNorm statistics).
         counters: integer buffers ``[C, I]``, which stay with their client.
         present: the clients that have rows, sorted: the row numbered ``slot(client)`` of each of the three matrices.
+        stored_consensus: :attr:`consensus` without recent writes into misaligned parameters, for other threads.
         unit_vectors: in float buffers, whose mean over clients is to be made one again.
         bound: the client that the module's tensors are views of, or None for the consensus model.
         training: what clients need beside their rows to go on training: optimizer states, gradients, loss scales.
@@ -105,7 +106,7 @@ class ClientBank:
         # Of clients without rows: a few numbers each, of those that have trained.
         self._idle_counters: dict[int, Tensor] = {}
         self._initial_counters = self.counters.gather().to(self.placement.storage)
-        self.consensus = [rows.gather() for rows in self.matrices]
+        self.stored_consensus = [rows.gather() for rows in self.matrices]
         self.unit_vectors = UnitVectors(self.buffer_layers, self.consensus[1])
         self._checksum = Checksum([])
         in_rows = [tensor for rows in self.matrices for tensor in rows.tensors]
@@ -119,6 +120,17 @@ class ClientBank:
     @property
     def matrices(self) -> tuple[Rows, Rows, Rows]:
         return self.rows, self.buffers, self.counters
+
+    @property
+    def consensus(self) -> list[Tensor]:
+        """The consensus model: parameters ``[P]``, float buffers ``[B]`` and integer buffers ``[I]``."""
+        if self.rows.has_aligned_copies and self.rows.is_bound_to(self.stored_consensus[0]):
+            self.rows.give_back()
+        return self.stored_consensus
+
+    @consensus.setter
+    def consensus(self, vectors: list[Tensor]) -> None:
+        self.stored_consensus = vectors
 
     @property
     def row_bytes(self) -> int:
@@ -231,7 +243,7 @@ class ClientBank:
             rows.give_back()
 
     def bind_client(self, client: int) -> None:
-        """Make the module, the optimizers and the loss scaler those of one client; nothing is copied."""
+        """Make the module, the optimizers and the loss scaler those of one client."""
         if client == self.bound:
             return
         self.put_away()
@@ -242,6 +254,7 @@ class ClientBank:
         self.bound = client
         self.own.bind(client)
         self.training.bind(client)
+        self.rows.align()
 
     @contextmanager
     def without_traces(self) -> Iterator[None]:
@@ -262,10 +275,12 @@ class ClientBank:
     @contextmanager
     def showing(self, vectors: Sequence[Tensor]) -> Iterator[None]:
         """Inside, the module has these parameters and float buffers, to be evaluated."""
+        was_aligned = self.rows.has_aligned_copies
         before = [rows.bound for rows in self.matrices[:2]]
         with self._outside_inference_mode():
             for rows, vector in zip(self.matrices, vectors):
                 rows.bind(vector.to(rows.bound, copy=vector.is_inference()))
+        self.rows.align()
         try:
             yield
         finally:
@@ -273,6 +288,8 @@ class ClientBank:
             with self._outside_inference_mode():
                 for rows, vector in zip(self.matrices, before):
                     rows.bind(vector)
+            if was_aligned:  # else the caller may hold the row, and write into it
+                self.rows.align()
 
     def show(self, client: int) -> None:
         """Bind only a client's rows, for reading."""
@@ -288,6 +305,7 @@ class ClientBank:
             self.own.show()
         if self._checksum.vectors is not self.consensus:
             self.seal()
+        self.rows.align()
 
     def clear_probe_gradients(self) -> None:
         """Do what ``zero_grad`` does if the module's optimizer includes a probe: clients must not apply these."""
@@ -308,6 +326,7 @@ class ClientBank:
 
     def is_written(self) -> bool:
         """Whether the consensus model has changed since its last checksum."""
+        self._absorb_into_consensus()
         self.sync()
         return bool(self._checksum.has_changed())
 
@@ -350,8 +369,17 @@ class ClientBank:
         """Take over what has been put in the place of the module's tensors: new buffers, other ``.data``."""
         for buffers in self._module_buffers:
             buffers.absorb(may_resize=self.bound is None and self.buffers.bound.dim() == 1)
+        if self.bound is None:
+            self._absorb_into_consensus()
         for rows in self._bindable:
             rows.take_over()
+
+    def _absorb_into_consensus(self) -> None:
+        """Use a new vector: a hook that swaps in other weights, such as an average, still holds the old storage."""
+        for index, (rows, vector) in enumerate(zip(self.matrices, self.stored_consensus)):
+            if rows.is_bound_to(vector) and not rows.is_released and rows.has_replaced_storage():
+                with self._outside_inference_mode():
+                    self.stored_consensus[index] = rows.bind_copy()
 
     def sync(self) -> None:
         """Call after writing to a bound row, which tensors of a narrower dtype only mirror."""
@@ -388,6 +416,7 @@ class ClientBank:
         yield
         for index, changed, values in edits:
             self.consensus[index][changed] = values
+        self.sync()
 
     def is_exported_unchanged(self, module: nn.Module) -> bool:
         """Whether the module still holds what :meth:`export` left in it, in the same tensors, or sharded anew."""

@@ -207,7 +207,7 @@ class ClientLogs:
         entry = self._entry_of(name, LogEntry(reduction, prog_bar, logger is not False, on_step and on_epoch))
         scalar = value._forward_cache if isinstance(value, Metric) else value
         if on_step and scalar is not None:
-            scalar = torch.as_tensor(scalar, device=self.module.device).detach()
+            scalar = torch.as_tensor(scalar, device=self.module.device).detach().clone()  # CUDA graphs reuse outputs
             scalar = scalar.reshape(()) if scalar.numel() == 1 else scalar
             scalars = scalar.expand(len(self._clients)).unbind() if len(self._clients) > 1 else [scalar]
             self._step_values.setdefault(name, ({}, entry))[0].update(zip(self._clients or (-1,), scalars))
@@ -217,7 +217,7 @@ class ClientLogs:
                 entry.metric_attribute = metric_attribute or self._attribute_of(value)
             else:
                 weight = 1 if reduction != "mean" else batch_size or extract_batch_size(self._batch)
-                value = torch.as_tensor(value, device=self.module.device).detach().double()
+                value = torch.as_tensor(value, device=self.module.device).detach().to(torch.float64, copy=True)
                 if self.per_client:
                     self._take_apart(name, value, weight, entry)
                 if len(self._clients) > 1:

@@ -35,11 +35,7 @@ class MixedRows(Rows):
     @property
     def bound(self) -> Tensor:
         self.sync()
-        return self._bound
-
-    @bound.setter
-    def bound(self, vector: Tensor) -> None:
-        self._bound = vector
+        return super().bound
 
     @torch.inference_mode()  # evaluation may have bound inference tensors
     def sync(self) -> None:

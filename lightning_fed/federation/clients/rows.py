@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch._utils import _unflatten_dense_tensors
 from torch.nn.parameter import is_lazy
 
+from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT, AlignedCopies
 from lightning_fed.federation.clients.host_memory import host_memory
 from lightning_fed.federation.clients.values import HOST, mark
 from lightning_fed.module_state.tensor_subclasses import is_sharded
@@ -28,16 +29,19 @@ class Shown:
     Attributes:
         views: of a row, of several, or of another vector.
         places: the address of each.
+        misaligned: the indices of those that need an aligned copy.
     """
 
     views: Sequence[Tensor]
     places: list[int] = field(init=False)
+    misaligned: list[int] = field(init=False)
 
     def __post_init__(self) -> None:
         self.places = [view.data_ptr() for view in self.views]
+        self.misaligned = [index for index, place in enumerate(self.places) if place % PARAMETER_ALIGNMENT]
 
 
-# Rows start on 64-byte boundaries, so that a kernel sees the alignment that it would see for separate tensors.
+# Rows start on 64-byte boundaries, so a tensor has the same alignment for every client.
 ALIGNMENT_BYTES = 64
 LARGE_ROW_BYTES = 2**16
 
@@ -59,7 +63,7 @@ class Rows:
         device: of the module; needed only if there are no tensors.
 
     Attributes:
-        bound: the vector ``[P]`` that the tensors are views of, or were made from; ``[M, P]`` of a wave.
+        is_released: the tensors have storage of their own, as before the first binding.
     """
 
     def __init__(
@@ -79,19 +83,30 @@ class Rows:
         self.width = sum(tensor.numel() for tensor in self.tensors)
         self.one_for_all = one_for_all
         self.in_host_memory = in_host_memory and not one_for_all
-        self.bound: Tensor = self.gather() if self.tensors else torch.zeros(0, device=device)
+        self._bound: Tensor = self.gather() if self.tensors else torch.zeros(0, device=device)
         self._views: dict[int, tuple[Tensor, Shown]] = {}
         self._stacks: dict[tuple[int, int], Shown] = {}
         self._shown = Shown([tensor.data for tensor in self.tensors])
+        self.is_released = True
+        self._aligned = self._aligned_for_rows = AlignedCopies()
         self._working = self._none_yet()
         self._taken: list[int] = []
         self._is_copying = False
         if one_for_all:
-            self._matrix = self.bound.expand(num_rows, -1)
+            self._matrix = self._bound.expand(num_rows, -1)
             return
         self._storage = self._matrix = self._none_yet(self.in_host_memory)
         self.resize(num_rows)
-        self._matrix.copy_(self.bound)
+        self._matrix.copy_(self._bound)
+
+    @property
+    def bound(self) -> Tensor:
+        """The vector ``[P]`` that the tensors are views of, or were made from; ``[M, P]`` of a vectorized group."""
+        self._aligned.write_back()
+        return self._bound
+
+    def is_bound_to(self, vector: Tensor) -> bool:
+        return self._bound is vector
 
     @property
     def matrix(self) -> Tensor:
@@ -119,29 +134,30 @@ class Rows:
             self._storage = self._matrix = self._none_yet(self.in_host_memory)  # before there is a larger one
             shape = self._padded(num_rows)
             self._storage = (
-                host_memory(shape, self.bound.dtype, page_locked=self.bound.is_cuda)
+                host_memory(shape, self._bound.dtype, page_locked=self._bound.is_cuda)
                 if self.in_host_memory
-                else self.bound.new_zeros(shape)
+                else self._bound.new_zeros(shape)
             )
         self._matrix = self._storage[:num_rows, : self.width]
 
     def _none_yet(self, on_host: bool = False) -> Tensor:
-        return self.bound.new_empty((0, self.width), device=HOST if on_host else self.bound.device)
+        return self._bound.new_empty((0, self.width), device=HOST if on_host else self._bound.device)
 
     def _padded(self, num_rows: int) -> tuple[int, int]:
         """The shape of a matrix whose rows all begin on a boundary."""
-        lane = ALIGNMENT_BYTES // self.bound.element_size()
+        lane = ALIGNMENT_BYTES // self._bound.element_size()
         return num_rows, self.width if num_rows == 1 else -(-self.width // lane) * lane
 
     def gather(self) -> Tensor:
         """A new vector ``[P]`` with the tensors' present values."""
         if not self.tensors:
-            return self.bound.new_zeros(0)
+            return self._bound.new_zeros(0)
         return torch.cat([tensor.detach().reshape(-1) for tensor in self.tensors])
 
     def bind(self, vector: Tensor) -> None:
         """Make the tensors views into ``vector`` ``[P]`` (a row, or the consensus model)."""
         self._show(vector, Shown(_unflatten_dense_tensors(vector, self.templates)))
+        self._aligned = AlignedCopies()
 
     def bind_row(self, slot: int) -> None:
         """Make the tensors views into a row of the matrix, or into the working row that holds it meanwhile."""
@@ -154,6 +170,7 @@ class Rows:
             row = matrix[slot]
             self._views[slot] = row, Shown(_unflatten_dense_tensors(row, self.templates))
         self._show(*self._views[slot])
+        self._aligned = self._aligned_for_rows
 
     def bind_stack(self, matrix: Tensor) -> None:
         """Make the tensors views ``[M, *shape]`` of rows that were taken ``[M, P]``."""
@@ -167,11 +184,36 @@ class Rows:
                 ]
             )
         self._show(matrix, self._stacks[key])
+        self._aligned = AlignedCopies(are_stacked=True)
 
     def _show(self, numbers: Tensor, shown: Shown) -> None:
-        self.bound, self._shown = numbers, shown
+        self._aligned.write_back()
+        self._bound, self._shown, self.is_released = numbers, shown, False
         for tensor, view in zip(self.tensors, shown.views):
             tensor.data = view
+
+    def align(self) -> None:
+        """Call before user code runs: misaligned tensors use aligned copies until the engine next uses their vector."""
+        if self._shown.misaligned and not (self.is_released or self._aligned.are_in_use):
+            self._aligned.use(self.tensors, self._shown.views, self._shown.misaligned)
+
+    @property
+    def has_aligned_copies(self) -> bool:
+        return self._aligned.are_in_use
+
+    def has_replaced_storage(self) -> bool:
+        """Whether user code has given a tensor other storage, so that the bound vector may be out of date."""
+        self._aligned.write_back()
+        return [*map(Tensor.data_ptr, self.tensors)] != self._shown.places
+
+    def bind_copy(self) -> Tensor:
+        """Bind a new vector with the tensors' present values, and leave the bound one unchanged."""
+        vector, present = self.bound.clone(), [tensor.data for tensor in self.tensors]
+        self.bind(vector)
+        for tensor, values in zip(self.tensors, present):
+            tensor.data = values
+        self.take_over()
+        return vector
 
     def take_over(self) -> None:
         """Let what was put in a tensor's place (``weight.data = ...``) be its numbers here.
@@ -179,10 +221,9 @@ class Rows:
         Raises:
             ValueError: if it has another shape.
         """
-        shown = self._shown
-        if [*map(Tensor.data_ptr, self.tensors)] == shown.places:
+        if not self.has_replaced_storage():
             return
-        for number, (tensor, view) in enumerate(zip(self.tensors, shown.views)):
+        for number, (tensor, view) in enumerate(zip(self.tensors, self._shown.views)):
             if tensor.data_ptr() != view.data_ptr():
                 if tensor.shape != view.shape:
                     raise ValueError(
@@ -218,7 +259,7 @@ class Rows:
             return self._matrix[first:stop]
         if len(slots) > len(self._working):
             self.forget_views()
-            self._working = self.bound.new_empty(self._padded(len(slots)))[:, : self.width]
+            self._working = self._bound.new_empty(self._padded(len(slots)))[:, : self.width]
         if self.one_for_all:  # a local rule may move the clients of a wave apart
             return self._working[: len(slots)].copy_(self._matrix[: len(slots)])
         self._taken = list(slots)
@@ -228,11 +269,14 @@ class Rows:
 
     def give_back(self) -> None:
         """Write back the rows that were taken, if they were copied; from now on they may be changed by others."""
+        self._aligned.write_back()
         if self._taken:
             self._store()
             self._taken = []
 
     def _store(self) -> None:
+        if self._bound._base is not None:  # a row, not the consensus model
+            self._aligned.write_back()
         for row, slot in zip(self._working, self._taken):
             self._matrix[slot].copy_(row, non_blocking=True)
             self._is_copying = self.in_host_memory and row.is_cuda
@@ -247,7 +291,8 @@ class Rows:
         elif not self.in_host_memory:
             self._storage = self._storage.to(device)
             self._matrix = self._storage[: len(self._matrix), : self.width]
-        self.bound = self.bound.to(device)
+        self._bound = self._bound.to(device)
+        self._aligned = self._aligned_for_rows = AlignedCopies()
         self._working = self._none_yet()
 
     def overwrite(self, values: Tensor, where: Tensor | None = None) -> None:
@@ -270,6 +315,8 @@ class Rows:
 
     def release(self) -> None:
         """Give every tensor its own storage again, with its present value."""
+        self._aligned.write_back()
+        self.is_released = True
         for tensor in self.tensors:
             tensor.data = tensor.data.clone()
         self._shown = Shown([tensor.data for tensor in self.tensors])

@@ -53,9 +53,8 @@ class ShardedRows(Rows):
         self.take_over()
         return self._bound
 
-    @bound.setter
-    def bound(self, vector: Tensor) -> None:
-        self._bound = vector
+    def has_replaced_storage(self) -> bool:
+        return False
 
     def gather(self) -> Tensor:
         return torch.cat([local_part(tensor).detach().reshape(-1) for tensor in self.tensors])

@@ -31,6 +31,7 @@ class Backward:
     Attributes:
         rule: the one that takes a second pass, if any.
         is_plain: nothing follows a backward pass before the optimizer's step.
+        has_replicas: other ranks wait for this one's gradient, also if its step returns no loss.
         weight: this rank's share of the current minibatch, and ``seed`` that of its random numbers.
         was_called: the module backpropagates through Lightning.
     """
@@ -38,6 +39,7 @@ class Backward:
     def __init__(self, federation: Federation, module: LightningModule, uses_hooks: bool) -> None:
         self._federation, self._module, self._bank = federation, module, federation.bank
         self._uses_hooks = uses_hooks
+        self.has_replicas = federation.ranks.replicas is not None and federation.sharding is None
         self.rule: LocalRule | None = None
         self.is_plain, self.was_called = True, module.automatic_optimization
         self.weight, self.seed = 1.0, 0
@@ -63,7 +65,7 @@ class Backward:
         self._first = step, self._replay.record(batch, with_random=is_manual or self._uses_hooks)
         self.manual = ManualReplay(self._replay, *self._first) if is_manual else None
         try:
-            return step()
+            return with_copied_tensors(step())
         finally:
             self.manual = None
 
@@ -85,7 +87,11 @@ class Backward:
 
         def recompute_at_row() -> None:
             bank.sync()
-            (recompute or self._recompute)()
+            bank.rows.align()
+            try:
+                (recompute or self._recompute)()
+            finally:
+                bank.rows.take_over()
 
         accumulated = [parameter.grad for parameter in bank.parameters]
         bank.training.clear_gradients()
@@ -98,6 +104,7 @@ class Backward:
         with torch.autograd._unsafe_preserve_version_counter(tuple(bank.parameters) if manual else ()):
             self.rule.after_backward(LocalGradient(clients, bank.rows.bound, bank.parameters, recompute_at_row))
         bank.sync()
+        bank.rows.align()
         for parameter, earlier in zip(bank.parameters, accumulated):
             if earlier is not None:
                 parameter.grad = earlier if parameter.grad is None else parameter.grad + earlier
@@ -109,8 +116,9 @@ class Backward:
         self._bank.training.clear_gradients()
         loss, _ = loss_and_extra(step(), self._module.trainer.accumulate_grad_batches)
         if loss is None:
-            return
-        if self._uses_hooks or self._bank.training.scaler is not None:
+            if not self.has_replicas:
+                return
+        elif self._uses_hooks or self._bank.training.scaler is not None:
             backward_with_hooks(self._module, loss)
         else:
             backpropagate(loss)
@@ -128,7 +136,6 @@ class Backward:
             if recording.random is None:
                 seed_generators(self.seed, self._federation.ranks.device)
             self.evaluate(step)
-        self._bank.rows.take_over()
 
     def _finish(self) -> None:
         """Make the gradients dense, and those of the client's whole minibatch."""
@@ -138,6 +145,13 @@ class Backward:
             federation.shard_checks.after_backward()
         elif federation.ranks.replicas is not None:
             average_over_replicas(bank.parameters, self.weight, federation.ranks.replicas)
+
+
+def with_copied_tensors(output: Any) -> Any:
+    """A step's output in memory of its own: under CUDA graphs the second pass overwrites the first one's."""
+    if type(output) is dict:
+        return {name: with_copied_tensors(value) for name, value in output.items()}
+    return output.clone() if isinstance(output, Tensor) else output
 
 
 class ManualReplay:

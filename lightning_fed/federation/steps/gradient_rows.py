@@ -35,6 +35,8 @@ class GradientRows:
         self._found = [parameter.grad is not None and id(parameter) in stepped for parameter in self._shared]
         self._sizes, self._scale = [layer.size for layer in bank.shared_layers], scale
         self.y = bank.rows.bound.view(num_clients, -1)[:, : bank.num_shared]
+        if bank.rows.has_replaced_storage():  # the row stays as it is, because the module may put it back
+            self.y = torch.cat([weight.reshape(num_clients, -1) for weight in self._shared], dim=1).to(self.y)
         parts = [
             local_part(parameter.grad).reshape(num_clients, size) if has else self.y.new_zeros(num_clients, size)
             for parameter, size, has in zip(self._shared, self._sizes, self._found)

@@ -76,6 +76,7 @@ class GradientStep:
         for client in self.bank.clients[:1] if self.federation.algorithm.one_model else self.bank.clients:
             self.bank.bind_client(client)
             self._put(directions[self.bank.slot(client)])
+            self.bank.rows.align()
             with torch.enable_grad():
                 lightning(lambda: loss)
             self.bank.training.clear_gradients()

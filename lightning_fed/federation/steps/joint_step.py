@@ -189,6 +189,7 @@ class JointStep:
                 elif part.steps_optimizer and self.bank.training.keep_gradients:
                     self.bank.training.clear_gradients()
                 if see_ends:
+                    self.bank.rows.align()  # the flat step works on the row
                     loss, extra = outcomes[-1]
                     self.hooks.end({} if loss is None else {"loss": loss, **extra}, part)
         return outcomes
@@ -207,17 +208,19 @@ class JointStep:
         with nullcontext() if torch.is_grad_enabled() else torch.enable_grad():
             output = local.training_step(step, *local.step_arguments)
             loss, extra = loss_and_extra(output, trainer.accumulate_grad_batches)
+            self._outcome = None if loss is None else loss.detach().clone(), extra  # a CUDA graph reuses its outputs
             if not self.bank.training.keep_gradients:
                 self.bank.training.clear_gradients()
             if loss is not None:
                 backpropagate(loss) if local.passes.is_plain else local.backward(partial(backpropagate, loss))
+            elif local.passes.has_replicas:
+                local.backward(lambda: None)
         if optimizer is not None:
             local.before_optimizer_step(optimizer)
             local.call_entrywise(optimizer)
             if trainer.gradient_clip_val:
                 algorithm = trainer.gradient_clip_algorithm or "norm"
                 self.module.clip_gradients(optimizer, trainer.gradient_clip_val, algorithm)
-        self._outcome = None if loss is None else loss.detach(), extra
         if loss is None:
             missing_losses.warn(
                 f"{type(self.module).__name__}.training_step has returned None, so the client skips this step."

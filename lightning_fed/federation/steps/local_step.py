@@ -117,6 +117,7 @@ class LocalStep:
         if self.has_context:
             context = self.context_of([part.client])
             self.module.__dict__["client_context"] = {name: value[0] for name, value in context.items()}
+        self.bank.rows.align()
 
     def turn(self, part: ClientBatch) -> AbstractContextManager[Any]:
         """The same, and a context for the client's hooks and its step, which catches what they log."""
@@ -153,7 +154,7 @@ class LocalStep:
                 f"{type(self.module).__name__}.optimizer_step has run the closure itself, but the strategy must run "
                 "it once per client. Call optimizer.step(closure=closure) for every batch."
             )
-        step = self.of_algorithm(step)
+        step = self.of_algorithm(partial(self._aligned_step, step))
         if self._privacy is not None:
             step = partial(self._privacy.training_step, self.part, step)
         if self.federation.sharding is not None:
@@ -161,6 +162,10 @@ class LocalStep:
         if self.passes.rule is None:
             return step(self.part.batch, *args, **kwargs)
         return self.passes.record(partial(step, self.part.batch, *args, **kwargs), self.part.batch)
+
+    def _aligned_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self.bank.rows.align()  # an algorithm or DP-SGD may have read the row
+        return step(*args, **kwargs)
 
     def _sharded_step(self, sharding: Sharding, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         output = sharding.run(partial(step, *args, **kwargs))
@@ -194,6 +199,7 @@ class LocalStep:
         if self._corrections and self.part is not None:  # gradients that have met are nobody's own
             assert self.bank.bound is not None
             self.correct_gradients(optimizer, [self.bank.bound], self.part)
+            self.bank.rows.align()
 
     @torch.no_grad()
     def correct_gradients(self, optimizer: Optimizer, clients: Sequence[int], part: ClientBatch) -> None:

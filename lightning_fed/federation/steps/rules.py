@@ -130,6 +130,8 @@ class SharpnessAwareRule(LocalRule):
 
         if self.share == 1 and not self.falls_back:  # the second pass can then free the first gradient
             plain, found = [], []
+        elif gradient.row.is_cuda:  # a CUDA graph would overwrite it
+            plain, found = [g if g is None else g.clone() for g in plain], []
         y = gradient.row.clone()
         torch._foreach_add_(w, e)  # y + e
         del e

@@ -86,6 +86,7 @@ class VectorizedStep:
         # Views of rows are not contiguous, and batch_norm under vmap would update a copy of such a buffer.
         given = [tensor if tensor.requires_grad else tensor.contiguous() for tensor in self._tensors]
         context = local.context_of([part.client for part in parts])
+        self.bank.rows.align()
 
         def of_one_client(*arguments: Any) -> Any:
             *tensors, own_context, own_batch = arguments
@@ -176,6 +177,7 @@ class VectorizedStep:
         self.bank.sync()
         self.bank.training.clear_gradients()
         backpropagate(evaluate()[0].sum())
+        self.bank.rows.take_over()
         self.bank.sync()
         after.restore()
 
