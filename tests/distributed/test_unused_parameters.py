@@ -68,3 +68,30 @@ def test_ranks_stay_equal_and_match_ddp(shard):
     for (first, ddp), (second, _) in zip(*run_ranks(2, with_ddp_and_federated, shard)):
         np.testing.assert_array_equal(first, second)
         np.testing.assert_allclose(first, ddp, rtol=0, atol=1e-6)
+
+
+class Skipping(Routed):
+    def __init__(self, skipped):
+        super().__init__()
+        self.skipped = skipped
+
+    def training_step(self, batch, batch_idx):
+        return self.skipped() if batch_idx % 3 == self.global_rank else super().training_step(batch, batch_idx)
+
+
+def with_none_and_constant(sam):
+    results = []
+    for skipped in (lambda: None, lambda: torch.zeros((), requires_grad=True)):
+        torch.manual_seed(0)
+        module, client = Skipping(skipped), FedAvgStrategy(num_clients=1, ranks_per_client=2)
+        trainer = silent_trainer(client, devices=2, max_epochs=1, callbacks=[SharpnessAware()] * sam)
+        trainer.fit(module, DataLoader(torch.zeros(2 * STEPS, 1)))
+        results.append(nn.utils.parameters_to_vector(module.parameters()).detach().numpy())
+    return results
+
+
+@pytest.mark.parametrize("sam", [False, True])
+def test_a_rank_that_returns_none_contributes_no_gradient(sam):
+    (first, constant), (second, _) = run_ranks(2, with_none_and_constant, sam)
+    np.testing.assert_array_equal(first, second)
+    np.testing.assert_array_equal(first, constant)
