@@ -36,7 +36,7 @@ class FedExPStrategy(ServerStrategy):
         D = self.upload(rows) - self.x
         squares = self.exchange.gather_rows(self.updates(rows).double().square().sum(dim=1).cpu().numpy())
         ratio = self.aggregation_weights() @ squares / (2 * (float(D.double() @ D.double()) + self.eps))
-        self.last = self.x
+        self.last = self.x.clone()  # a server optimizer updates x in place
         self.move_to(self.x + max(1.0, ratio) * D)
 
     # ------------------------------------------------------------------------------------------- what is evaluated
