@@ -36,7 +36,7 @@ class FedEControlStrategy(ErrorFeedbackStrategy, ServerStrategy):
         if h is None:
             leave_out_round(self.federation)
         else:
-            self.server.step(h)
+            self.server.step(h.clone() if self.server.has_optimizer else h)  # an optimizer may overwrite its gradient
         self.require_finite(self.x)
 
     def mix_buffers(self, buffers: Tensor, exchange: Exchange) -> None:
