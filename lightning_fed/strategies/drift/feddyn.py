@@ -55,7 +55,7 @@ class FedDynStrategy(ServerStrategy):
         g += self.alpha_i(g, local) * (y - self.x + self.h_i[local.slots])
 
     def server_step(self, rows: Tensor) -> None:
+        y = self.upload(rows)  # first, since it may clip the rows
         self.h_i += self.here * (rows - self.x)
-        y = self.upload(rows)
         self.h += len(self.contributors) / self.num_clients * (y - self.x)  # = mean of h_i over all N
         self.move_to(y + self.h)
