@@ -76,7 +76,8 @@ class OverlappedStrategy(ServerStrategy):
     def server_step(self, rows: Tensor) -> None:
         self.clip_updates(rows, self.x)
         of_last_round, d = self.change.receive(), (self.x - rows).to(rows)
-        self.change.send(self.exchange.begin_mean(d, self.aggregation_weights(), self.x.dtype))
+        weights = self.aggregation_weights() if self.client_weights.are_shares else self._weights_in(None)
+        self.change.send(self.exchange.begin_mean(d, weights, self.x.dtype))
         self.step(of_last_round)
 
     def step(self, d: Tensor) -> None:
