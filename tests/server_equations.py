@@ -19,3 +19,7 @@ def at_worst_point(problem: Problem, y: np.ndarray, minibatch: Minibatch, rho: f
 def rows(count: int) -> Callable[[Problem, int], int]:
     """Bytes of a round in which each client of the cohort sends and gets so many rows in all."""
     return lambda problem, round: count * len(problem.cohort(round)) * 8 * len(problem.start)
+
+
+def clipped(update: np.ndarray, max_norm: float) -> np.ndarray:
+    return update * max_norm / max(max_norm, np.linalg.norm(update))

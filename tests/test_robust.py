@@ -131,6 +131,13 @@ def test_a_rule_is_its_papers(name: str, width: int, rows: int) -> None:
     np.testing.assert_allclose(in_gossip(rule, X), np.tile(paper(X), (rows, 1)), rtol=0, atol=1e-10)
 
 
+def test_the_geometric_median_smooths_only_short_distances() -> None:
+    X = points(12, 7)
+    expected = weiszfeld(X, 4, 2.3)
+    assert 0 < (np.linalg.norm(X - expected, axis=1) < 2.3).sum() < len(X)
+    np.testing.assert_allclose(at_server(GeometricMedian(4, 2.3), X), expected, rtol=0, atol=1e-10)
+
+
 @pytest.mark.parametrize(("rows", "size"), [(12, 2), (13, 2), (14, 3)])
 @pytest.mark.parametrize("name", BUCKETS)
 def test_a_rule_gets_the_means_of_random_buckets(name: str, rows: int, size: int) -> None:

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from documentation import ROOT, example, execute
 from federations import FastClassifier, clients, loaders, silent_trainer
+from single_fit import check_fit
 
 from lightning_fed import ClientCurriculum, FedAvgStrategy, GossipStrategy, PowerOfChoice
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
@@ -48,13 +49,13 @@ def power_of_choice(problem: Problem) -> np.ndarray:
     return np.stack(models)
 
 
-def curriculum(problem: Problem) -> np.ndarray:
-    """Vahidian et al. 2023, two of six clients a round, from a half to all of them in six participations."""
+def curriculum(problem: Problem, start: float = 0.5, full_at: int = 6, sign: int = 1) -> np.ndarray:
+    """Vahidian et al. 2023, two of six clients a round, from a share to all of them in `full_at` participations."""
     x, models, waiting, t = problem.start, [], [], 0
     for round in range(problem.rounds):
         if not waiting:
-            g = min(6, int(3 + 3 * t / 6))
-            waiting = draw_of(round).permutation(np.argsort(losses(x))[:g]).tolist()
+            g = min(6, max(1, int(6 * start + 6 * (1 - start) * t / full_at)))
+            waiting = draw_of(round).permutation(np.argsort(sign * losses(x))[:g]).tolist()
         S, waiting = waiting[:2], waiting[2:]
         assert problem.cohort(round).tolist() == sorted(S)
         t += len(S)
@@ -88,6 +89,16 @@ def test_the_cohort_is_the_papers(rule: Any, equations: Any, bytes_per_round: An
         return FedAvgStrategy(participation=rule(), weighting="uniform", **federation)
 
     print(check_algorithm(make, equations, bytes_per_round, leave_out=["sampled cohort"]))
+
+
+def test_an_anti_curriculum_starts_with_at_least_one_client() -> None:
+    def sent(problem: Problem, round: int) -> int:
+        """Rounds 0, 1 and 3 begin with a ranking, after which 1, 3 and 6 clients take part."""
+        size, model = len(problem.cohort(round)), problem.start.nbytes
+        return 2 * size * model + (round in (0, 1, 3)) * ((6 - size) * model + 6 * 8)
+
+    rule = ClientCurriculum(2, rounds=1, start=0.1, first="hard")
+    check_fit(FedAvgStrategy, lambda p: curriculum(p, 0.1, 2, -1), sent, participation=rule, weighting="uniform")
 
 
 def test_a_curriculum_grows_by_the_known_numbers(monkeypatch: pytest.MonkeyPatch) -> None:

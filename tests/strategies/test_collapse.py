@@ -17,6 +17,7 @@ from class_equations import (
     server_random,
     step_randoms,
 )
+from single_fit import check_fit
 
 from lightning_fed import CCVRStrategy, FedETFStrategy, FedLoGeStrategy, GGEURStrategy
 from lightning_fed.strategies.collapse.domains import draw_means
@@ -186,7 +187,7 @@ def test_ggeur_draws_only_the_means_of_other_holders():
 FIXED = torch.tensor([[0.6, 0, 0.8, 0], [0, 1, 0, 0], [-0.8, 0, 0, 0.6]], dtype=torch.float64)
 
 
-def fedloge(problem):
+def fedloge(problem, mask_absent=True):
     def loss(w, inputs, labels):
         h, _, V, c = network(w, problem.normalized(inputs))
         L, bias = w[P:-CLASSES].view(CLASSES, HIDDEN), w[-CLASSES:]
@@ -195,7 +196,7 @@ def fedloge(problem):
 
     def local(model, i):
         (W, b), (L, bias) = head_of(model.weights), head_of(model.weights, P)
-        absent = (counts(problem, i) == 0) & (i in trained)
+        absent = (counts(problem, i) == 0) & (i in trained) & mask_absent
         return with_head(model, W * np.linalg.norm(L, axis=1)[:, None] + W, np.where(absent, -1e4, b + bias))
 
     x, y, trained = problem.initial, [problem.initial] * problem.num_clients, set()
@@ -220,6 +221,14 @@ def test_fedloge(monkeypatch):
     monkeypatch.setattr("lightning_fed.strategies.collapse.fedloge.sparse_etf", lambda *_: FIXED)
     make = partial(FedLoGeStrategy, norm=0.5, new_clients=1, personalize_every=2)
     check_algorithm(make, fedloge, lambda problem, round: 2 * len(problem.cohort(round, 0)) * model_bytes(problem))
+
+
+def test_fedloge_may_predict_absent_classes(monkeypatch):
+    monkeypatch.setattr(
+        "lightning_fed.strategies.collapse.fedloge.sparse_etf", lambda K, d, zeros, _: {0.3: FIXED}[zeros]
+    )
+    options = {"norm": 0.5, "sparsity": 0.3, "mask_absent": False, "new_clients": 1}
+    check_fit(partial(FedLoGeStrategy, **options), partial(fedloge, mask_absent=False))
 
 
 @pytest.mark.parametrize(("K", "d", "sparsity"), [(10, 64, 0.6), (10, 64, 0.0), (2, 8, 0.6)])

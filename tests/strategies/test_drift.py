@@ -202,62 +202,58 @@ def fedamd(problem: Problem, probability: float) -> np.ndarray:
     return np.stack(models)
 
 
-@pytest.mark.parametrize(
-    ("make", "equations", "bytes_per_round"),
-    [
-        pytest.param(
-            lambda **f: ScaffoldStrategy(server_lr=0.9, **f), lambda p: scaffold(p, 0.9), rows(4), id="scaffold"
-        ),
-        pytest.param(
-            lambda **f: ScaffoldStrategy(local_rule=SharpnessAwareRule(0.1), **f),
-            lambda p: scaffold(p, rho=0.1),
-            rows(4),
-            id="scaffold+sam",
-        ),
-        pytest.param(lambda **f: FedDynStrategy(alpha=0.2, **f), lambda p: fedspeed(p, 0.2), rows(2), id="feddyn"),
-        pytest.param(
-            lambda **f: FedDynStrategy(alpha=0.2, weighting="samples", **f),
-            lambda p: fedspeed(p, 0.2, by_size=True),
-            rows(2),
-            id="feddyn by size",
-        ),
-        pytest.param(
-            lambda **f: FedSpeedStrategy(rho=0.1, share=0.7, alpha=0.2, **f),
-            lambda p: fedspeed(p, 0.2, 0.1, 0.7),
-            rows(2),
-            id="fedspeed",
-        ),
-        pytest.param(lambda **f: FedCMStrategy(beta=0.3, **f), lambda p: fedcm(p, 0.3), rows(3), id="fedcm"),
-        pytest.param(
-            lambda **f: FedSMOOStrategy(rho=0.1, alpha=0.2, **f), lambda p: fedsmoo(p, 0.2, 0.1), rows(4), id="fedsmoo"
-        ),
-        pytest.param(lambda **f: FedAMDStrategy(anchors=0.4, **f), lambda p: fedamd(p, 0.4), rows(3), id="fedamd"),
-        pytest.param(lambda **f: FedInitStrategy(beta=0.2, **f), lambda p: fedinit(p, 0.2), rows(2), id="fedinit"),
-        pytest.param(
-            lambda **f: FedSWAStrategy(rho=0.2, server_lr=1.3, **f),
-            lambda p: fedswa(p, 0.2, 1.3),
-            rows(2),
-            id="fedswa",
-        ),
-        pytest.param(
-            lambda **f: FedMoSWAStrategy(gamma=0.3, rho=0.2, server_lr=1.3, **f),
-            lambda p: fedmoswa(p, 0.2, 1.3, 0.3),
-            rows(4),
-            id="fedmoswa",
-        ),
-        pytest.param(
-            lambda **f: ScaffoldMStrategy(beta=0.3, **f), lambda p: scaffold_m(p, 0.3), rows(4), id="scaffold-m"
-        ),
-        pytest.param(
-            lambda **f: FedGammaStrategy(rho=0.1, server_lr=0.9, **f),
-            lambda p: scaffold(p, 0.9, 0.1),
-            rows(4),
-            id="fedgamma",
-        ),
-        pytest.param(
-            lambda **f: MoFedSAMStrategy(rho=0.1, beta=0.3, **f), lambda p: fedcm(p, 0.3, 0.1), rows(3), id="mofedsam"
-        ),
-    ],
-)
+CASES = [
+    pytest.param(lambda **f: ScaffoldStrategy(server_lr=0.9, **f), lambda p: scaffold(p, 0.9), rows(4), id="scaffold"),
+    pytest.param(
+        lambda **f: ScaffoldStrategy(local_rule=SharpnessAwareRule(0.1), **f),
+        lambda p: scaffold(p, rho=0.1),
+        rows(4),
+        id="scaffold+sam",
+    ),
+    pytest.param(lambda **f: FedDynStrategy(alpha=0.2, **f), lambda p: fedspeed(p, 0.2), rows(2), id="feddyn"),
+    pytest.param(
+        lambda **f: FedDynStrategy(alpha=0.2, weighting="samples", **f),
+        lambda p: fedspeed(p, 0.2, by_size=True),
+        rows(2),
+        id="feddyn by size",
+    ),
+    pytest.param(
+        lambda **f: FedSpeedStrategy(rho=0.15, share=0.7, alpha=0.2, **f),
+        lambda p: fedspeed(p, 0.2, 0.15, 0.7),
+        rows(2),
+        id="fedspeed",
+    ),
+    pytest.param(lambda **f: FedCMStrategy(beta=0.3, **f), lambda p: fedcm(p, 0.3), rows(3), id="fedcm"),
+    pytest.param(
+        lambda **f: FedSMOOStrategy(rho=0.15, alpha=0.2, **f), lambda p: fedsmoo(p, 0.2, 0.15), rows(4), id="fedsmoo"
+    ),
+    pytest.param(lambda **f: FedAMDStrategy(anchors=0.4, **f), lambda p: fedamd(p, 0.4), rows(3), id="fedamd"),
+    pytest.param(lambda **f: FedInitStrategy(beta=0.2, **f), lambda p: fedinit(p, 0.2), rows(2), id="fedinit"),
+    pytest.param(
+        lambda **f: FedSWAStrategy(rho=0.2, server_lr=1.3, **f),
+        lambda p: fedswa(p, 0.2, 1.3),
+        rows(2),
+        id="fedswa",
+    ),
+    pytest.param(
+        lambda **f: FedMoSWAStrategy(gamma=0.3, rho=0.2, server_lr=1.3, **f),
+        lambda p: fedmoswa(p, 0.2, 1.3, 0.3),
+        rows(4),
+        id="fedmoswa",
+    ),
+    pytest.param(lambda **f: ScaffoldMStrategy(beta=0.3, **f), lambda p: scaffold_m(p, 0.3), rows(4), id="scaffold-m"),
+    pytest.param(
+        lambda **f: FedGammaStrategy(rho=0.15, server_lr=0.9, **f),
+        lambda p: scaffold(p, 0.9, 0.15),
+        rows(4),
+        id="fedgamma",
+    ),
+    pytest.param(
+        lambda **f: MoFedSAMStrategy(rho=0.15, beta=0.3, **f), lambda p: fedcm(p, 0.3, 0.15), rows(3), id="mofedsam"
+    ),
+]
+
+
+@pytest.mark.parametrize(("make", "equations", "bytes_per_round"), CASES)
 def test_the_algorithm_is_the_papers(make, equations, bytes_per_round) -> None:
     print(check_algorithm(make, equations, bytes_per_round))

@@ -232,6 +232,9 @@ def test_adaptive_server_optimizers_are_the_papers() -> None:
     for make, paper in (
         (partial(FedAdam, beta1=0.8), adaptive(adam, 0.8)),
         (FedYogi, adaptive(lambda v, g2: v - 0.01 * g2 * np.sign(v - g2))),
+        (partial(FedAdam, beta2=0.7, v0=0.0), adaptive(lambda v, g2: 0.7 * v + 0.3 * g2, v0=0)),
+        (partial(FedYogi, beta2=0.7, v0=0.01), adaptive(lambda v, g2: v - 0.3 * g2 * np.sign(v - g2), v0=0.01)),
+        (partial(FedAdagrad, beta1=0.6), adaptive(lambda v, g2: v + g2, beta1=0.6)),
         (partial(FedAdagrad, v0=0.02), adaptive(lambda v, g2: v + g2, beta1=0, v0=0.02)),
     ):
         x, expected = torch.nn.Parameter(torch.tensor(start)), start

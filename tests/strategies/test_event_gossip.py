@@ -161,6 +161,15 @@ def test_dadao_converges_to_the_optimum_under_poisson_events():
     assert [gradients, pairs] / np.array(strategy.clock.elapsed) == pytest.approx([4, 6**0.5], rel=0.15)
 
 
+def test_the_slowest_client_sets_the_pace_of_dadao():
+    clocks = VirtualClock(1.0), VirtualClock(LogNormal(0.1, 0.7))
+    unit, uneven = strategies = [DADAOStrategy(rounds_per_epoch=3, seed=SEED, clock=clock, **Q4) for clock in clocks]
+    for strategy in strategies:
+        fit(strategy)
+    slowest = max(uneven.clock.compute_seconds(client, 1) for client in range(4))
+    assert 0 < uneven.clock.elapsed == pytest.approx(slowest * unit.clock.elapsed)
+
+
 @pytest.mark.parametrize(
     ("run", "words"),
     [

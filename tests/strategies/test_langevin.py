@@ -10,6 +10,7 @@ import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
 from server_equations import rows
+from single_fit import check_fit
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -49,6 +50,10 @@ def test_the_algorithm_is_the_papers() -> None:
             leave_out=["sampled cohort"],
         )
     )
+
+
+def test_clients_share_no_noise_by_default() -> None:
+    check_fit(FALDStrategy, lambda problem: fald(problem, rho=0, tau=1 / problem.sizes.sum()))
 
 
 class Parabolas(LightningModule):

@@ -25,6 +25,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from marks import ignore_checkpoint_notices
 from paper_problem import CLIENTS, ROUNDS, SEED, START_P, TOLERANCE, local_sgd, pass_over_shard, run
 from ranks import run_ranks
+from single_fit import check_fit
 
 from lightning_fed import MoDeSTStrategy
 from lightning_fed.cli import FederatedCLI
@@ -106,6 +107,19 @@ def assert_trajectory(found: tuple[np.ndarray, np.ndarray], paper: Iterator[tupl
 @pytest.mark.parametrize("num_aggregators", [1, 2, 4])
 def test_the_trajectory_is_the_mean_of_each_sample_in_the_next(num_aggregators: int) -> None:
     assert_trajectory(run(Modest(num_aggregators=num_aggregators)), modest())
+
+
+def test_statistics_are_averaged_with_the_models_and_rounds_take_all_local_steps() -> None:
+    def equations(problem: Any) -> dict[str, Any]:
+        x, models = problem.initial, []
+        for round in range(problem.rounds):
+            trained = [problem.train(x, i, round) for i in hash_order(problem.num_clients, round + 1)[:SAMPLE]]
+            models.append(x := problem.average(trained, np.full(SAMPLE, 1 / SAMPLE)))
+        return {"global": models}
+
+    strategy = check_fit(Modest, equations, norm=True, local_steps=3, clock=VirtualClock(0.7, 0.0, math.inf))
+    assert strategy.clock.training_seconds == pytest.approx(strategy.round * SAMPLE * 3 * 0.7)
+    assert strategy.round_facts(strategy.round - 1).numbers["round_seconds"] == pytest.approx(3 * 0.7)
 
 
 def test_the_trajectory_with_local_momentum() -> None:
@@ -440,6 +454,18 @@ def test_local_buffers_stay_at_home() -> None:
 def test_settings_out_of_range(settings: dict[str, Any], expected: str) -> None:
     with pytest.raises(ValueError, match=expected):
         MoDeSTStrategy(**settings)
+
+
+def test_every_setting_reaches_the_protocol() -> None:
+    settings = {
+        "aggregation_timeout": 7.0,
+        "min_models": 2,
+        "ping_timeout": 1.5,
+        "activity_window": 9,
+        "restart_timeout": 11.0,
+    }
+    rules = Modest(**settings).rules
+    assert {name: getattr(rules, name) for name in settings} == settings
 
 
 def refusal(strategy: MoDeSTStrategy) -> str:

@@ -70,7 +70,7 @@ def nesterov(K, eta, m=0.6):
     return K + m * heavy_ball(K, eta)
 
 
-def both_terms(K, eta, m=0.6, mu=1.0):
+def both_terms(K, eta, m=0.6, mu=0.7):
     """The sum over the weights of single gradients, from powers of the transition matrix of (distance, buffer)."""
     A = np.array([[1 - eta * mu, eta * m], [-mu, m]])
     return np.array([sum((np.linalg.matrix_power(A, j) @ [eta, 1])[0] for j in range(k)) / eta for k in K])
@@ -97,7 +97,7 @@ def test_scaffold(monkeypatch, sgd, leave_out):
         ({"momentum": 0.6}, 0.0, heavy_ball, heavy_ball, ()),
         ({"momentum": 0.6, "nesterov": True}, 0.0, nesterov, nesterov, QUICK),
         ({"momentum": 0.0}, 1.0, lambda K, eta: (1 - (1 - eta) ** K) / eta, lambda K, eta: K, ONE_RATE),
-        ({"momentum": 0.6}, 1.0, both_terms, heavy_ball, QUICK),
+        ({"momentum": 0.6}, 0.7, both_terms, heavy_ball, QUICK),
     ],
     ids=["momentum", "nesterov", "proximal", "both"],
 )

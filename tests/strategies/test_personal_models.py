@@ -156,7 +156,7 @@ def pfedgate(problem, uploads):
     return {"evaluated": seen}
 
 
-def fedins(problem, M=4, k=2, key_weight=0.5):
+def fedins(problem, M=4, k=2, key_weight=0.3):
     U, b, V, c = map(torch.tensor, parts_of(problem.start, [(4, 3), (4,), (3, 4), (3,)]))
     layers = 2 if problem.norm else 1
     draw = torch.Generator().manual_seed(derive_seed(Stream.MODEL, SEED))
@@ -216,7 +216,7 @@ def test_fedins():
     def sent(problem, round):
         return both_ways(4 * (4 + 15 + 2 * (8 if problem.norm else 4)))(problem, round)
 
-    check_algorithm(partial(FedInsStrategy, pool_size=4, top_k=2, key_weight=0.5, new_clients=1), fedins, sent)
+    check_algorithm(partial(FedInsStrategy, pool_size=4, top_k=2, key_weight=0.3, new_clients=1), fedins, sent)
 
 
 class Quadratics(pl.LightningModule):

@@ -77,7 +77,7 @@ def personal_heads(problem, alternates, has_new_client=False):
 
 NEW = {"new_clients": 1, "personalize_every": 2, "finetune_epochs": 2}
 CASES = {
-    "ditto": (partial(DittoStrategy, lam=0.5, **NEW), partial(ditto, has_new_client=True), whole_models),
+    "ditto": (partial(DittoStrategy, lam=0.3, **NEW), partial(ditto, lam=0.3, has_new_client=True), whole_models),
     "fine-tuned": (partial(FineTunedFedAvgStrategy, personalize_every=2, local_epochs=2), fine_tuned, whole_models),
     "local": (LocalTrainingStrategy, local, lambda problem, round: 0),
     "fedper": (FedPerStrategy, partial(personal_heads, alternates=False), bodies),

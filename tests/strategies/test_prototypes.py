@@ -9,6 +9,7 @@ import torch
 from class_equations import cross_entropy, gradient_of, network, prototypes_of, server_random
 from federations import FastClassifier, samples, silent_trainer
 from lightning.pytorch.callbacks import LambdaCallback
+from single_fit import check_fit
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -57,6 +58,10 @@ def prototype_bytes(problem, round):
 
 def test_fedproto():
     check_algorithm(partial(FedProtoStrategy, lam=0.7), fedproto, prototype_bytes)
+
+
+def test_fedproto_may_predict_with_the_trained_heads():
+    check_fit(FedProtoStrategy, lambda problem: {"evaluated": fedproto(problem)["main"]}, lam=0.7, predict_with="head")
 
 
 class InTurn(Participation):

@@ -11,6 +11,7 @@ import torch
 from federations import Classifier, clients, loaders, silent_trainer
 from lightning.pytorch import Callback, LightningModule, Trainer
 from server_equations import rows
+from single_fit import check_fit
 from torch import Tensor, nn
 from torch.optim import SGD
 from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau
@@ -18,7 +19,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import (
     DiLoCoStrategy,
+    FedAMDStrategy,
     FedAvgStrategy,
+    FedDynStrategy,
     FedExPStrategy,
     FedHyperCLStrategy,
     FedHyperSLStrategy,
@@ -26,8 +29,10 @@ from lightning_fed import (
     FedLAMAStrategy,
     FedLDStrategy,
     FedLExStrategy,
+    FedSMOOStrategy,
     FedVARPStrategy,
     MIFAStrategy,
+    ScaffoldMStrategy,
     ScaffoldStrategy,
     ServerStrategy,
     UserLevelPrivacy,
@@ -51,13 +56,14 @@ def fedper(problem: Problem) -> np.ndarray:
     return np.stack(models)
 
 
-def diloco(problem: Problem) -> np.ndarray:
+def diloco(problem: Problem, lr: float = 0.7, mu: float = 0.9, by_size: bool = False) -> np.ndarray:
     """Douillard et al. 2023, with plain SGD inside: Nesterov's momentum along the clients' mean change."""
     x, m, models = problem.start, 0 * problem.start, []
     for round in range(problem.rounds):
-        d = x - np.mean([problem.local_sgd(x, i, round) for i in problem.cohort(round)], axis=0)
-        m = 0.9 * m + d
-        x = x - 0.7 * (d + 0.9 * m)
+        S = problem.cohort(round)
+        d = x - np.average([problem.local_sgd(x, i, round) for i in S], 0, problem.sizes[S] if by_size else None)
+        m = mu * m + d
+        x = x - lr * (d + mu * m)
         models.append(x)
     return np.stack(models)
 
@@ -84,9 +90,9 @@ def fedexp(problem: Problem, epsilon: float) -> np.ndarray:
     return np.stack(models)
 
 
-def fedhyper(problem: Problem) -> np.ndarray:
+def fedhyper(problem: Problem, a: float = 0) -> np.ndarray:
     """Wang, Wang, Li 2024: the hypergradient of the server's rate."""
-    x, a, last, models = problem.start, 0, 0 * problem.start, []
+    x, last, models = problem.start, 0 * problem.start, []
     for round in range(problem.rounds):
         S = problem.cohort(round)
         D = problem.weights(S) @ [problem.local_sgd(x, i, round) for i in S] - x
@@ -96,9 +102,9 @@ def fedhyper(problem: Problem) -> np.ndarray:
     return np.stack(models)
 
 
-def fedhyper_sl(problem: Problem) -> np.ndarray:
+def fedhyper_sl(problem: Problem, a: float = 0) -> np.ndarray:
     """The same for the rate of all clients, which the server sets."""
-    x, a, last, models = problem.start, 0, 0 * problem.start, []
+    x, last, models = problem.start, 0 * problem.start, []
     for round in range(problem.rounds):
         S = problem.cohort(round)
         factor = np.clip(1 + a, 0.1, 10)
@@ -108,13 +114,13 @@ def fedhyper_sl(problem: Problem) -> np.ndarray:
     return np.stack(models)
 
 
-def fedhyper_cl(problem: Problem) -> np.ndarray:
+def fedhyper_cl(problem: Problem, first_b: float = 1) -> np.ndarray:
     """The same for the rate of one client, in each step, as in the published script."""
     x, D, models = problem.start, 0 * problem.start, []
     for round in range(problem.rounds):
         S, ys = problem.cohort(round), []
         for i in S:
-            y, b, last = x, 1, D
+            y, b, last = x, first_b, D
             for k, minibatch in enumerate(problem.minibatches(i, round)):
                 u = -b * problem.rates * problem.gradient(y, minibatch)
                 y = y + u
@@ -208,42 +214,51 @@ def last_updates(problem: Problem, mifa: bool) -> np.ndarray:
     return np.stack(models)
 
 
-@pytest.mark.parametrize(
-    ("make", "equations", "bytes_per_round"),
-    [
-        pytest.param(
-            lambda **f: FedAvgStrategy(own_parameters="second.*", **f),
-            fedper,
-            lambda p, round: 2 * len(p.cohort(round)) * 8 * LAYERS[0],
-            id="fedper",
+CASES = [
+    pytest.param(
+        lambda **f: FedAvgStrategy(own_parameters="second.*", **f),
+        fedper,
+        lambda p, round: 2 * len(p.cohort(round)) * 8 * LAYERS[0],
+        id="fedper",
+    ),
+    pytest.param(lambda **f: FedExPStrategy(eps=0.01, **f), lambda p: fedexp(p, 0.01), rows(2), id="fedexp"),
+    pytest.param(lambda **f: FedVARPStrategy(**f), lambda p: last_updates(p, mifa=False), rows(2), id="fedvarp"),
+    pytest.param(lambda **f: MIFAStrategy(**f), lambda p: last_updates(p, mifa=True), rows(2), id="mifa"),
+    pytest.param(lambda **f: DiLoCoStrategy(local_steps=3, **f), diloco, rows(2), id="diloco"),
+    pytest.param(lambda **f: FedLAMAStrategy(3, **f), fedlama, bytes_of_fedlama, id="fedlama"),
+    pytest.param(lambda **f: FedLDStrategy(**f), fedld, rows(2), id="fedld"),
+    pytest.param(lambda **f: FedLExStrategy(**f), fedlex, rows(3), id="fedlex"),
+    pytest.param(lambda **f: FedHyperStrategy(**f), fedhyper, rows(2), id="fedhyper"),
+    pytest.param(lambda **f: FedHyperSLStrategy(**f), fedhyper_sl, rows(2), id="fedhyper-sl"),
+    pytest.param(lambda **f: FedHyperCLStrategy(local_steps=5, **f), fedhyper_cl, rows(3), id="fedhyper-cl"),
+    pytest.param(
+        lambda **f: FedAvgStrategy(
+            server_optimizer=partial(SGD, lr=0.8), server_scheduler=partial(ExponentialLR, gamma=0.5), **f
         ),
-        pytest.param(lambda **f: FedExPStrategy(eps=0.01, **f), lambda p: fedexp(p, 0.01), rows(2), id="fedexp"),
-        pytest.param(lambda **f: FedVARPStrategy(**f), lambda p: last_updates(p, mifa=False), rows(2), id="fedvarp"),
-        pytest.param(lambda **f: MIFAStrategy(**f), lambda p: last_updates(p, mifa=True), rows(2), id="mifa"),
-        pytest.param(lambda **f: DiLoCoStrategy(local_steps=3, **f), diloco, rows(2), id="diloco"),
-        pytest.param(lambda **f: FedLAMAStrategy(3, **f), fedlama, bytes_of_fedlama, id="fedlama"),
-        pytest.param(lambda **f: FedLDStrategy(**f), fedld, rows(2), id="fedld"),
-        pytest.param(lambda **f: FedLExStrategy(**f), fedlex, rows(3), id="fedlex"),
-        pytest.param(lambda **f: FedHyperStrategy(**f), fedhyper, rows(2), id="fedhyper"),
-        pytest.param(lambda **f: FedHyperSLStrategy(**f), fedhyper_sl, rows(2), id="fedhyper-sl"),
-        pytest.param(lambda **f: FedHyperCLStrategy(local_steps=5, **f), fedhyper_cl, rows(3), id="fedhyper-cl"),
-        pytest.param(
-            lambda **f: FedAvgStrategy(
-                server_optimizer=partial(SGD, lr=0.8), server_scheduler=partial(ExponentialLR, gamma=0.5), **f
-            ),
-            scheduled,
-            rows(2),
-            id="scheduled",
-        ),
-    ],
-)
+        scheduled,
+        rows(2),
+        id="scheduled",
+    ),
+]
+
+
+@pytest.mark.parametrize(("make", "equations", "bytes_per_round"), CASES)
 def test_the_algorithm_is_the_papers(make, equations, bytes_per_round) -> None:
     print(check_algorithm(make, equations, bytes_per_round))
 
 
 @pytest.mark.filterwarnings("ignore:.*are not finite and restart")
 @pytest.mark.parametrize(
-    ("make", "mean", "own"), [(FedVARPStrategy, "u", "u_i"), (MIFAStrategy, "u", "u_i"), (ScaffoldStrategy, "c", "c_i")]
+    ("make", "mean", "own"),
+    [
+        (FedVARPStrategy, "u", "u_i"),
+        (MIFAStrategy, "u", "u_i"),
+        (ScaffoldStrategy, "c", "c_i"),
+        (ScaffoldMStrategy, "c", "c_i"),
+        (FedDynStrategy, "h", "h_i"),
+        (FedSMOOStrategy, "h", "h_i"),
+        (FedAMDStrategy, "G", "V_i"),
+    ],
 )
 def test_a_dropped_client_leaves_its_share_in_the_mean(make: type[ServerStrategy], mean: str, own: str) -> None:
     class Spoil(Callback):
@@ -317,3 +332,29 @@ def test_a_schedule_that_a_server_cannot_follow_is_refused() -> None:
     strategy = FedAvgStrategy(num_clients=2, server_optimizer=SGD, server_scheduler=ReduceLROnPlateau)
     with pytest.raises(ValueError, match="ReduceLROnPlateau monitors a metric"):
         silent_trainer(strategy, max_epochs=1).fit(Classifier(), *loaders(clients(2)))
+
+
+@pytest.mark.parametrize("mu", [0.0, 0.6])
+def test_diloco_with_other_outer_settings(mu: float) -> None:
+    options = {"local_steps": 2, "outer_lr": 0.4, "outer_momentum": mu, "weighting": "samples"}
+    check_fit(DiLoCoStrategy, partial(diloco, lr=0.4, mu=mu, by_size=True), **options)
+
+
+@pytest.mark.parametrize("a", [-20.0, 20.0])
+@pytest.mark.parametrize(("kind", "equations"), [(FedHyperStrategy, fedhyper), (FedHyperSLStrategy, fedhyper_sl)])
+def test_fedhyper_bounds_its_rate(kind: Any, equations: Any, a: float) -> None:
+    class OutOfBounds(kind):
+        def initial_state(self, name: str, zeros: Tensor) -> Any:
+            return a if name == "a" else zeros
+
+    check_fit(OutOfBounds, partial(equations, a=a), rates=(0.03, 0.03), cohort_size=3)
+
+
+@pytest.mark.parametrize("b", [0.05, 20.0])
+def test_fedhyper_bounds_the_rate_of_each_client(b: float) -> None:
+    class OutOfBounds(FedHyperCLStrategy):
+        def start_round(self, *arguments: Any) -> None:
+            super().start_round(*arguments)
+            self.b *= b
+
+    check_fit(OutOfBounds, partial(fedhyper_cl, first_b=b), rates=(0.03, 0.03), cohort_size=3, local_steps=3)

@@ -195,6 +195,11 @@ def size_of(tensors):
     return 8 * sum(value.numel() for value in tensors.values())
 
 
+def normalized(g, g0):
+    theta = min(5, abs((g0 * g).sum()) / ((g0 * g0).sum() + 1e-7))
+    return (g / (g.norm() + 1e-7) + theta * g0 / (g0.norm() + 1e-7)) * (g.norm() + g0.norm()) / 2
+
+
 @pytest.mark.parametrize("vectorized", [1, 3])
 def test_inco_trains_shallower_networks(vectorized):
     x, sent = seeded(deep).state_dict(), 0
@@ -206,14 +211,37 @@ def test_inco_trains_shallower_networks(vectorized):
         mean, sent = layerwise_mean(uploads), sent + 2 * sum(map(size_of, uploads))
         for name, kernel in ((name, kernel) for name in ("2.0.weight", "3.0.weight") for kernel in np.ndindex(3, 3)):
             g0, g = ((mean[each] - x[each])[kernel] for each in ("1.0.weight", name))
-            theta = min(5, abs((g0 * g).sum()) / ((g0 * g0).sum() + 1e-7))
-            new = (g / (g.norm() + 1e-7) + theta * g0 / (g0.norm() + 1e-7)) * (g.norm() + g0.norm()) / 2
-            mean[name][kernel] = x[name][kernel] + new.clamp(-0.01, 0.01)
+            mean[name][kernel] = x[name][kernel] + normalized(g, g0).clamp(-0.01, 0.01)
         x = mean
     options = {"skipped": [[], ["net.3"], ["net.[23]"]], "max_change": 0.01, "clients_per_step": vectorized}
     found, found_bytes = fit(InCoStrategy(num_clients=N, **options), seeded(deep))
     assert_equal(found, x)
     assert found_bytes == sent
+
+
+@pytest.mark.parametrize("rule", ["normalized", "projection"])
+def test_inco_applies_its_rule_to_only_the_chosen_layers(rule):
+    x = seeded(deep).state_dict()
+    for _ in range(ROUNDS):
+        nets = [seeded(deep) for _ in range(N)]
+        for net in nets:
+            net.load_state_dict(x, strict=False)
+        mean = layerwise_mean([train(net, client) for client, net in enumerate(nets)])
+        for kernel in np.ndindex(3, 3):
+            g0, g = ((mean[name] - x[name])[kernel] for name in ("2.0.weight", "3.0.weight"))
+            new = normalized(g, g0) if rule == "normalized" else g - min(0, (g0 * g).sum()) / (g0 * g0).sum() * g0
+            mean["3.0.weight"][kernel] = x["3.0.weight"][kernel] + new
+        x = mean
+    strategy = InCoStrategy(num_clients=N, layers="net.[23].0.weight", rule=rule, max_change=None)
+    assert_equal(fit(strategy, seeded(deep))[0], x)
+
+
+def test_the_layers_of_fedp3_are_evenly_spaced_and_wrap_around():
+    strategy = FedP3Strategy(num_clients=N, layers_per_client=3, density=1.0)
+    fit(strategy, nn.Sequential(nn.Conv2d(2, 2, 1), *deep()))
+    layers = [{name.split(".")[1] for name in strategy.uploaded_by(client)} for client in range(N)]
+    assert layers == [{*"0126"}, {*"1236"}, {*"3406"}]
+    assert strategy.select(0).received.all() and strategy.select(0).index_bytes == 0
 
 
 @pytest.mark.parametrize("personal_head", [False, True])

@@ -131,10 +131,11 @@ def test_fedp3_keeps_heads_and_evaluates_the_trained_models():
         ([0.5, 1, 0.5], "projection", [0.5, 1, 0.5]),
         ([0.5, -1, 0.5], "normalized", [1, -1, 0.5]),
         ([0.5, 1, 0.5], "normalized", [1, 2, 0.5]),
+        ([7.0, 14, -7], "normalized", [24, 48, -24]),  # theta is 5 instead of 7
         ([0.0, 0, 0], "normalized", [0, 0, 0]),
     ],
 )
 def test_cross_layer_update(g, rule, expected):
     np.testing.assert_allclose(
-        cross_layer(torch.tensor(g), torch.tensor([1.0, 2, -1]), rule, None), expected, atol=1e-6
+        cross_layer(torch.tensor(g).double(), torch.tensor([1.0, 2, -1]).double(), rule, None), expected, atol=1e-6
     )

@@ -12,6 +12,7 @@ import pytest
 import torch
 from federations import Classifier, clients, loaders, silent_trainer
 from server_equations import rows
+from single_fit import check_fit
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import IDA, FedAU, FedAvgStrategy, FedCE, FedDisco, FedNova
@@ -33,7 +34,7 @@ def fednova(problem: Problem) -> np.ndarray:
     return np.stack(models)
 
 
-def fedau(problem: Problem, cutoff: int) -> np.ndarray:
+def fedau(problem: Problem, cutoff: int | None) -> np.ndarray:
     """Wang, Ji 2024, Algorithm 2: the intervals themselves, client by client."""
     N, x, models = problem.num_clients, problem.start, []
     absent, intervals = [0] * N, [[] for _ in range(N)]
@@ -72,7 +73,7 @@ def ida(problem: Problem) -> np.ndarray:
     for round in range(problem.rounds):
         y = np.stack([problem.local_sgd(x, i, round) for i in problem.cohort(round)])
         d = np.linalg.norm(y - y.mean(axis=0), axis=1)
-        p = 1 / (d / d.mean() + 1e-6)
+        p = 1 / (d / d.mean() + 0.2)
         x = p / p.sum() @ y
         models.append(x)
     return np.stack(models)
@@ -110,7 +111,7 @@ def fedce(problem: Problem) -> np.ndarray:
         pytest.param(FedNova(), fednova, rows(2), id="fednova"),
         pytest.param(FedAU(cutoff=2), lambda p: fedau(p, 2), rows(2), id="fedau"),
         pytest.param(FedDisco(a=0.7, b=0.05), lambda p: feddisco(p, 0.7, 0.05), None, id="feddisco"),
-        pytest.param(IDA(), ida, rows(2), id="ida"),
+        pytest.param(IDA(eps=0.2), ida, rows(2), id="ida"),
         pytest.param(FedCE(), fedce, rows(2), id="fedce"),
     ],
 )
@@ -178,3 +179,13 @@ def test_what_cannot_be_weighed_is_refused(settings: dict[str, Any], expected: s
         silent_trainer(FedAvgStrategy(num_clients=2, **settings), max_epochs=1).fit(
             Classifier(momentum=0.9), *loaders(clients(2))
         )
+
+
+def test_fedau_without_a_cutoff() -> None:
+    check_fit(FedAvgStrategy, lambda problem: fedau(problem, None), weighting=FedAU(), cohort_size=2)
+
+
+def test_feddisco_gives_no_negative_weight() -> None:
+    """The first client has all of the discrepancy, so its weight would be 0.25 - 0.5 + 0.1."""
+    weights = FedDisco().weights(np.array([(2, 0), (3, 3)]), np.full(2, 0.5))
+    np.testing.assert_allclose(weights, [0, 0.85])
