@@ -14,7 +14,8 @@ import numpy as np
 import pytest
 import torch
 from lightning.pytorch import Trainer
-from server_equations import rows
+from server_equations import clipped, rows
+from single_fit import check_fit
 from strategies.test_four_clients import A, B, Quadratic
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -27,10 +28,11 @@ from lightning_fed import (
     FedFixStrategy,
     VirtualClock,
 )
+from lightning_fed.attacks import SignFlip
 from lightning_fed.federation.plan.virtual_clock import Distribution
 from lightning_fed.strategies.asynchronous.compass import Compass
 from lightning_fed.testing import Problem, check_algorithm
-from lightning_fed.testing.problem import BATCH
+from lightning_fed.testing.problem import BATCH, ReferenceModel
 
 SECONDS_PER_STEP = np.array([0.5, 0.7, 1.1, 0.3, 0.9, 2.0])
 
@@ -118,8 +120,10 @@ def fedfix(problem: Problem, window: float, eta_g: float) -> np.ndarray:
     return np.stack(models)
 
 
-def fedasmu(problem: Problem, sigma: float, iota: float, upsilon: float) -> np.ndarray:
-    """Liu et al. 2024, with lambda = gamma = 1; a client asks for the server's model after half of its work."""
+def fedasmu(
+    problem: Problem, sigma: float, iota: float, upsilon: float, lam: float, gamma: float, limit: float = np.inf
+) -> np.ndarray:
+    """Liu et al. 2024; a client asks for the server's model after half of its work."""
     x, tau, version, models = problem.start, seconds(problem), 0, []
     queue = [(tau[i], i, x, 0, False) for i in range(problem.num_clients)]
     heapify(queue)
@@ -127,19 +131,21 @@ def fedasmu(problem: Problem, sigma: float, iota: float, upsilon: float) -> np.n
         for _ in problem.cohort(round):
             now, i, start, o, arrives = heappop(queue)
             y, s = problem.local_sgd(start, i, round), version - o + 1
-            if arrives:
-                xi = 1 / (np.sqrt(version + 1) * s**sigma) + iota
+            if arrives and version - o > limit:
+                start, o = x, version
+            elif arrives:
+                xi = lam / (np.sqrt(version + 1) * s**sigma) + iota
                 start = x = x + xi / (1 + xi) * (y - x)
                 o = version = version + 1
             else:
-                start = refreshed(y, x, version + 1, o + 1, upsilon)
+                start = refreshed(y, x, version + 1, o + 1, upsilon, gamma)
             heappush(queue, (now + tau[i], i, start, o, not arrives))
         models.append(x)
     return np.stack(models)
 
 
-def refreshed(y: np.ndarray, x: np.ndarray, g: int, o: int, upsilon: float = 0.5) -> np.ndarray:
-    phi = max(0, 1 / np.sqrt(g) * (1 - upsilon / np.sqrt(g - o + 1)))
+def refreshed(y: np.ndarray, x: np.ndarray, g: int, o: int, upsilon: float = 0.5, gamma: float = 1.0) -> np.ndarray:
+    phi = max(0, gamma / np.sqrt(g) * (1 - upsilon / np.sqrt(g - o + 1)))
     return y + phi / (1 + phi) * (x - y)
 
 
@@ -166,7 +172,7 @@ def fedcompass(problem: Problem, least: int, most: int, e: float, eta_g: float) 
     ("make", "equations"),
     [
         pytest.param(partial(FedBuffStrategy, buffer_size=4), partial(fedbuff, M=4, e=0.5), id="fedbuff"),
-        pytest.param(partial(FedAsyncStrategy), partial(fedasync, alpha=0.6, e=0.5), id="fedasync"),
+        pytest.param(partial(FedAsyncStrategy, 0.7, 0.4), partial(fedasync, alpha=0.7, e=0.4), id="fedasync"),
         pytest.param(
             partial(FedFixStrategy, interval=1.5, server_lr=0.9), partial(fedfix, window=1.5, eta_g=0.9), id="fedfix"
         ),
@@ -176,13 +182,13 @@ def fedcompass(problem: Problem, least: int, most: int, e: float, eta_g: float) 
             id="fedbuff-unbiased",
         ),
         pytest.param(
-            partial(FedASMUStrategy, sigma=0.4, iota=0.1, upsilon=0.3),
-            partial(fedasmu, sigma=0.4, iota=0.1, upsilon=0.3),
+            partial(FedASMUStrategy, sigma=0.4, iota=0.1, upsilon=0.3, lam=0.8, gamma=1.4),
+            partial(fedasmu, sigma=0.4, iota=0.1, upsilon=0.3, lam=0.8, gamma=1.4),
             id="fedasmu",
         ),
         pytest.param(
-            partial(FedCompassStrategy, min_steps=1, max_steps=12, clock=clock(*SECONDS_PER_STEP, latency=5.0)),
-            partial(fedcompass, least=1, most=12, e=0.5, eta_g=0.9),
+            partial(FedCompassStrategy, 1, 12, 0.4, 0.8, clock=clock(*SECONDS_PER_STEP, latency=5.0)),
+            partial(fedcompass, least=1, most=12, e=0.4, eta_g=0.8),
             id="fedcompass",
         ),
     ],
@@ -193,6 +199,83 @@ def test_the_algorithm_is_the_papers(make: partial[AsynchronousStrategy], equati
 
     bytes_per_round = None if make.func is FedASMUStrategy else rows(2)
     print(check_algorithm(strategy, equations, bytes_per_round, leave_out=["sampled cohort"]))
+
+
+def test_fedasmu_discards_stale_models_and_never_refreshes_with_a_negative_weight() -> None:
+    options = {"sigma": 0.4, "iota": 0.1, "upsilon": 1.2, "lam": 0.8, "gamma": 1.4}
+    equations = partial(fedasmu, limit=2, **options)
+    check_fit(FedASMUStrategy, equations, max_staleness=2, clock=clock(*SECONDS_PER_STEP), **options)
+
+
+def test_fedbuff_with_statistics_transfer_times_clipping_and_an_attacker() -> None:
+    last_round: list[tuple[float, int, bool]] = []  # seconds, staleness, whether the server steps
+
+    def equations(problem: Problem) -> dict[str, Any]:
+        N, p, (x, b) = (
+            problem.num_clients,
+            problem.sizes / problem.sizes.sum(),
+            (problem.start, problem.initial.statistics),
+        )
+        tau = seconds(problem) + 2 * (0.11 + (x.nbytes + b.nbytes) / 900)
+        queue, buffer, version, models = sorted((tau[i], i, problem.initial, 0) for i in range(N)), [], 0, []
+        for round in range(problem.rounds):
+            b_0 = b
+            last_round.clear()
+            for _ in problem.cohort(round):
+                now, i, start, began = heappop(queue)
+                y, s = problem.train(start, i, round), version - began
+                buffer.append(
+                    N * p[i] * (1 + s) ** -0.3 * clipped((-0.7 if i == 3 else 1) * (y.weights - start.weights), 0.4)
+                )
+                b = b + p[i] * (y.statistics - b_0)
+                if len(buffer) == 3:
+                    x, buffer, version = x + 0.8 * np.mean(buffer, axis=0), [], version + 1
+                heappush(queue, (now + tau[i], i, ReferenceModel(x, b), version))
+                last_round.append((now, s, not buffer))
+            models.append(ReferenceModel(x, b))
+        return {"global": models}
+
+    def sent(problem: Problem, round: int) -> int:
+        return 2 * len(problem.cohort(round)) * (problem.start.nbytes + problem.statistics_bytes)
+
+    make = partial(FedBuffStrategy, 3, 0.3, 0.8, weighting="samples", max_update_norm=0.4, attack=SignFlip([3], 0.7))
+    strategy = check_fit(make, equations, sent, norm=True, clock=VirtualClock(Speeds(*SECONDS_PER_STEP), 0.11, 900.0))
+    times, staleness, steps = zip(*last_round)
+    assert strategy.clock.elapsed == pytest.approx(times[-1])
+    expected = {"server_steps": sum(steps), "mean_staleness": np.mean(staleness)}
+    assert strategy.round_facts(strategy.round - 1).numbers == pytest.approx(expected)
+
+
+def test_fedasmu_clients_keep_their_statistics_at_a_refresh() -> None:
+    def equations(problem: Problem) -> dict[str, Any]:
+        tau, b, models = seconds(problem), problem.initial.statistics, []
+        queue = sorted((tau[i], i, b, False) for i in range(problem.num_clients))
+        for round in range(problem.rounds):
+            b_0 = b
+            for _ in problem.cohort(round):
+                now, i, start, arrives = heappop(queue)
+                b_i = problem.train(ReferenceModel(problem.start, start), i, round).statistics  # of the inputs alone
+                b = b + arrives * (b_i - b_0) / problem.num_clients
+                heappush(queue, (now + tau[i], i, b if arrives else b_i, not arrives))
+            models.append({"statistics": b})
+        return {"global": models}
+
+    check_fit(FedASMUStrategy, equations, norm=True, clock=clock(*SECONDS_PER_STEP))
+
+
+@pytest.mark.parametrize(("slow", "expected"), [(5.5, 7), (10.5, 4)])
+def test_a_new_group_gets_the_steps_that_fit_but_at_least_the_minimum(slow: float, expected: int) -> None:
+    """The slow client has 40 seconds: 20 until the fast client's deadline, and 20 for that client's next steps."""
+    timeline = Compass(2, lambda client, steps: (1.0, slow)[client] * steps, least=4, most=20)
+    moments = [moment for round in range(15) for moment in timeline.moments(round) if 1 in moment.clients]
+    assert [moment.turns[moment.clients.index(1)] for moment in moments[:2]] == [20, expected]
+
+
+@pytest.mark.parametrize(("third", "is_in_time"), [(36.7, True), (36.8, False)])
+def test_the_deadline_of_a_group_follows_the_measured_speed(third: float, is_in_time: bool) -> None:
+    """After updates of 20 and 25 seconds, the server waits for 1.5 (0.1 * 20 + 0.9 * 25) = 36.75."""
+    timeline = Compass(1, lambda client, steps: (20, 25, third)[min(timeline.version, 2)], least=4, most=20)
+    assert [timeline.moments(round)[0].is_step for round in range(3)] == [True, True, is_in_time]
 
 
 def test_clients_of_different_speed_find_together_in_one_group() -> None:

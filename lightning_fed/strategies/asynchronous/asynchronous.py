@@ -185,7 +185,8 @@ class AsynchronousStrategy(ServerStrategy):
         """Average float buffers: ``b <- b + sum_i p_i (b_i - b_0)``, with b_0 from the start of the round."""
         changes = buffers - self.server_buffers
         for moment in self.timeline.moments(self.round):
-            self.moment, slots = moment, self._slots()
+            self.moment = moment
+            slots = self._slots()
             if moment.is_midway:
                 self.start_buffers[slots] = buffers[slots]
             else:
