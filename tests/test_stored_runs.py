@@ -44,6 +44,8 @@ SHARDED = [(release, name) for release, name in OF_RELEASES if name.startswith("
 SITES = [(release, name) for release, name in OF_RELEASES if RUNS[name].sites]
 ON_ONE_RANK = [(version, name) for version in FORMATS for name in OF_ALL_FORMATS]
 ON_ONE_RANK += [run for run in OF_RELEASES if run not in SHARDED + SITES]
+# Wrong in the release: asynchronous clients restarted from other BatchNorm statistics than the server had sent them.
+CORRECTED = {("71a68c7", "fedbuff"): ("norm.running_mean", "norm.running_var")}
 NEWER = f"has format {FORMAT + 1}, which is newer"
 
 
@@ -59,10 +61,12 @@ def enter(tmp_path, monkeypatch):
     return enter
 
 
-def assert_resumed(outcome, batches):
+def assert_resumed(outcome, batches, corrected=()):
     expected = torch.load("expected.pt")
     assert 0 < batches < expected["batches"]
     for name, value in expected["outcome"].items():
+        if name in corrected:
+            continue
         got, wanted = (torch.tensor(each, dtype=torch.float64) for each in (outcome[name], value))
         torch.testing.assert_close(got, wanted, rtol=0, atol=2e-5, msg=lambda text, name=name: f"{name}: {text}")
 
@@ -80,7 +84,7 @@ def test_resumes_to_the_uninterrupted_result(version, name, enter):
         assert newest_complete_checkpoint("checkpoints").samefile(CHECKPOINT)
     # In format 1 the default `eta` was the fraction that TopK keeps, here 1 of 35 parameters.
     changes = {"eta": 1 / 35} if (version, name) == (1, "fed_econtrol") else {}
-    assert_resumed(*fit(name, folder, CHECKPOINT, **changes))
+    assert_resumed(*fit(name, folder, CHECKPOINT, **changes), CORRECTED.get((version, name), ()))
 
 
 def resume_all(folders):
