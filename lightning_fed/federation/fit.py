@@ -14,6 +14,7 @@ from lightning_fed.federation.checkpoints.folders import OwnFolders
 from lightning_fed.federation.checkpoints.running_values import RunningValues
 from lightning_fed.federation.checks.settings import check_training
 from lightning_fed.federation.data.epoch_limit import EpochLimit
+from lightning_fed.federation.data.full_batch import client_copy
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.required import Required
@@ -72,6 +73,8 @@ class Fit:
         if federation.sources is not None and federation.local_privacy is None:
             federation.sources.load(batch, federation.sampler)
             batch.replace(self.joint_step.module.trainer.precision_plugin.convert_input, one_by_one=True)
+        if federation.shares_full_batch:
+            batch.replace(client_copy, one_by_one=False)
         if device.type != "cpu" and not hooks.transfer.are_in_use:  # else each client's turn moves its minibatch
             batch.replace(lambda data: move_data_to_device(data, device), one_by_one=False)
         federation.joint_batch = batch

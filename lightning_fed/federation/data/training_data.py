@@ -16,6 +16,7 @@ from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.federated_dataset import FederatedDataset
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.data.data_checks import require_common_dataset, require_same_classes
+from lightning_fed.federation.data.full_batch import share_full_batch
 from lightning_fed.federation.extensions.sites.data import sizes_of_sites
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import JointDataset, is_indexed
@@ -138,6 +139,9 @@ class SourceSetup:
             parts = [self._per_client(member, is_alone=member is data) for member in members_of(data)]
             if any(parts):
                 sources = self._own(partial(client_loader, data, parts, self.federation.seed))
+            elif self.federation.ranks.is_elastic and length_of(data) == 1:
+                share_full_batch(self.federation)
+                sources = self._own(lambda client: independent(data))
             elif self.federation.ranks.is_elastic:
                 rank_zero_warn(
                     "With on_peer_loss='drop', every client reads the whole training loader and keeps each N-th "
@@ -206,19 +210,21 @@ class SourceSetup:
             )
         kind = "sharded" if is_sharded else "shared"
         self._check_kind(kind, federation.layout.num_hosts if is_sharded else 1)
-        if federation.num_clients > 1 and federation.sources is None:  # once, also if the loader is reloaded
-            whom = "each rank's own clients, because it differs between ranks" if is_sharded else "the clients"
-            rank_zero_warn(
-                f"The minibatches of the training loader go in turn to {whom}, so a sample can reach several clients. "
-                "To give each client its own samples, pass one loader per client with lightning_fed.data.ClientLoaders"
-                ", or a partitioned dataset (docs/guides/loaders.md)."
-            )
         feed = Feed(source, federation.exchange.clients if is_sharded else range(federation.num_clients), self.work)
         sizes = self._of_hosts(partial(self._measure, feed, federation.exchange.host if is_sharded else 0, 1))
         if not is_sharded and any(size != sizes[0] for size in sizes):
             raise ValueError(
                 "The training loader starts with the same minibatch on all ranks, but its lengths differ "
                 f"({[size['per_pass'] for size in sizes]}). Give all ranks the same data, or use ClientLoaders."
+            )
+        if any(size["per_pass"] == 1 and len(size["batches"]) > 1 for size in sizes):
+            share_full_batch(federation)
+        elif federation.num_clients > 1 and federation.sources is None:  # once, also if the loader is reloaded
+            whom = "each rank's own clients, because it differs between ranks" if is_sharded else "the clients"
+            rank_zero_warn(
+                f"The minibatches of the training loader go in turn to {whom}, so a sample can reach several clients. "
+                "To give each client its own samples, pass one loader per client with lightning_fed.data.ClientLoaders"
+                ", or a partitioned dataset (docs/guides/loaders.md)."
             )
         return ClientSources(kind, [feed], sizes if is_sharded else sizes[:1], None)
 

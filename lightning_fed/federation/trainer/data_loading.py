@@ -16,6 +16,7 @@ from lightning_fed.data.labels import labels_in_batches, labels_of
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
 from lightning_fed.federation.data.data_checks import require_common_dataset, require_same_classes, require_same_plan
+from lightning_fed.federation.data.full_batch import share_full_batch
 from lightning_fed.federation.data.own_splits import own_split_loaders
 from lightning_fed.federation.data.training_data import SourceSetup, unwrap, uses_indices
 from lightning_fed.federation.extensions.sites.data import site_loaders
@@ -25,6 +26,7 @@ from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.numbering import apply_numbering, check_files, client_ids_of
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 from lightning_fed.federation.plan.sources.loaders import batch_size_of, nominal_size
+from lightning_fed.federation.plan.sources.split import is_partitioned
 from lightning_fed.federation.rounds.evaluation import shard_for_evaluation
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, divide_minibatches, has_plain_order
 
@@ -92,12 +94,11 @@ class DataLoading:
             phases=len(federation.algorithm.phases),
             turns=federation.whole_turns,
         )
-        legacy_order = federation.legacy_data_order
         planned: list[Any]  # for each client, a sequence of as many samples as its minibatches are planned for
         if indexed:
             require_common_dataset(federation, dataloader.dataset)
             require_same_classes(federation, dataloader)
-            planned = client_shards(dataloader.dataset, federation.num_clients, federation.seed, sort=not legacy_order)
+            planned = self._shards_of(dataloader)
             check_shards(planned, work)
             sources, federation.shards = None, planned
         else:
@@ -138,7 +139,7 @@ class DataLoading:
         )
         if federation.phases[-1].after_mix and not federation.joint_index:
             federation.set_cohorts()  # they may depend on where epochs and the fit end
-        federation.sampler.advances_idle_clients = legacy_order
+        federation.sampler.advances_idle_clients = federation.legacy_data_order
         federation.sampler.pads_rounds = federation.participation.may_be_empty
         self.fit.epoch_limit.cap_validation_interval(trainer, federation.sampler.max_steps_per_epoch)
         if sources is not None:
@@ -147,6 +148,13 @@ class DataLoading:
         loader = federated_loader(dataloader, federation.sampler, federation.seed)
         self.dataset, self._labels = loader.dataset, None
         return loader
+
+    def _shards_of(self, loader: Any) -> list[np.ndarray]:
+        federation, num_clients = self.federation, self.federation.num_clients
+        if num_clients > 1 and not is_partitioned(loader) and len(loader.dataset) == 1:
+            share_full_batch(federation)
+            return [np.zeros(1, dtype=np.int64)] * num_clients
+        return client_shards(loader.dataset, num_clients, federation.seed, sort=not federation.legacy_data_order)
 
     def settings(self, work: LocalWork, rounds: int) -> dict[str, Any]:
         """What the training data decides, and a resumed run must share."""

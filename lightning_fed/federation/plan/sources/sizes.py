@@ -70,6 +70,9 @@ def measure(feed: Feed, horizon: Horizon, budget: int) -> Size:
     if length is None:
         batches = [endless_length(feed, horizon)] * clients
         return Size(per_pass=None, batches=batches, samples=None, is_truncated=horizon.per_epoch is not None)
+    if length == 1 and clients > 1:  # each client reads a pass of its own
+        size = counted[0] if counted else samples_of(source.loader) or 1
+        return Size(per_pass=1, batches=[1] * clients, samples=[size] * clients, is_truncated=False)
     batches = [len(range(client, math.ceil(length / replicas), clients)) for client in range(clients)]
     if 0 in batches:
         raise ValueError(

@@ -87,7 +87,7 @@ def index_sampler(loader: DataLoader[Any]) -> Any:
 
 def can_split(loader: Any) -> bool:
     """Whether the dataset can be split at random without changing how minibatches are composed."""
-    if not (is_map_style(loader) and iterates_like_torch(loader) and (size := sized_len(loader.dataset))):
+    if not (is_map_style(loader) and iterates_like_torch(loader) and (size := sized_len(loader.dataset) or 0) > 1):
         return False
     sampler = index_sampler(loader)
     shards_itself = any(hasattr(sampler, name) for name in ("num_replicas", "world_size", "rank"))
