@@ -76,6 +76,7 @@ from lightning_fed.federation.trainer.client_setup import ClientSetup
 from lightning_fed.federation.trainer.companion import Companion
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.facts import FederationFacts
+from lightning_fed.sharpness.batch_graph import first_pass_options
 
 
 class FederatedStrategy(Algorithm, FederationFacts):
@@ -438,6 +439,8 @@ class FederatedStrategy(Algorithm, FederationFacts):
         local, sharding = self.fit.joint_step.local, self.federation.sharding
         if sharding is not None and local.part is not None and not local.module.automatic_optimization:
             weigh_loss(closure_loss, local.part.weight, sharding)
+        if local.passes.rule is not None and local.part is not None:
+            kwargs |= first_pass_options(local.module, local.part.batch)
         return local.backward(lambda: backward(closure_loss, optimizer, *args, **kwargs))
 
     @override

@@ -209,6 +209,13 @@ class Snapshot:
             set_position(generator, position)
 
 
+def tensors_in(value: Any) -> list[Tensor]:
+    """The tensors that a snapshot of a value would save."""
+    found = Snapshot(copies=False)
+    found.add(value)
+    return [leaf for leaf, _ in found._leaves if isinstance(leaf, Tensor)]
+
+
 def is_constant(value: Any) -> bool:
     return type(value) in IMMUTABLE or (isinstance(value, tuple) and all(map(is_constant, value)))
 

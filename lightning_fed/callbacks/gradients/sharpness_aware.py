@@ -40,6 +40,7 @@ from lightning_fed.federation.steps.rules import SharpnessAwareRule
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.second_pass import loss_of
 from lightning_fed.sharpness import check_ball, is_measured_by_size, perturbed
+from lightning_fed.sharpness.batch_graph import first_pass_options
 from lightning_fed.sharpness.replay import Recording, Replay, backward_with_hooks
 
 Filter = Literal["all", "normalization"] | list[str] | Callable[[str, nn.Parameter], bool]
@@ -205,6 +206,7 @@ class SharpnessAware(GradientCallback, EngineCallback):
         if self._rule is None:
             self._first_training_step = trainer.strategy.training_step
             self._patches.set(trainer.strategy, "training_step", partial(self._first_pass, trainer, pl_module))
+            self._patches.wrap(trainer.strategy, "backward", partial(self._first_backward, pl_module))
             self._window = []
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -259,6 +261,10 @@ class SharpnessAware(GradientCallback, EngineCallback):
         if loss is not None:
             self._window.append(MicroBatch(recording, loss.detach()))
         return output
+
+    def _first_backward(self, module: LightningModule, backward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        options = first_pass_options(module, self._window[-1].recording.batch) if self._window else {}
+        return backward(*args, **kwargs | options)
 
     def on_before_zero_grad(self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer) -> None:
         self._window = self._window[-1:]  # a window begins with the minibatch that has just been evaluated

@@ -49,11 +49,13 @@ class JointDataset(Dataset[JointBatch]):
         inner = dataset.dataset if hasattr(dataset, "client_indices") and hasattr(dataset, "dataset") else dataset
         self.__concatenated = inner if type(inner) is ConcatDataset else None
         self.__generators = DataGenerators(dataset, collate)
-        self.__tensors = inner.tensors if type(inner) is TensorDataset and collate is default_collate else None
+        tensors = inner.tensors if type(inner) is TensorDataset and collate is default_collate else None
+        # The first client's backward pass would free the graph of a gather for all clients.
+        self.__tensors = None if any(tensor.requires_grad for tensor in tensors or ()) else tensors
 
     @property
     def data_of_user(self) -> Dataset[Any]:
-        """What it looks like."""
+        """The wrapped dataset."""
         return self.__dataset
 
     @property

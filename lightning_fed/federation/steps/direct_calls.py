@@ -34,14 +34,14 @@ def call_closure(closure: Any = None, *args: Any, **kwargs: Any) -> Any:
     return closure() if callable(closure) else None
 
 
-def backpropagate(loss: Tensor) -> None:
+def backpropagate(loss: Tensor, retain_graph: bool = False) -> None:
     """``loss.backward()``, which for one number on a CPU need neither find out what it is nor tell other threads."""
     if type(loss) is not Tensor or loss.dim() or not loss.is_floating_point() or not loss.is_cpu:
-        loss.backward()
+        loss.backward(retain_graph=retain_graph)
         return
     gradient = torch.ones_like(loss)
     engine = Variable._execution_engine
-    engine.run_backward((loss,), (gradient,), False, False, (), allow_unreachable=True, accumulate_grad=True)
+    engine.run_backward((loss,), (gradient,), retain_graph, False, (), allow_unreachable=True, accumulate_grad=True)
 
 
 def direct_step(optimizer: Optimizer) -> Callable[..., Any]:

@@ -1,0 +1,38 @@
+"""Keeps the autograd graph of a minibatch, such as points that require gradients, for SAM's second pass."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from torch import Tensor
+
+from lightning_fed._lightning import LightningModule, is_overridden
+from lightning_fed.module_state.snapshot import tensors_in
+
+
+def first_pass_options(module: LightningModule, batch: Any) -> dict[str, bool]:
+    """The keywords for a backward pass after which the same minibatch is used again.
+
+    A graph that depends on the weights is not kept: it would give the second pass unperturbed values, without an error.
+    """
+    nodes = nodes_of(tensors_in(batch))
+    if not any(map(is_freed_by_backward, nodes)) or is_overridden("backward", module):
+        return {}
+    leaves = {id(node.variable) for node in nodes if hasattr(node, "variable")}
+    return {"retain_graph": True} if leaves.isdisjoint(map(id, module.parameters())) else {}
+
+
+def nodes_of(tensors: Iterable[Tensor]) -> set[Any]:
+    """The autograd nodes that some tensors were computed with."""
+    nodes, pending = set(), [tensor.grad_fn for tensor in tensors]
+    while pending:
+        if (node := pending.pop()) is not None and node not in nodes:
+            nodes.add(node)
+            pending += [earlier for earlier, _ in node.next_functions]
+    return nodes
+
+
+def is_freed_by_backward(node: Any) -> bool:
+    """Whether a node has saved tensors, or wraps the node of an in-place operation on a view."""
+    return type(node).__name__ == "CopySlices" or any(name.startswith("_raw_saved_") for name in dir(node))
