@@ -177,6 +177,14 @@ def test_only_a_schedule_of_the_wrong_length_warns(schedule):
             assert trainer.optimizers[0].param_groups[0]["lr"] < 0.01
 
 
+@pytest.mark.parametrize(
+    "factor", [lambda step: 0.835**step, partial(lambda period, step: 0.5 ** (step // period), 15)]
+)
+def test_a_lambda_without_a_length_does_not_warn(factor, recwarn):
+    fit(fed.FedAvgStrategy(num_clients=3), Slope(partial(lr_scheduler.LambdaLR, lr_lambda=factor)))
+    assert not [each for each in recwarn if "length of LambdaLR" in str(each.message)]
+
+
 def test_the_estimate_is_an_upper_bound_if_cohorts_depend_on_training():
     with pytest.warns(UserWarning, match="upper bound"):
         trainer = fit(fed.FedAvgStrategy(num_clients=3, participation=fed.PowerOfChoice(1, 2)))

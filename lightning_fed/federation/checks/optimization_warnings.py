@@ -53,7 +53,9 @@ def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> None:
                     f"{name} is sized for the {steps} Trainer steps of trainer.estimated_stepping_batches, so it ends "
                     "early with schedule_by='client_steps'. Remove that setting."
                 )
-        elif steps not in lengths and (
+        elif steps in lengths or is_open_ended(scheduler, most):
+            continue
+        elif (
             any(max(1.2 * steps, 0.7 * least) < length <= 1.05 * most for length in lengths)  # 0.7: after a warm-up
             or (scheduler in per_step and decays_between(scheduler, int(steps), least - 1))
             or (scheduler in per_step and isinstance(scheduler, OneCycleLR) and scheduler.total_steps < steps)
@@ -81,6 +83,16 @@ def numbers_of(value: Any, depth: int = 5) -> Iterator[float]:
             inner = [cell.cell_contents for cell in getattr(value, "__closure__", None) or ()]
     for each in inner if depth else ():
         yield from numbers_of(each, depth - 1)
+
+
+def is_open_ended(scheduler: Any, steps: int) -> bool:
+    """Whether a ``LambdaLR`` has no length: it does not decay within these steps, or goes on decaying after them."""
+    if isinstance(scheduler, LambdaLR):
+        with suppress(Exception):  # a function that is undefined later on has a length
+            factors = [scheduler.lr_lambdas[0](steps * eighths // 8) for eighths in range(25)]
+            within, later = factors[:9], factors[9:]
+            return within == sorted(within) or (later == sorted(later, reverse=True) and later[0] > later[-1] > 0)
+    return False
 
 
 def decays_between(scheduler: Any, start: int, stop: int) -> bool:
