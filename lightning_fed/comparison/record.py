@@ -5,13 +5,12 @@ from __future__ import annotations
 import csv
 import json
 import time
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, TrainerFn
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_numbers, check_paths, given
 from lightning_fed.comparison.budget import BUDGETS, Budget, Meter
 from lightning_fed.comparison.inputs import record_inputs
@@ -63,12 +62,12 @@ class Record(Callback):
         self._begin = 0.0
         self._budget: Budget | None = None
         self._is_row_current = False  # no step was taken since the last row
-        self._patches = ExitStack()
+        self._patches = Patches()
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if stage == TrainerFn.FITTING:
             sized = partial(with_schedules_for, self.limits, trainer.strategy.setup_optimizers)
-            self._patches.enter_context(patched(trainer.strategy, "setup_optimizers", sized))
+            self._patches.set(trainer.strategy, "setup_optimizers", sized)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._patches.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_counts, check_numbers, check_seconds
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
@@ -81,7 +81,7 @@ class IsolationCheck(EngineCallback):
         self.compared: dict[int, int] = {}
         self._segment: Segment | None = None
         self._last_round: int | None = None  # None unless the check is running
-        self._patches = ExitStack()
+        self._patches = Patches()
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if stage != "fit":
@@ -94,7 +94,7 @@ class IsolationCheck(EngineCallback):
         # Batch hooks would change which code path the engine takes, and come after the minibatches are loaded.
         loop = trainer.fit_loop.epoch_loop
         self._last_round = federation_of(trainer).round + MAX_ROUNDS - 1
-        self._patches.enter_context(patched(loop, "advance", partial(self._advance, trainer, loop.advance)))
+        self._patches.wrap(loop, "advance", partial(self._advance, trainer))
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._conclude(trainer)

@@ -14,6 +14,7 @@ from types import CodeType, FunctionType, MethodType
 from typing import Any
 
 from lightning_fed.federation.plan.data_generators import closure_of
+from lightning_fed.module_state.shared_values import names_in
 
 UNKNOWN: Any = object()  # the value of an expression that cannot be evaluated here
 MAX_CALLS = 8  # through which an argument is followed
@@ -208,14 +209,9 @@ def user_functions(hook: Any, owner: object) -> list[FunctionType]:
     return [value for value in found.values() if isinstance(value, FunctionType) and not is_of_library(value)]
 
 
-def names_in(code: CodeType) -> set[str]:
-    """The attributes and globals that some code and its nested functions use."""
-    return {*code.co_names}.union(*(names_in(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
-
-
 def writes_in_place(code: CodeType) -> bool:
     """Whether some code calls an in-place method such as ``clamp_``, or assigns to a tensor's ``data``."""
-    names = names_in(code)
+    names = {*names_in(code)}
     if "load_state_dict" in names or any(name.endswith("_") and not name.startswith("_") for name in names):
         return True
     stores = {(each.opname, each.argval) for each in dis.get_instructions(code)}

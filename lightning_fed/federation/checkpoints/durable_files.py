@@ -15,7 +15,7 @@ import torch
 from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-untyped]
 
 from lightning_fed._lightning import TorchCheckpointIO, get_filesystem
-from lightning_fed.federation.checkpoints.plain_values import plain_values
+from lightning_fed.federation.checkpoints.plain_values import loads_weights_only, plain_values
 
 CHUNK_BYTES = 2**18  # hashed while they are in the processor's cache
 TEMPORARY = ".writing"
@@ -59,12 +59,12 @@ class DurableCheckpointIO(TorchCheckpointIO):
             )
 
     def load_checkpoint(self, path: str | Path, map_location: Any = "cpu", weights_only: bool | None = True) -> Any:
-        """Read a file of plain values; only an explicit ``weights_only=False`` unpickles other objects.
+        """Read a file of plain values; other objects are unpickled only if the user has opted in.
 
         Raises:
             ValueError: if it holds other objects, naming one, and the way out.
         """
-        weights_only = weights_only is not False
+        weights_only = loads_weights_only(weights_only)
         with plain_values(path) if weights_only else nullcontext():
             return super().load_checkpoint(os.fspath(path), map_location, weights_only=weights_only)  # a URL is a text
 

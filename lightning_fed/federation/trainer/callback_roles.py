@@ -18,16 +18,10 @@ from lightning_fed._lightning import (
     ThroughputMonitor,
     WeightAveraging,
 )
-from lightning_fed.federation.callbacks.hook_analysis import (
-    UNKNOWN,
-    Argument,
-    names_in,
-    reads,
-    user_functions,
-    writes_in_place,
-)
+from lightning_fed.federation.callbacks.hook_analysis import UNKNOWN, Argument, reads, user_functions, writes_in_place
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.steps.hooks_in_use import END, START, EngineCallback, is_in_use
+from lightning_fed.module_state.shared_values import names_in
 
 ONCE_PER_STEP = (ProgressBar, Checkpoint, EarlyStopping, ThroughputMonitor, WeightAveraging)
 # A hook that uses one of these serves all clients of its rank, or must be called equally often on all ranks.
