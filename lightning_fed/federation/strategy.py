@@ -47,6 +47,7 @@ from lightning_fed.federation.checkpoints.settings import (
 from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
 from lightning_fed.federation.checks.error_hints import add_hints
 from lightning_fed.federation.checks.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
+from lightning_fed.federation.checks.running_sums import warn_of_summed_buffers
 from lightning_fed.federation.checks.settings import check_sharding, listed_patterns, listed_rules
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
 from lightning_fed.federation.clients.state import DeclaredState, declared
@@ -387,6 +388,7 @@ class FederatedStrategy(Algorithm, FederationFacts):
         module = self._connected_module
         assign_roles(self.fit, module)
         finish_epoch(self.fit.running)
+        warn_of_summed_buffers(self.federation, module)
         warn_of_schedule_length(self.federation, module.trainer)
         if self._is_optimizer_state_auto:
             warn_of_discarded_state(self.federation, module.trainer)

@@ -19,6 +19,7 @@ from lightning_fed._lightning import (
     WeightAveraging,
 )
 from lightning_fed.federation.callbacks.hook_analysis import UNKNOWN, Argument, reads, user_functions, writes_in_place
+from lightning_fed.federation.checks.running_sums import warn_of_callback_counters
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.steps.hooks_in_use import END, START, EngineCallback, is_in_use
 from lightning_fed.module_state.shared_values import names_in
@@ -122,5 +123,7 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         has_readers |= reads_weights
         has_averages |= is_average
         has_writers |= hook.reads_weights and hook.may_write and not is_average
+    per_client = hooks.callbacks.per_client
+    warn_of_callback_counters(federation, callbacks, per_client[START] + per_client[END])
     # A write such as clipping may change nothing in the consensus model, and would silently miss the clients.
     between.show_consensus(has_readers and not has_writers, has_averages and not has_writers)
