@@ -14,10 +14,11 @@ import torch
 
 from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
-from lightning_fed.module_state.generators import is_generator, position_of, set_position
+from lightning_fed.module_state.generators import GENERATORS, position_of, set_position
 
 # A LightningModule's generators are client state, and the global ones are seeded anyway.
-NOT_SEARCHED = (type, ModuleType, torch.Tensor, LightningModule, Trainer)
+NOT_SEARCHED = (type, ModuleType, torch.Tensor, LightningModule, Trainer, random.SystemRandom)
+GLOBAL = (torch.default_generator, vars(np.random.mtrand)["_rand"], vars(random)["_inst"])
 SCALARS = {int, float, bool, str, bytes, type(None)}
 MAX_DEPTH = 10
 MAX_ENTRIES = 64  # a longer container is taken for data if these hold no generator
@@ -53,8 +54,7 @@ class DataGenerators:
 
     def search(self, children: Mapping[int, Sequence[Any]] | None = None) -> list[Any]:
         """Find them in a fixed order; ``children`` limits the search inside some objects, given by id."""
-        seen: set[int] = set()
-        skip = NOT_SEARCHED + self._skip
+        seen, skip = {*map(id, GLOBAL)}, NOT_SEARCHED + self._skip
 
         def within(values: Iterable[Any], depth: int) -> list[Any]:
             found: list[Any] = []
@@ -64,7 +64,7 @@ class DataGenerators:
                 if type(value) in SCALARS or id(value) in seen or isinstance(value, skip):
                     continue
                 seen.add(id(value))
-                if is_generator(value):
+                if isinstance(value, GENERATORS):
                     found.append(value)
                 elif depth:
                     found += within((children or {}).get(id(value)) or children_of(value), depth - 1)
