@@ -53,13 +53,13 @@ def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> None:
                     f"{name} is sized for the {steps} Trainer steps of trainer.estimated_stepping_batches, so it ends "
                     "early with schedule_by='client_steps'. Remove that setting."
                 )
-        elif steps in lengths or is_open_ended(scheduler, most):
-            continue
-        elif (
+        elif steps not in lengths and (
             any(max(1.2 * steps, 0.7 * least) < length <= 1.05 * most for length in lengths)  # 0.7: after a warm-up
             or (scheduler in per_step and decays_between(scheduler, int(steps), least - 1))
             or (scheduler in per_step and isinstance(scheduler, OneCycleLR) and scheduler.total_steps < steps)
         ):
+            if is_open_ended(scheduler, most):
+                continue
             rank_zero_warn(
                 f"The length of {name} does not match the {steps} Trainer steps of this fit, in which clients step "
                 f"together; epochs * len(loader) is about {most}. Size it with trainer.estimated_stepping_batches, or "

@@ -101,7 +101,8 @@ def affects_training(function: FunctionType) -> bool:
     names = {*names_in(function.__code__)}
     for node in nodes_in(function):
         is_stored = isinstance(node, (ast.Attribute, ast.Subscript)) and isinstance(node.ctx, ast.Store)
-        if is_stored and attribute_of(node) is None:
-            if isinstance(node, ast.Attribute) or "param_groups" in names or ast.unparse(node).startswith("batch"):
-                return True
+        if not is_stored or attribute_of(node) is not None:
+            continue
+        if isinstance(node, ast.Attribute) or "param_groups" in names or ast.unparse(node).startswith("batch"):
+            return True
     return bool(names & CONTROLS) or writes_in_place(function.__code__)
