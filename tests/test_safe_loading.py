@@ -269,7 +269,7 @@ def test_no_source_file_unpickles(path: Path) -> None:
     forwarded = {
         "diffusion_module.py": ["super().load_from_checkpoint"],
         "durable_files.py": ["DurableCheckpointIO().load_checkpoint", "super().load_checkpoint"],
-        "strategy.py": ["super().load_checkpoint"],
+        "strategy_hooks.py": ["super().load_checkpoint"],
         "resuming.py": ["io.load_checkpoint"],
     }
     assert sorted(unsafe_parts(path.read_text())) == forwarded.get(path.name, [])

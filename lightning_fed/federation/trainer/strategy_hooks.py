@@ -1,0 +1,212 @@
+"""The hooks that Lightning calls on a federated strategy after its setup."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from typing_extensions import override
+
+from lightning_fed._lightning import (
+    TrainerFn,
+)
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.checkpoints.choosing import choose_checkpoint
+from lightning_fed.federation.checkpoints.durable_files import path_of
+from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
+from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
+from lightning_fed.federation.checks.error_hints import add_hints
+from lightning_fed.federation.checks.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
+from lightning_fed.federation.checks.running_sums import warn_of_summed_buffers
+from lightning_fed.federation.clients.optimizer_state import plain_optimizer
+from lightning_fed.federation.elastic.store import expect_return
+from lightning_fed.federation.extensions.sharding.module import sharded_state
+from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.steps.replicas import weigh_loss
+from lightning_fed.federation.trainer.callback_roles import assign_roles
+from lightning_fed.federation.trainer.checkpointing import Checkpointing
+from lightning_fed.federation.trainer.facts import FederationFacts
+from lightning_fed.sharpness.batch_graph import first_pass_options
+
+
+class StrategyHooks(FederationFacts):
+    """Passes Lightning's calls for steps, checkpoints and teardown to the engine."""
+
+    _checkpointing: Checkpointing
+    _until_teardown: Patches
+    _is_optimizer_state_auto: bool
+
+    # ------------------------------------------------------------------------------------------------------ training
+
+    @override
+    def process_dataloader(self, dataloader: object) -> object:
+        return self._data_loading.process(dataloader, self._connected_module.trainer)
+
+    @override
+    def on_train_start(self) -> None:
+        module = self._connected_module
+        assign_roles(self.fit, module)
+        finish_epoch(self.fit.running)
+        warn_of_summed_buffers(self.federation, module)
+        warn_of_schedule_length(self.federation, module.trainer)
+        if self._is_optimizer_state_auto:
+            warn_of_discarded_state(self.federation, module.trainer)
+
+    @override
+    def batch_to_device(self, batch: Any, device: torch.device | None = None, dataloader_idx: int = 0) -> Any:
+        if isinstance(batch, JointBatch) and self.fit.has_joint_step:
+            return self.fit.receive(batch, device or self.root_device)
+        return super().batch_to_device(batch, device, dataloader_idx)
+
+    @property
+    @override
+    def handles_gradient_accumulation(self) -> bool:
+        """Clients accumulate one by one, so every joint step has to come by :meth:`optimizer_step`.
+
+        It does if this is True, and at the end of an epoch if it is False, where Lightning then counts a step.
+        """
+        return self.lightning_module is None or not self.lightning_module.trainer.is_last_batch
+
+    @override
+    def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
+        """A joint step: the closure and the optimizer's step for each client that has work."""
+        plain_step = super().optimizer_step
+
+        def step(optimizer: Optimizer, *arguments: Any, **kwargs: Any) -> Any:
+            with self.bank.training.entries.watch(optimizer), self.fit.joint_step.local.by_lightning():
+                return plain_step(optimizer, *arguments, **kwargs)
+
+        if not self._connected_module.automatic_optimization or self.fit.joint_step.hooks.is_stepping:
+            return step(optimizer, closure, model, **kwargs)
+        if self.fit.joint_step.runs_clients:
+            self.fit.joint_step.check_nested_step()
+            return step(optimizer, closure, model, **kwargs)
+
+        def lightning(closure: Callable[[], Any]) -> None:
+            step(optimizer, closure, model, **kwargs)
+
+        return self.fit.joint_step.run_automatic(optimizer, closure, super().training_step, lightning)
+
+    @override
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        step = super().training_step
+        if self._connected_module.automatic_optimization:
+            return self.fit.joint_step.local.training_step(step, *args[1:], **kwargs)
+        return self.fit.joint_step.run_manual(step, *args[1:], **kwargs)
+
+    @override
+    def backward(self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any) -> Tensor:
+        backward = super().backward
+        local, sharding = self.fit.joint_step.local, self.federation.sharding
+        if sharding is not None and local.part is not None and not local.module.automatic_optimization:
+            weigh_loss(closure_loss, local.part.weight, sharding)
+        if local.passes.rule is not None and local.part is not None:
+            kwargs |= first_pass_options(local.module, local.part.batch)
+        return local.backward(lambda: backward(closure_loss, optimizer, *args, **kwargs))
+
+    @override
+    def on_train_end(self) -> None:
+        self.refresh_consensus()  # a fault-tolerant fit may end in the middle of a round
+        for extension in self.federation.extensions:
+            extension.finish(self._connected_module.trainer)
+
+    # ---------------------------------------------------------------------------------------------------- evaluation
+
+    @override
+    def on_validation_start(self) -> None:
+        if self._connected_module.trainer.state.fn == TrainerFn.FITTING:
+            self.refresh_consensus()
+
+    @override
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        return self.fit.evaluation.step(self._gathering(super().validation_step), *args, **kwargs)
+
+    @override
+    def test_step(self, *args: Any, **kwargs: Any) -> Any:
+        return self.fit.evaluation.step(self._gathering(super().test_step), *args, **kwargs)
+
+    @override
+    def predict_step(self, *args: Any, **kwargs: Any) -> Any:
+        return self.fit.evaluation.predict(self._gathering(super().predict_step), *args, **kwargs)
+
+    def _gathering(self, step: Callable[..., Any]) -> Callable[..., Any]:
+        """The step, with the weights of a sharded client gathered as it needs them."""
+        sharding = self.federation.sharding
+        return step if sharding is None else lambda *args, **kwargs: sharding.run(partial(step, *args, **kwargs))
+
+    # --------------------------------------------------------------------------------------------------- checkpoints
+
+    @override
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        return self._checkpointing.state_dict(self._connected_module)
+
+    @override
+    def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
+        """Hyperparameters only: the clients' states are saved with their rows."""
+        return plain_optimizer(optimizer).state_dict()
+
+    @override
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
+        with ExitStack() as stack:
+            for extension in self.federation.extensions:
+                stack.enter_context(extension.saving())
+            self._checkpointing.save(self, checkpoint, filepath, storage_options)
+
+    @override
+    def load_checkpoint(self, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:
+        path, directory = choose_checkpoint(
+            self.federation.ranks.lockstep, self.checkpoint_io, path_of(checkpoint_path)
+        )
+        weights_only = loads_weights_only(weights_only)
+        checkpoint = super().load_checkpoint(str(path), weights_only=weights_only)
+        self._checkpointing.open(self, checkpoint, path, directory, weights_only)
+        return checkpoint
+
+    @override
+    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        if (sharding := self.federation.sharding) is not None:
+            checkpoint = {"state_dict": sharded_state(checkpoint["state_dict"], self._connected_module, sharding)}
+        super().load_model_state_dict(checkpoint, strict)
+
+    @override
+    def load_optimizer_state_dict(self, checkpoint: dict[str, Any]) -> None:  # type: ignore[override]
+        self._checkpointing.load_optimizers(self.optimizers, checkpoint)
+
+    @override
+    def remove_checkpoint(self, filepath: str | Path) -> None:
+        self._checkpointing.remove(filepath, self.checkpoint_io)
+
+    # ------------------------------------------------------------------------------------------- the end of a call
+
+    @override
+    def on_exception(self, exception: BaseException) -> None:
+        self.fit.patches.close()  # those for the callbacks' `on_exception`, which Lightning has called by now
+        add_hints(exception, self.federation, self.lightning_module)
+        if isinstance(exception, (SystemExit, KeyboardInterrupt)):  # Lightning's SIGTERMException is the former
+            expect_return()
+        for extension in self.federation.extensions:
+            extension.on_exception(exception)
+
+    @override
+    def teardown(self) -> None:
+        """Leave an ordinary module with the consensus weights; the rows stay, for a later fit or evaluation."""
+        if self.federation.has_bank:
+            self.bank.own.stop_tracking()
+            if self.federation.consensus_is_stale and self.world_size == 1:
+                self.refresh_consensus()
+            self.bank.export()
+            self.bank.to(torch.device("cpu"))
+        if self.federation.sources is not None:
+            self.federation.sources.close(*self.next_position())
+        self.fit.epoch_limit.give_back()
+        self.fit.folders.release()
+        for extension in self.federation.extensions:
+            extension.teardown()
+        super().teardown()
+        self._until_teardown.close()
