@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.checks import check_numbers, given
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.robust_mixing import ordered_mean
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
@@ -87,9 +87,9 @@ class Attack(ABC):
                 "some of them honest."
             )
 
-    def member(self) -> Member:
+    def member(self) -> OptionConstraints:
         """What the attack needs of the other settings, and what it breaks."""
-        return Member(
+        return OptionConstraints(
             f"attack={type(self).__name__}(clients={self.clients})",
             needs={
                 "all_ranks_live": "attackers read the models of all ranks",

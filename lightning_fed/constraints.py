@@ -36,7 +36,7 @@ ROLES = {"clip updates": "remove max_update_norm, because privacy has its own `c
 
 
 @dataclass(frozen=True)
-class Member:
+class OptionConstraints:
     """The constraints of one option.
 
     Attributes:
@@ -62,35 +62,38 @@ class Member:
             )
 
 
+Member = OptionConstraints
+
+
 @runtime_checkable
 class HasMember(Protocol):
     """An object that users pass for a setting (a robust rule, an attack, a compressor), and that speaks for itself."""
 
-    def member(self) -> Member:
+    def member(self) -> OptionConstraints:
         """What it needs of the other settings, and what it breaks."""
 
 
 # Settings that several algorithms have, in the form that `members_of` reads.
 SETTINGS = (
-    Member("weighting", breaks={"uniform_weights": "set weighting='uniform'"}),
-    Member("rounds_per_epoch='pass'", breaks={"known_rounds": "set a number of rounds"}),
-    Member(
+    OptionConstraints("weighting", breaks={"uniform_weights": "set weighting='uniform'"}),
+    OptionConstraints("rounds_per_epoch='pass'", breaks={"known_rounds": "set a number of rounds"}),
+    OptionConstraints(
         "participation", breaks={"full_participation": "use full participation (participation=None, no cohort_size)"}
     ),
-    Member(
+    OptionConstraints(
         "on_peer_loss='drop'",
         breaks={"all_ranks_live": "use on_peer_loss='raise'", "simulated_rounds": "leave out {it}"},
     ),
-    Member(
+    OptionConstraints(
         "max_update_norm",
         needs={"own_steps": "it clips the resulting update", "whole_models": "it takes their norm"},
         role="clip updates",
     ),
-    Member("shard_client=True", breaks={"whole_models": "set shard_client=False, or leave out {it}"}),
+    OptionConstraints("shard_client=True", breaks={"whole_models": "set shard_client=False, or leave out {it}"}),
 )
 
 
-def members_of(table: Iterable[Member] = SETTINGS, /, **settings: Any) -> list[Member]:
+def members_of(table: Iterable[OptionConstraints] = SETTINGS, /, **settings: Any) -> list[OptionConstraints]:
     """The members that stand for settings; a setting of which nothing is known has none.
 
     Args:
@@ -111,7 +114,7 @@ def members_of(table: Iterable[Member] = SETTINGS, /, **settings: Any) -> list[M
     return found
 
 
-def check_company(members: Iterable[Member]) -> None:
+def check_constraints(members: Iterable[OptionConstraints]) -> None:
     """Reject settings that do not go together.
 
     Raises:
@@ -126,16 +129,16 @@ def check_company(members: Iterable[Member]) -> None:
             raise ValueError(f"{one.says} and {other.says} both {one.role}: {ROLES[one.role]}.")
 
 
-def without_own_row(algorithm: str) -> Member:
+def without_own_row(algorithm: str) -> OptionConstraints:
     """The member of an algorithm in which rows are combined by somebody who has none: a server, an aggregator."""
     instead = "use it with GossipStrategy, or CoordinateMedian, TrimmedMean, GeometricMedian or Krum here"
-    return Member(algorithm, breaks={"own_row": instead})
+    return OptionConstraints(algorithm, breaks={"own_row": instead})
 
 
-def with_cohorts_of_phases(algorithm: str) -> Member:
+def with_cohorts_of_phases(algorithm: str) -> OptionConstraints:
     """The member of an algorithm that says itself who trains in the phases of a round."""
     breaks = {"uniform_cohorts": "leave out {it}", "full_participation": "leave out {it}"}
-    return Member(f"{algorithm}.cohort_of_phase", breaks=breaks)
+    return OptionConstraints(f"{algorithm}.cohort_of_phase", breaks=breaks)
 
 
 def shown(value: Any) -> str:

@@ -20,7 +20,7 @@ from lightning_fed._lightning import (
     is_param_in_hook_signature,
     isolate_rng,
 )
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.module_state.snapshot import Snapshot
 
 
@@ -67,7 +67,7 @@ def unlogged(module: LightningModule) -> AbstractContextManager[None]:
 
 def logging_by(module: LightningModule, log: Callable[..., None]) -> AbstractContextManager[None]:
     """``self.log`` is another function inside."""
-    return patched(module, "log", log)
+    return Patch(module, "log", log)
 
 
 @contextmanager
@@ -113,7 +113,7 @@ def frozen(metric: Metric, *, reuse: bool = True) -> Iterator[None]:
         finally:
             state.restore()
 
-    with patched(metric, "forward", batch_value), patched(metric, "update", SkippedUpdate(update)):
+    with Patch(metric, "forward", batch_value), Patch(metric, "update", SkippedUpdate(update)):
         yield
 
 

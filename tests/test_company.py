@@ -17,8 +17,8 @@ from lightning_fed.constraints import (
     PROMISES,
     SETTINGS,
     HasMember,
-    Member,
-    check_company,
+    OptionConstraints,
+    check_constraints,
     members_of,
     with_cohorts_of_phases,
     without_own_row,
@@ -49,14 +49,14 @@ MEMBERS = [
     *error_feedback.SETTINGS,
     error_feedback.compresses("FedEControlStrategy"),
     without_own_row("FedAvgStrategy"),
-    Member("participation of your own", breaks=OWN_COHORTS),
+    OptionConstraints("participation of your own", breaks=OWN_COHORTS),
     with_cohorts_of_phases("YourStrategy"),
-    Member("AsynchronousStrategy", breaks=COHORTS_BY_ARRIVAL),
-    Member("OverlappedStrategy", breaks=SUMS_UNDERWAY),
+    OptionConstraints("AsynchronousStrategy", breaks=COHORTS_BY_ARRIVAL),
+    OptionConstraints("OverlappedStrategy", breaks=SUMS_UNDERWAY),
     without_own_row("MoDeSTStrategy"),
-    FALDStrategy().company()[0],
-    FedLAMAStrategy().company()[0],
-    FedLExStrategy().company()[0],
+    FALDStrategy().constraints()[0],
+    FedLAMAStrategy().constraints()[0],
+    FedLExStrategy().constraints()[0],
     *(part.member() for part in (*PARTS, RandK(0.1, unbiased=True))),
 ]
 
@@ -78,9 +78,9 @@ def test_every_pair_that_does_not_go_together_is_refused_by_name_with_the_way_ou
         if one.role and one.role == other.role:
             ways_out.add("remove max_update_norm")
         if not ways_out:
-            check_company([one, other])
+            check_constraints([one, other])
             continue
-        message = refusal(lambda pair=(one, other): check_company(pair))
+        message = refusal(lambda pair=(one, other): check_constraints(pair))
         assert one.says in message and other.says in message
         assert any(f": {way_out}" in message for way_out in ways_out), message
         refused += 1
@@ -104,9 +104,9 @@ def test_settings_are_found_by_their_value_or_by_their_name() -> None:
 
 def test_words_that_do_not_exist_are_refused() -> None:
     with pytest.raises(ValueError, match=r"mine=1 uses the unknown constraints or roles \['unifrom_weights'\]"):
-        Member("mine=1", needs={"unifrom_weights": "a slip"})
+        OptionConstraints("mine=1", needs={"unifrom_weights": "a slip"})
     with pytest.raises(ValueError, match=r"\['clip'\]"):
-        Member("mine=1", role="clip")
+        OptionConstraints("mine=1", role="clip")
 
 
 def test_an_algorithm_brings_its_own_conditions() -> None:

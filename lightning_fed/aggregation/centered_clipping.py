@@ -11,7 +11,7 @@ import numpy as np
 
 from lightning_fed.aggregation.robust import DistanceRule, RobustMix
 from lightning_fed.checks import check_numbers, given
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 
 
 class CenteredClipping(DistanceRule):
@@ -58,6 +58,6 @@ class CenteredClipping(DistanceRule):
     def for_buffers(self) -> RobustMix:
         return CenteredClipping()  # a radius that suits parameters would freeze statistics of another scale
 
-    def member(self) -> Member:
+    def member(self) -> OptionConstraints:
         member = super().member()  # a server has no model of its own, but it keeps a center
         return replace(member, needs={name: why for name, why in member.needs.items() if name != "own_row"})

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.checks import check_counts, check_numbers
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 
 # Rows that are so many times farther away than most are left out of a geometric median: they would only pull it by a
 # bounded step, and next to their squared distance float64 could not tell the others apart.
@@ -97,7 +97,7 @@ class RobustMix(ABC):
                 f"{way_out}."
             )
 
-    def member(self) -> Member:
+    def member(self) -> OptionConstraints:
         """What the rule needs of the other settings, and what it breaks."""
         needs = {
             "all_ranks_live": "it reads the models of all ranks",
@@ -111,7 +111,7 @@ class RobustMix(ABC):
         if not self.uses_weights:
             needs["uniform_weights"] = "it counts every client once"
         breaks = {"own_data_only": "leave out privacy, and bound updates with max_update_norm"}
-        return Member(f"robust={self!r}", needs, breaks)
+        return OptionConstraints(f"robust={self!r}", needs, breaks)
 
     def __repr__(self) -> str:
         settings = ", ".join(f"{name}={value!r}" for name, value in vars(self).items())

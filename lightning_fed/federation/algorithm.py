@@ -112,8 +112,8 @@ class Algorithm(ABC):
         gathers_gradients: the clients' gradients meet before their optimizers step: see :meth:`directions`.
         one_model: all clients train one model, with one optimizer state; only for what gathers gradients.
         settles_nonfinite: the algorithm itself deals with rows that are not finite.
-        bears_lost_peers: it stays right if ranks die or come back (``on_peer_loss="drop"``). Say so only if it was
-            tried: state that a lost message leaves different on two ranks goes wrong in silence.
+        supports_fault_tolerance: it stays correct if ranks fail or return (``on_peer_loss="drop"``). Test this first:
+            a lost message can silently leave two ranks with different state.
         supports_sharding: it treats each column of the rows by itself, as ``shard_client=True`` needs; not inherited.
         supports_sample_privacy: it reads clients' data only through the gradients of local steps; not inherited.
     """
@@ -129,7 +129,7 @@ class Algorithm(ABC):
     gathers_gradients: bool = False
     one_model: bool = False
     settles_nonfinite: bool = False
-    bears_lost_peers: bool = False
+    supports_fault_tolerance: bool = False
     supports_sharding: ClassVar[bool] = False
     supports_sample_privacy: ClassVar[bool] = False
 

@@ -27,7 +27,7 @@ from lightning_fed._lightning import (
 )
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_known, given
-from lightning_fed.constraints import Member, members_of, with_cohorts_of_phases
+from lightning_fed.constraints import OptionConstraints, check_constraints, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import (
@@ -274,7 +274,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         identity = {"algorithm": type(self).__name__, "num_clients": self.num_clients, "parameters": parameters}
         return {**identity, **self._settings}
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """The constraints of the options (docs/reference/compatibility.md); an algorithm adds its own."""
         participation = None if isinstance(self.participation, FullParticipation) else self.participation
         members = members_of(on_peer_loss=self.on_peer_loss, participation=participation)
@@ -282,6 +282,9 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         if type(self).cohort_of_phase is not Algorithm.cohort_of_phase:
             members.append(with_cohorts_of_phases(type(self).__name__))
         return members
+
+    def _check_constraints(self) -> None:
+        check_constraints(type(self).constraints(self))  # a subclass may have an instance attribute of this name
 
     def client_epsilons(self) -> np.ndarray:
         """The sample-level epsilon that each client has spent, ``[N]``; infinite without ``sample_privacy``."""
@@ -322,9 +325,9 @@ class FederatedStrategy(Algorithm, StrategyHooks):
                 f"new_clients={self.new_clients} leaves none of the {self.num_clients} clients to train. Lower it."
             )
         self.participation.validate(self.num_clients - self.new_clients)
-        if self.is_elastic and not self.bears_lost_peers:
+        if self.is_elastic and not self.supports_fault_tolerance:
             raise ValueError(
-                f"{type(self).__name__} does not declare fault tolerance (bears_lost_peers), which "
+                f"{type(self).__name__} does not declare fault tolerance (supports_fault_tolerance), which "
                 "on_peer_loss='drop' requires. Use on_peer_loss='raise', and resume from a checkpoint after a failure."
             )
         super().setup_distributed()

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.module_state.checksums import crc32
@@ -84,7 +84,7 @@ class Recorder:
             self._record(self._federation.joint_batch, gradients)
             return directions(gradients, exchange)
 
-        with patched(algorithm, "after_joint_step", after_step), patched(algorithm, "directions", before_exchange):
+        with Patch(algorithm, "after_joint_step", after_step), Patch(algorithm, "directions", before_exchange):
             yield
 
     def _record(self, joint: JointBatch, gradients: Tensor | None) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from lightning_fed.checks import check_choice, check_counts, check_numbers, check_seconds, given
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 
 # In rounds: the class default of the code of 2023.
 DEFAULT_WINDOW = 50
@@ -16,12 +16,12 @@ DEFAULT_WINDOW = 50
 CERTAINTY = 5
 # What only a simulation can do: real processes live and die in real time, and know each other by messages alone.
 SIMULATION = (
-    Member("availability", needs={"simulated_rounds": "it simulates which nodes are online"}),
-    Member("clock", needs={"simulated_rounds": "it measures simulated time"}),
-    Member("evaluate='consensus'"),
-    Member("evaluate", needs={"simulated_rounds": "real processes see their own clients only"}),
-    Member("rounds_per_epoch=1"),
-    Member("rounds_per_epoch", needs={"simulated_rounds": "real processes end an epoch with each round"}),
+    OptionConstraints("availability", needs={"simulated_rounds": "it simulates which nodes are online"}),
+    OptionConstraints("clock", needs={"simulated_rounds": "it measures simulated time"}),
+    OptionConstraints("evaluate='consensus'"),
+    OptionConstraints("evaluate", needs={"simulated_rounds": "real processes see their own clients only"}),
+    OptionConstraints("rounds_per_epoch=1"),
+    OptionConstraints("rounds_per_epoch", needs={"simulated_rounds": "real processes end an epoch with each round"}),
 )
 
 

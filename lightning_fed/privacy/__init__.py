@@ -19,7 +19,7 @@ from torch import nn
 
 from lightning_fed._lightning import LRSchedulerConfig, rank_zero_info, rank_zero_warn
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_numbers, given
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.exchange.update_clipping import Clipping
 from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy as SampleLevelPrivacy
 from lightning_fed.federation.plan.participation import UniformSample
@@ -90,9 +90,9 @@ class UserLevelPrivacy:
         self.clipping = clipping
         self.secret_seed = secret_seed
 
-    def member(self) -> Member:
+    def member(self) -> OptionConstraints:
         """What the other settings must keep, so that nothing but the noisy sum depends on a client's data."""
-        return Member(
+        return OptionConstraints(
             f"privacy={self}",
             needs={
                 "uniform_weights": "the noise does not hide data-dependent weights",

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from lightning_fed._lightning import FABRIC_PACKAGE, PACKAGE
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patch
 
 
 @contextmanager
@@ -34,7 +34,7 @@ def leaving_no_trace() -> Iterator[Path]:
         tempfile.TemporaryDirectory(prefix="check_algorithm-") as directory,
         warnings.catch_warnings(),
         # Each Trainer would scan all installed packages for callbacks to add, a quarter of the time of a fit.
-        patched(sys.modules[f"{FABRIC_PACKAGE}.utilities.registry"], "entry_points", lambda **_: ()),
+        Patch(sys.modules[f"{FABRIC_PACKAGE}.utilities.registry"], "entry_points", lambda **_: ()),
     ):
         warnings.filterwarnings(
             "ignore", module=r"(lightning|torch)\."

@@ -13,7 +13,7 @@ from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint, Through
 from torchmetrics import Metric
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy
-from lightning_fed._lightning.patches import ACTIVE, Patches, patched
+from lightning_fed._lightning.patches import ACTIVE, Patch, Patches
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(flops_per_batch|lr_scheduler|learning rate scheduler|in eval mode)")
 
@@ -181,7 +181,7 @@ def test_copies_and_pickles_have_the_originals():
     thing = Thing()
     with Patches() as patches:
         patches.hide_from_copies(thing)
-        with patched(thing, "own", lambda: 1), patched(thing, "new", lambda: 2):
+        with Patch(thing, "own", lambda: 1), Patch(thing, "new", lambda: 2):
             copies = copy.deepcopy(thing), pickle.loads(pickle.dumps(thing))
     assert [*map(vars, copies)] == [{"own": "instance"}] * 2
 

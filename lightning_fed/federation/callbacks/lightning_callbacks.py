@@ -21,7 +21,7 @@ from lightning_fed._lightning import (
     WeightAveraging,
     rank_zero_warn,
 )
-from lightning_fed._lightning.patches import Patches, patched
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.callbacks.learning_rate_finder import find_learning_rate
 from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
 from lightning_fed.federation.federation import Federation
@@ -86,7 +86,7 @@ def average_consensus(callback: WeightAveraging, federation: Federation, patches
         nonlocal is_due
         is_due = is_due or callback.should_update(step_idx=trainer.global_step - 1)
         if is_due and federation.joint_index == 0 and federation.round == federation.epoch_start:
-            with patched(callback, "should_update", lambda **index: True):
+            with Patch(callback, "should_update", lambda **index: True):
                 update(trainer, *arguments)
             is_due = False
 

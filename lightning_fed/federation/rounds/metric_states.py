@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torchmetrics import Metric
 
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.clients.logs import ClientLogs
 
 
@@ -86,7 +86,7 @@ def recorded(metric: Metric, updates: list[Callable[[], None]]) -> Iterator[None
         updates[count:] = [partial(update, *args, **kwargs)]  # in the place of those that it has made itself
         return result
 
-    with patched(metric, "update", partial(record, update)), patched(metric, "forward", partial(record, forward)):
+    with Patch(metric, "update", partial(record, update)), Patch(metric, "forward", partial(record, forward)):
         yield
 
 

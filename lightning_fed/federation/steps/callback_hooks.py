@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import Callback
-from lightning_fed._lightning.patches import Patches, patched
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.clients.values import marks_of
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.steps.hooks_in_use import END, START, shows_batches
@@ -60,7 +60,7 @@ class CallbackHooks:
         module, self.is_calling = self._module, True
         try:
             for callback, hook in self.per_client[name]:
-                with patched(callback, "log", module.log):  # which collects the values of all clients
+                with Patch(callback, "log", module.log):  # which collects the values of all clients
                     hook(module.trainer, module, *outputs, part.batch, self._local.batch_idx)
         finally:
             self.is_calling = False

@@ -11,7 +11,7 @@ from typing import Any
 import torch.distributed as dist
 
 from lightning_fed._lightning import PACKAGE, Trainer, _Launcher
-from lightning_fed._lightning.patches import Patches, patched
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.exchange.process_groups import destroy_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.single_rank_group import init_single_rank_group
@@ -48,7 +48,7 @@ class SingleRankLauncher(InProcessLauncher):
             stack.enter_context(metrics_within(Ranks()))
             # Around `prepare_data`, Lightning would create a gloo group, which listens on the network.
             data_connector = sys.modules[f"{PACKAGE}.trainer.connectors.data_connector"]
-            stack.enter_context(patched(data_connector, "_InfiniteBarrier", nullcontext))
+            stack.enter_context(Patch(data_connector, "_InfiniteBarrier", nullcontext))
             return function(*args, **kwargs)
 
 

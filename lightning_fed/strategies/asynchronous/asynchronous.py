@@ -16,7 +16,7 @@ import numpy as np
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.algorithm import Algorithm, Arrival, RoundFacts
 from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
@@ -68,9 +68,9 @@ class AsynchronousStrategy(ServerStrategy):
             )
         super().__init__(cohort_size=None, cohort_fraction=None, participation=ByArrival(self), **server)
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
-        return [Member(type(self).__name__, breaks=COHORTS_BY_ARRIVAL), *super().company()]
+        return [OptionConstraints(type(self).__name__, breaks=COHORTS_BY_ARRIVAL), *super().constraints()]
 
     # -------------------------------------------------------------------------------------- what an algorithm writes
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_fed.checks import check_numbers, given
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 from lightning_fed.strategies.server.server import ServerStrategy
 
 SUMS_UNDERWAY = {"whole_rows": "leave out {it}", "one_update": "leave out {it}"}
@@ -66,9 +66,9 @@ class OverlappedStrategy(ServerStrategy):
                 "communication that overlaps with training. Remove the clock."
             )
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
-        return [Member(type(self).__name__, breaks=SUMS_UNDERWAY), *super().company()]
+        return [OptionConstraints(type(self).__name__, breaks=SUMS_UNDERWAY), *super().constraints()]
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         return Underway(zeros) if name == "change" else super().initial_state(name, zeros)

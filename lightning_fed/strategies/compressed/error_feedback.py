@@ -15,7 +15,7 @@ from torch import Tensor
 from lightning_fed._lightning import rank_zero_info, rank_zero_warn
 from lightning_fed.checks import check_choice, check_kinds, check_numbers, given
 from lightning_fed.compression import Compressor, TopK
-from lightning_fed.constraints import Member, check_company, members_of
+from lightning_fed.constraints import OptionConstraints, members_of
 from lightning_fed.federation.algorithm import RoundFacts
 from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.exchange.error_feedback import CompressedMean, ErrorFeedbackName, FirstEstimate
@@ -24,14 +24,16 @@ from lightning_fed.federation.rounds.nonfinite import nonfinite_error
 from lightning_fed.federation.strategy import FederatedStrategy
 
 SETTINGS = (
-    Member("error_feedback='none'"),
-    Member("error_feedback", needs={"contraction": "the error would grow without bound unless error_feedback='none'"}),
+    OptionConstraints("error_feedback='none'"),
+    OptionConstraints(
+        "error_feedback", needs={"contraction": "the error would grow without bound unless error_feedback='none'"}
+    ),
 )
 
 
-def compresses(algorithm: str) -> Member:
+def compresses(algorithm: str) -> OptionConstraints:
     """The member of an algorithm whose clients send compressed vectors, and keep account of what they left out."""
-    return Member(
+    return OptionConstraints(
         algorithm,
         needs={
             "full_participation": "h is the mean of what all clients send",
@@ -84,12 +86,12 @@ class ErrorFeedbackStrategy(FederatedStrategy):
         self.eta = eta
         self.h0 = h0
         super().__init__(**federation)
-        check_company(self.company())
+        self._check_constraints()
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """What the settings need of each other, and what they break."""
         mine = members_of(SETTINGS, compressor=self.compressor, error_feedback=self.error_feedback)
-        return [compresses(type(self).__name__), *super().company(), *mine]
+        return [compresses(type(self).__name__), *super().constraints(), *mine]
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         super().setup_algorithm(rows, exchange)

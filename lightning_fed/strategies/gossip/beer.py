@@ -2,11 +2,11 @@
 
 from torch import Tensor
 
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.gossip.compressed import CompressedTrackingStrategy
 
-NO_PROXIMAL = Member("BEERStrategy", breaks={"proximal_step": "use CDProxSGTStrategy"})
+NO_PROXIMAL = OptionConstraints("BEERStrategy", breaks={"proximal_step": "use CDProxSGTStrategy"})
 
 
 class BEERStrategy(CompressedTrackingStrategy):
@@ -16,9 +16,9 @@ class BEERStrategy(CompressedTrackingStrategy):
     trackers, G and H the public copies of V and X. The first tracker is not published, as in the paper.
     """
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
-        return [NO_PROXIMAL, *super().company()]
+        return [NO_PROXIMAL, *super().constraints()]
 
     def track(self, gradients: Tensor, exchange: Exchange, step: int) -> None:
         self.y_hat.mix_(self.trackers.y, self.gamma)

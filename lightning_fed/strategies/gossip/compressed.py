@@ -12,7 +12,7 @@ from torch import Tensor
 
 from lightning_fed.checks import check_choice, check_kinds, check_numbers, given
 from lightning_fed.compression import Compressor, TopK
-from lightning_fed.constraints import Member, members_of
+from lightning_fed.constraints import OptionConstraints, members_of
 from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.exchange.compressed_channel import CompressedChannel
 from lightning_fed.federation.exchange.exchange import Exchange
@@ -23,9 +23,9 @@ from lightning_fed.strategies.gossip.tracking import TrackingStrategy
 from lightning_fed.topology import Topology, TopologyName
 
 
-def keeps_copies(algorithm: str) -> Member:
+def keeps_copies(algorithm: str) -> OptionConstraints:
     """The member of an algorithm whose clients have public copies."""
-    return Member(
+    return OptionConstraints(
         algorithm,
         needs={
             "full_participation": "neighbors keep copies of each other's models",
@@ -76,9 +76,9 @@ class CompressedGossipStrategy(GossipStrategy):
         self.start = start
         super().__init__(topology=topology, **gossip)
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """What the settings need of each other, and what they break."""
-        return [keeps_copies(type(self).__name__), *super().company(), *members_of(compressor=self.compressor)]
+        return [keeps_copies(type(self).__name__), *super().constraints(), *members_of(compressor=self.compressor)]
 
     def setup_distributed(self) -> None:
         super().setup_distributed()

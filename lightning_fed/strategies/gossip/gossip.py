@@ -16,7 +16,7 @@ from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_numbers, given
 from lightning_fed.compat.storage.random_graphs import PAIRWISE, depends_on_release, redrawn, was_pairwise
-from lightning_fed.constraints import Member, check_company, members_of
+from lightning_fed.constraints import OptionConstraints, members_of
 from lightning_fed.federation.clients.state import declared, state_dtype
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.robust_mixing import fewest_combined, robust_mix_
@@ -28,12 +28,12 @@ from lightning_fed.topology.mixing_matrix import Matrix, is_symmetric, restrict
 
 ONE_STEP = {"one_step": "set local_steps=1 (and rounds_per_epoch='pass')"}
 SETTINGS = (
-    Member("local_steps=None", breaks=ONE_STEP),
-    Member("local_steps=1"),
-    Member("local_steps", breaks=ONE_STEP),
-    Member("gossip_steps=1"),
-    Member("gossip_steps", breaks={"one_step": "set gossip_steps=1"}),
-    Member(
+    OptionConstraints("local_steps=None", breaks=ONE_STEP),
+    OptionConstraints("local_steps=1"),
+    OptionConstraints("local_steps", breaks=ONE_STEP),
+    OptionConstraints("gossip_steps=1"),
+    OptionConstraints("gossip_steps", breaks={"one_step": "set gossip_steps=1"}),
+    OptionConstraints(
         "message_dtype='bf16'",
         needs={"whole_rows": "it rounds them"},
         breaks={"rows_as_they_are": "use message_dtype='row'"},
@@ -68,7 +68,7 @@ class GossipStrategy(FederatedStrategy):
     """
 
     start_of_round: Tensor  # if somebody wants to look back
-    bears_lost_peers = supports_sharding = supports_sample_privacy = True
+    supports_fault_tolerance = supports_sharding = supports_sample_privacy = True
     _has_stateful_clients = True
 
     def __init__(
@@ -96,13 +96,13 @@ class GossipStrategy(FederatedStrategy):
         self.attack = attack
         if self._looks_back:
             self.own = ("start_of_round",)
-        check_company(self.company())
+        self._check_constraints()
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
         steps = {"local_steps": self.local_steps, "gossip_steps": self.gossip_steps}
         return [
-            *super().company(),
+            *super().constraints(),
             *members_of(max_update_norm=self.max_update_norm, robust=self.robust, attack=self.attack),
             *members_of(SETTINGS, message_dtype=self.message_dtype, **steps),
         ]

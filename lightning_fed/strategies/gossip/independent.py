@@ -24,7 +24,7 @@ class IndependentGossipStrategy(GossipStrategy):
         **gossip: see :class:`~lightning_fed.strategies.gossip.gossip.GossipStrategy`.
     """
 
-    bears_lost_peers = False
+    supports_fault_tolerance = False
 
     def __init__(
         self, topology: Topology | TopologyName = "ring", *, independent_init: bool = True, **gossip: Any

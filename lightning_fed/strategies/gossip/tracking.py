@@ -14,7 +14,7 @@ from torch import Tensor
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_kinds, given
-from lightning_fed.constraints import Member, members_of
+from lightning_fed.constraints import OptionConstraints, members_of
 from lightning_fed.federation.algorithm import RoundFacts
 from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.exchange.error_feedback import all_finite
@@ -24,12 +24,12 @@ from lightning_fed.proximal import ProximalOperator
 from lightning_fed.strategies.gossip.gossip import GossipStrategy
 from lightning_fed.topology import Topology, TopologyName
 
-PROXIMAL = (Member("proximal", needs={"proximal_step": "it is one"}),)
+PROXIMAL = (OptionConstraints("proximal", needs={"proximal_step": "it is one"}),)
 
 
-def tracks(algorithm: str) -> Member:
+def tracks(algorithm: str) -> OptionConstraints:
     """The member of an algorithm whose clients have gradient trackers."""
-    return Member(
+    return OptionConstraints(
         algorithm,
         needs={
             "full_participation": "the trackers must sum to the gradients of all clients",
@@ -111,9 +111,9 @@ class TrackingStrategy(GossipStrategy):
         self.proximal = proximal
         super().__init__(topology=topology, local_steps=local_steps, rounds_per_epoch=rounds_per_epoch, **gossip)
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """What the settings need of each other, and what they break."""
-        return [tracks(type(self).__name__), *super().company(), *members_of(PROXIMAL, proximal=self.proximal)]
+        return [tracks(type(self).__name__), *super().constraints(), *members_of(PROXIMAL, proximal=self.proximal)]
 
     @abstractmethod
     def track(self, gradients: Tensor, exchange: Exchange, step: int) -> None:

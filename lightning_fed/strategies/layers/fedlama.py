@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.checks import check_choice, check_counts
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.server.server import ServerStrategy
 
@@ -35,10 +35,10 @@ class FedLAMAStrategy(ServerStrategy):
         self.phases = tuple(f"part {number}" for number in range(interval))
         super().__init__(weighting=weighting, **server)
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
         breaks = dict.fromkeys(("whole_rows", "own_steps"), "leave out {it}")
-        return [Member(type(self).__name__, breaks=breaks), *super().company()]
+        return [OptionConstraints(type(self).__name__, breaks=breaks), *super().constraints()]
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         return torch.ones(len(self.sizes)) if name == "tau" else super().initial_state(name, zeros)

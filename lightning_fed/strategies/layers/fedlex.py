@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.algorithm import Local
 from lightning_fed.strategies.server.server import ServerStrategy
 
@@ -27,9 +27,9 @@ class FedLExStrategy(ServerStrategy):
     may_skip_updates = True  # in the first round
     G: Tensor
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
-        return [Member(type(self).__name__, breaks={"whole_rows": "leave out {it}"}), *super().company()]
+        return [OptionConstraints(type(self).__name__, breaks={"whole_rows": "leave out {it}"}), *super().constraints()]
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         return torch.ones_like(zeros) if name == "G" else super().initial_state(name, zeros)

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_kinds, given
-from lightning_fed.constraints import Member, check_company, members_of, without_own_row
+from lightning_fed.constraints import OptionConstraints, members_of, without_own_row
 from lightning_fed.federation.algorithm import RoundFacts
 from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
@@ -81,7 +81,7 @@ class MoDeSTStrategy(FederatedStrategy):
     """
 
     shared = ("models",)
-    bears_lost_peers = True
+    supports_fault_tolerance = True
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ class MoDeSTStrategy(FederatedStrategy):
         self.availability = availability or AlwaysOn()
         self.robust = robust
         self.attack = attack
-        check_company(self.company())
+        self._check_constraints()
         if robust is not None:
             if robust.is_centered:
                 raise ValueError(
@@ -134,7 +134,7 @@ class MoDeSTStrategy(FederatedStrategy):
         self._live: LiveFederation | None = None
         self._trained_here: dict[int, set[int]] = {}
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """What the settings need of each other, and what they break."""
         simulated = members_of(
             SIMULATION,
@@ -145,7 +145,7 @@ class MoDeSTStrategy(FederatedStrategy):
         )
         return [
             without_own_row(type(self).__name__),
-            *super().company(),
+            *super().constraints(),
             *members_of(robust=self.robust, attack=self.attack),
             *(simulated if self.is_elastic else []),  # one rank alone simulates, whatever may happen to it
         ]
@@ -213,7 +213,7 @@ class MoDeSTStrategy(FederatedStrategy):
                 "within a round. Remove val_check_interval."
             )
         self.availability.validate(self.num_clients)
-        check_company(self.company())  # again: only now it is known whether there are several ranks
+        self._check_constraints()  # again: only now it is known whether there are several ranks
         super().setup_distributed()
         if self.attack is not None:
             self.attack.validate(self.num_clients)

@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from lightning_fed._lightning import Trainer, TrainerFn, rank_zero_warn
 from lightning_fed.checks import check_counts, check_counts_or, check_numbers, given
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.exchange.exchange import Exchange
@@ -69,9 +69,9 @@ class PersonalizedStrategy(ServerStrategy):
         self.new_clients, self.finetune_epochs, self.personalize_every = new_clients, finetune_epochs, personalize_every
         self.finetune_lr = finetune_lr
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
-        return [Member(type(self).__name__, breaks={"one_update": "leave out {it}"}), *super().company()]
+        return [OptionConstraints(type(self).__name__, breaks={"one_update": "leave out {it}"}), *super().constraints()]
 
     # -------------------------------------------------------------------------------------- what an algorithm writes
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.checks import check_counts, check_numbers, given
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.server.aggregation import PrivateMean
@@ -50,8 +50,8 @@ class DIFF2Strategy(ServerStrategy):
         super().__init__(**server)
         self.restart_every, self.smoothness, self.server_lr = restart_every, smoothness, server_lr
 
-    def company(self) -> list[Member]:
-        itself, *others = super().company()
+    def constraints(self) -> list[OptionConstraints]:
+        itself, *others = super().constraints()
         # What a client carries over enters its next message before that is clipped, so the bound holds.
         breaks = {name: fix for name, fix in itself.breaks.items() if name != "one_update"}
         needs = {**itself.needs, "full_participation": "each client subtracts its gradient of the last round"}

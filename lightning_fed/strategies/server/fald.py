@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.checks import check_numbers
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.algorithm import Local
 from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
@@ -43,10 +43,10 @@ class FALDStrategy(ServerStrategy):
         super().__init__(weighting="samples", server_optimizer=None, **server)
         self.correlation, self.temperature = correlation, temperature
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
         needs = {"full_participation": "the samples would follow a different distribution"}
-        return [Member(type(self).__name__, needs=needs), *super().company()]
+        return [OptionConstraints(type(self).__name__, needs=needs), *super().constraints()]
 
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
         rho, n = self.correlation, sum(map(len, self.shards))

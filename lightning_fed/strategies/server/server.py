@@ -27,7 +27,7 @@ from lightning_fed.aggregation.robust import RobustMix
 from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_callables, check_kinds, check_numbers, given
 from lightning_fed.compression import Layer
-from lightning_fed.constraints import Member, check_company, members_of, shown, without_own_row
+from lightning_fed.constraints import OptionConstraints, members_of, shown, without_own_row
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.clients.state import declared, state_dtype
 from lightning_fed.federation.exchange.exchange import Exchange
@@ -122,10 +122,10 @@ class ServerStrategy(LocalWorkMixin):
         self.privacy, self._earlier_fits = privacy, EarlierFits()
         self.robust = robust
         self.attack = attack
-        check_company(self.company())
+        self._check_constraints()
         checks.check_options(self, is_sampled=cohort_size is not None or cohort_fraction is not None)
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
         name, rule = type(self).__name__, self.participation
         itself = without_own_row(name)
@@ -138,8 +138,8 @@ class ServerStrategy(LocalWorkMixin):
         of_its_own = not isinstance(rule, (FullParticipation, UniformSample))
         return [
             itself,
-            *super().company(),
-            *([Member(f"participation={shown(rule)}", breaks=OWN_COHORTS)] if of_its_own else []),
+            *super().constraints(),
+            *([OptionConstraints(f"participation={shown(rule)}", breaks=OWN_COHORTS)] if of_its_own else []),
             *members_of(
                 weighting=None if self.client_weights.are_uniform else self.weighting,
                 rounds_per_epoch=self.rounds_per_epoch,
@@ -302,7 +302,7 @@ class ServerStrategy(LocalWorkMixin):
 
     @override
     def setup_distributed(self) -> None:
-        check_company(self.company())  # again: only now it is known whether there are several ranks
+        self._check_constraints()  # again: only now it is known whether there are several ranks
         super().setup_distributed()
         if self.attack is not None:
             self.attack.validate(self.num_clients)

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import disable_saved_tensors_hooks
 
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.personalized.step_changes import substituted
 from lightning_fed.strategies.server.options import check_plain_mean
@@ -57,9 +57,9 @@ class SubModelStrategy(ServerStrategy):
         check_plain_mean(self, "it averages parts of models")
         self._parts: dict[int, Part] = {}
 
-    def company(self) -> list[Member]:
+    def constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
-        itself, *others = super().company()
+        itself, *others = super().constraints()
         return [replace(itself, breaks={**itself.breaks, "one_update": "leave out {it}"}), *others]
 
     @abstractmethod

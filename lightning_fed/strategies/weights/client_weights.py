@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import numpy as np
 import torch
 
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.federation import Federation
 
 
@@ -87,9 +87,9 @@ class ClientWeights(ABC):
         """Inverse of :meth:`state`."""
         self.history, self.present = state["history"].numpy(), state["present"].numpy()
 
-    def member(self) -> Member:
+    def member(self) -> OptionConstraints:
         """What the rule needs of the other settings, and what it breaks."""
-        return Member(f"weighting={self!r}", self.needs, {"uniform_weights": "set weighting='uniform'"})
+        return OptionConstraints(f"weighting={self!r}", self.needs, {"uniform_weights": "set weighting='uniform'"})
 
     def __repr__(self) -> str:
         settings = {name: getattr(self, name) for name in signature(type(self)).parameters if hasattr(self, name)}

@@ -19,7 +19,7 @@ from lightning_fed._lightning import (
     StochasticWeightAveraging,
     WeightAveraging,
 )
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
 from lightning_fed.federation.clients.rows import trainable_parameters
 from lightning_fed.federation.clients.shard_checks import OR_WHOLE, ShardChecks
@@ -111,7 +111,7 @@ def sharded_in_blocks(module: LightningModule, sharding: Sharding) -> Iterator[N
         parameter.data, parameter.grad = parameter.new_empty(0, device=HOST), None
     # For calls outside of steps, as by the model summary.
     gathering = wraps(forward)(lambda *args, **kwargs: sharding.run(partial(forward, *args, **kwargs)))
-    with patched(module, "forward", gathering):
+    with Patch(module, "forward", gathering):
         yield
     if trainer.interrupted:  # other ranks may not come to gather
         return
