@@ -77,3 +77,14 @@ def test_fault_tolerant_clients_keep_their_share_of_a_stream(strategy):
     assert len(first | second) >= 2
     for client, seen in (first | second).items():
         assert set(seen) == {n for n in range(19) if n // 2 % 3 == client}
+
+
+def full_batch_with_fault_tolerance():
+    loader = DataLoader([torch.arange(2.0)], batch_size=None)
+    return numbers(fit(GossipStrategy(num_clients=3, on_peer_loss="drop"), loader, devices=2))
+
+
+def test_fault_tolerant_clients_all_get_a_single_batch():
+    with ElasticRanks(2, full_batch_with_fault_tolerance) as ranks:
+        first, second = ranks.results().values()
+    assert first | second == {client: [0, 1] * 2 for client in range(3)}

@@ -23,7 +23,7 @@ from lightning_fed._lightning import (
 )
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.callbacks.learning_rate_finder import find_learning_rate
-from lightning_fed.federation.extensions.fault_tolerance.leaders_results import saving_callbacks
+from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.federation import Federation
 
 

@@ -27,7 +27,7 @@ def warn_of_summed_buffers(federation: Federation, module: LightningModule) -> N
         return
     averaged = {layer.name for layer in federation.bank.buffer_layers}
     for path, layer in module.named_modules():
-        own = {name: full for name in layer._buffers if (full := f"{path}.{name}".lstrip(".")) in averaged}
+        own = {full.rpartition(".")[2]: full for full, _ in layer.named_buffers(path, False) if full in averaged}
         if not own or not is_users(type(layer).__module__):
             continue
         steps = [getattr(layer, name, None) for name in ("forward", "update", "training_step", START, END)]
