@@ -308,6 +308,11 @@ class Federation:
         """The tensors that such a row consists of, in order."""
         return self.bank.shared_layers
 
+    def align_parameters(self) -> None:
+        """Call between the engine's work on the bound model and user code; see ``Rows.align``."""
+        if self.has_bank:
+            self.bank.rows.align()
+
     def over_shards(self, tensor: Tensor) -> Tensor:
         """The sum over whole rows of what was summed over this rank's columns; a collective call."""
         return tensor if self.sharding is None else self.sharding.reduce(tensor)

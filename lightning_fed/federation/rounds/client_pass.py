@@ -50,6 +50,7 @@ def each_client(
             if buffers is not None:
                 theirs = buffers if buffers.dim() == 1 else buffers[bank.slot(client)]
                 bank.buffers.bind(theirs.to(bank.placement.compute))
+            bank.rows.align()
             with untraced(module):  # while its buffers are this client's
                 results.append(mean_over(load(client), len(federation.shards[client]), module, function))
             bank.bind_nothing()

@@ -44,6 +44,7 @@ def refresh_consensus(federation: Federation) -> None:
         bank.own.unite(means_of_frozen(federation) if has_any else {}, numbers_of_all(federation) if has_any else {})
         bank.own.show()
         settle_norms(federation)
+        bank.rows.align()
 
 
 def warn_of_last_model(federation: Federation, what: str, way_out: str) -> None:
@@ -69,6 +70,7 @@ def settle_norms(federation: Federation) -> None:
         return
     before = bank.consensus[1].clone()
     bank.unit_vectors.restore(bank.consensus[1])
+    bank.rows.align()
     with torch.no_grad():
         for iterate in iterations * POWER_ITERATIONS:
             iterate()

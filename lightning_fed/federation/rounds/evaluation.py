@@ -108,6 +108,7 @@ class Evaluation:
         """One evaluation batch; returns the consensus model's output, or None where it is not asked for."""
         evaluate, output, self._step = self.federation.policy.evaluate, None, step
         suffix = self._dataloader_suffix(args)
+        self.federation.align_parameters()
         if self._lockstep is not None:
             self._lockstep.before(partial(step, batch, *args, **kwargs), args[1] if len(args) > 1 else 0)
         if suffix != self._suffix:

@@ -74,6 +74,7 @@ class ClientSetup:
         else:
             strategy.setup_precision_plugin()
         self.fit.evaluation = Evaluation(federation, module, strategy.batch_to_device)
+        federation.align_parameters()
 
     def _setup_clients(self, strategy: Any, module: LightningModule, fitting: bool) -> None:
         """Create the clients, keep those of an earlier fit that this one continues, or read them from a checkpoint."""

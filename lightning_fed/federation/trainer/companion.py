@@ -94,6 +94,7 @@ class Companion(EngineCallback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         patches = self.fit.patches
+        self.federation.align_parameters()
         show_minibatches(trainer)
         self._wandb.on_train_start()
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs, patches)
@@ -114,6 +115,7 @@ class Companion(EngineCallback):
         return kwargs
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self.federation.align_parameters()
         show_minibatches(trainer)  # the loader may have been reloaded
         self.federation.bank.own.begin_epoch()
 
@@ -134,11 +136,13 @@ class Companion(EngineCallback):
             extension.end_batch()
         if self._preemption is not None:
             self._preemption.look(self.federation.joint_batch.is_last_of_round)
+        self.federation.align_parameters()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         for extension in reversed(self.federation.extensions):
             extension.end_training(trainer)
         self._wandb.on_train_end()
+        self.federation.align_parameters()
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         federation, ranks = self.federation, self.federation.ranks
@@ -150,6 +154,7 @@ class Companion(EngineCallback):
         self.fit.running.end_epoch()
         self._end_round(trainer)
         begin_epoch(federation)
+        federation.align_parameters()
         # Else Lightning leaves out the schedulers that look at a metric, if the run was resumed in this epoch.
         trainer.fit_loop._restarting = False
 

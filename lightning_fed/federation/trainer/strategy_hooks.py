@@ -157,6 +157,7 @@ class StrategyHooks(FederationFacts):
             for extension in self.federation.extensions:
                 stack.enter_context(extension.saving())
             self._checkpointing.save(self, checkpoint, filepath, storage_options)
+        self.federation.align_parameters()
 
     @override
     def load_checkpoint(self, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:

@@ -8,6 +8,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT
+
 
 def with_term(output: Any, term: Tensor) -> Any:
     """What a ``training_step`` has returned, with a term added to its loss; None if it has skipped the minibatch."""
@@ -31,7 +33,9 @@ def substituted(module: nn.Module, tensors: Mapping[str, Tensor]) -> Iterator[No
     new = {id(owner[key]): tensors[name] for name, owner, key in places if name in tensors}
     swaps: list[tuple[Any, str, Any]] = [(owner, key, owner[key]) for _, owner, key in places if id(owner[key]) in new]
     for owner, key, original in swaps:
-        owner[key] = new[id(original)].to(original.device, original.dtype)
+        tensor = new[id(original)]
+        is_misaligned = bool(tensor.storage_offset() * tensor.element_size() % PARAMETER_ALIGNMENT)
+        owner[key] = tensor.to(original.device, original.dtype, copy=is_misaligned and type(original) is nn.Parameter)
     try:
         yield
     finally:
