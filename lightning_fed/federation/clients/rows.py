@@ -9,7 +9,7 @@ import difflib
 import fnmatch
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, pairwise
+from itertools import accumulate
 
 import torch
 from torch import Tensor, nn
@@ -18,8 +18,8 @@ from torch.nn.parameter import is_lazy
 
 from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT, AlignedCopies
 from lightning_fed.federation.clients.host_memory import host_memory
+from lightning_fed.federation.clients.shared_memory import check_apart
 from lightning_fed.federation.clients.values import HOST, mark
-from lightning_fed.module_state.tensor_subclasses import is_sharded
 
 
 @dataclass(slots=True)
@@ -355,25 +355,6 @@ def trainable_parameters(module: nn.Module, with_frozen: bool = False) -> dict[s
             "supported. Use a real parameter of shape [..., 2], and call torch.view_as_complex on it in `forward`."
         )
     return parameters
-
-
-def check_apart(module: nn.Module) -> None:
-    """Refuse tensors that share memory without being one tensor: rows would part them.
-
-    Raises:
-        ValueError: naming both.
-    """
-    every = [*module.named_parameters(), *module.named_buffers()]
-    named = [
-        (name, t) for name, t in every if t.layout == torch.strided and t.numel() and not (t.is_meta or is_sharded(t))
-    ]
-    places = sorted((t.data_ptr(), t.data_ptr() + t.numel() * t.element_size(), name) for name, t in named)
-    for (_, stop, one), (start, _, other) in pairwise(places):
-        if start < stop:
-            raise ValueError(
-                f"{one!r} and {other!r} of {type(module).__name__} share memory (`b.weight.data = a.weight.data`) but "
-                "are separate tensors, so flattening would untie them. Tie them with `b.weight = a.weight`."
-            )
 
 
 def names_like(patterns: Sequence[str], names: Sequence[str], setting: str) -> set[str]:
