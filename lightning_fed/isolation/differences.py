@@ -65,7 +65,7 @@ def explain(pair: Pair, round: int, shared: Sequence[str]) -> str:
         lines.append(
             "No shared value was found. Look for state outside the module, and for an unseeded generator such as "
             "np.random.default_rng(). Draw from the global generators of torch, NumPy or Python, which are seeded "
-            "per client."
+            "per client. A torchmetrics object covers all clients, so the loss must not use its compute()."
         )
     if distance(pair) < ROUNDING:
         lines.append("If a nondeterministic operation explains so small a difference, set tolerance=1e-4.")
