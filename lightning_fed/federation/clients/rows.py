@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import difflib
 import fnmatch
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
@@ -16,6 +17,7 @@ from torch import Tensor, nn
 from torch._utils import _unflatten_dense_tensors
 from torch.nn.parameter import is_lazy
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT, AlignedCopies
 from lightning_fed.federation.clients.host_memory import host_memory
 from lightning_fed.federation.clients.shared_memory import check_apart
@@ -409,6 +411,8 @@ class ModuleBuffers:
                     if shapes and (shape := torch.Size(shapes.get(self.paths[-1], buffer.shape))) != buffer.shape:
                         self._resized[len(self._slots)], buffer = mark(buffer), buffer.new_zeros(shape)
                     self._slots.append((owner, name, buffer))
+        uses = Counter(id(buffer) for owner in module.modules() for buffer in owner._buffers.values())
+        self._tied = {number for number, buffer in enumerate(self.tensors) if uses[id(buffer)] > 1}
 
     @property
     def names(self) -> list[str]:
@@ -432,6 +436,11 @@ class ModuleBuffers:
             if current is buffer or current is None:
                 continue
             if current.shape == buffer.shape and number not in self._resized:
+                if number in self._tied:
+                    rank_zero_warn(
+                        f"The buffer {name!r} of {type(owner).__name__} was assigned a new tensor, and buffers that "
+                        "shared its memory get the same values. To keep them separate, register a clone()."
+                    )
                 buffer.data.copy_(current)
                 owner._buffers[name] = buffer
             elif may_resize:

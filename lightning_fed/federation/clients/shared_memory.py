@@ -3,11 +3,38 @@
 from __future__ import annotations
 
 from itertools import pairwise
+from types import SimpleNamespace
 
+import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from lightning_fed.module_state.tensor_subclasses import is_sharded
+
+
+def has_memory(tensor: Tensor) -> bool:
+    is_special = is_lazy(tensor) or tensor.layout != torch.strided or tensor.is_meta or is_sharded(tensor)
+    return not is_special and tensor.numel() > 0
+
+
+def layout_of(tensor: Tensor) -> np.ndarray:
+    """An array with a tensor's addresses. It must not be read, since they may be on a GPU."""
+    size = tensor.element_size()
+    strides = tuple(stride * size for stride in tensor.stride())
+    layout = {"shape": (*tensor.shape,), "strides": strides, "typestr": f"|V{size}", "data": (tensor.data_ptr(), True)}
+    return np.asarray(SimpleNamespace(__array_interface__={**layout, "version": 3}))
+
+
+def tie_identical_buffers(module: nn.Module) -> None:
+    """Make buffers that are the same view of the same memory one tensor, which rows keep tied."""
+    first: dict[tuple[object, ...], Tensor] = {}
+    for owner in module.modules():
+        for name, buffer in [*owner.named_buffers(recurse=False)]:
+            if type(buffer) is Tensor and has_memory(buffer):
+                view = buffer.data_ptr(), buffer.dtype, buffer.shape, buffer.stride(), buffer.requires_grad
+                if first.setdefault(view, buffer) is not buffer:
+                    owner._buffers[name] = first[view]
 
 
 def check_apart(module: nn.Module) -> None:
@@ -16,13 +43,10 @@ def check_apart(module: nn.Module) -> None:
     Raises:
         ValueError: naming both.
     """
-    every = [*module.named_parameters(), *module.named_buffers()]
-    named = [
-        (name, t) for name, t in every if t.layout == torch.strided and t.numel() and not (t.is_meta or is_sharded(t))
-    ]
-    places = sorted((t.data_ptr(), t.data_ptr() + t.numel() * t.element_size(), name) for name, t in named)
+    named = {name: t for name, t in (*module.named_parameters(), *module.named_buffers()) if has_memory(t)}
+    places = sorted((t.data_ptr(), t.data_ptr() + t.numel() * t.element_size(), name) for name, t in named.items())
     for (_, stop, one), (start, _, other) in pairwise(places):
-        if start < stop:
+        if start < stop and np.shares_memory(layout_of(named[one]), layout_of(named[other])):
             raise ValueError(
                 f"{one!r} and {other!r} of {type(module).__name__} share memory (`b.weight.data = a.weight.data`) but "
                 "are separate tensors, so flattening would untie them. Tie them with `b.weight = a.weight`."

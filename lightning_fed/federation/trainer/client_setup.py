@@ -14,6 +14,7 @@ from lightning_fed.federation.checks.runtime_checks import new_parameters
 from lightning_fed.federation.checks.settings import rows_include_frozen
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.rows import trainable_parameters
+from lightning_fed.federation.clients.shared_memory import tie_identical_buffers
 from lightning_fed.federation.clients.state import declared
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
@@ -57,6 +58,7 @@ class ClientSetup:
             strategy.model_to_device()
         if fitting:
             initialize_lazy_layers(module, strategy.exchange.clients[0])
+        tie_identical_buffers(module)
         strategy.prepare(module)
         check_phases(type(strategy).__name__, strategy.phases, strategy.extra_models)
         stack.enter_context(self._auxiliary.attached(module, federation))
