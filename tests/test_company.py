@@ -54,9 +54,9 @@ MEMBERS = [
     OptionConstraints("AsynchronousStrategy", breaks=COHORTS_BY_ARRIVAL),
     OptionConstraints("OverlappedStrategy", breaks=SUMS_UNDERWAY),
     without_own_row("MoDeSTStrategy"),
-    FALDStrategy().constraints()[0],
-    FedLAMAStrategy().constraints()[0],
-    FedLExStrategy().constraints()[0],
+    FALDStrategy().option_constraints()[0],
+    FedLAMAStrategy().option_constraints()[0],
+    FedLExStrategy().option_constraints()[0],
     *(part.member() for part in (*PARTS, RandK(0.1, unbiased=True))),
 ]
 

@@ -274,7 +274,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         identity = {"algorithm": type(self).__name__, "num_clients": self.num_clients, "parameters": parameters}
         return {**identity, **self._settings}
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """The constraints of the options (docs/reference/compatibility.md); an algorithm adds its own."""
         participation = None if isinstance(self.participation, FullParticipation) else self.participation
         members = members_of(on_peer_loss=self.on_peer_loss, participation=participation)
@@ -284,7 +284,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         return members
 
     def _check_constraints(self) -> None:
-        check_constraints(type(self).constraints(self))  # a subclass may have an instance attribute of this name
+        check_constraints(self.option_constraints())
 
     def client_epsilons(self) -> np.ndarray:
         """The sample-level epsilon that each client has spent, ``[N]``; infinite without ``sample_privacy``."""

@@ -13,28 +13,26 @@ def test_old_and_new_overrides_each_apply_once():
         def company(self):
             return [*super().company(), Member("mixin")]
 
-    with pytest.warns(DeprecationWarning, match="`Old.company` is deprecated: use `constraints`"):
+    with pytest.warns(DeprecationWarning, match="`Old.company` is deprecated: use `option_constraints`"):
 
         class Old(FedAvgStrategy):
             def company(self):
                 return [*super().company(), Member("old", needs={"uniform_weights": "a test"})]
 
     class New(Mixin, Old):
-        def constraints(self):
-            return [*super().constraints(), OptionConstraints("new")]
+        def option_constraints(self):
+            return [*super().option_constraints(), OptionConstraints("new")]
 
     strategy, inherited = New(weighting="uniform"), len(FedAvgStrategy(weighting="uniform").company())
-    assert [each.says for each in strategy.constraints()[inherited:]] == ["old", "mixin", "new"]
-    assert strategy.company() == strategy.constraints()
+    assert [each.says for each in strategy.option_constraints()[inherited:]] == ["old", "mixin", "new"]
+    assert strategy.company() == strategy.option_constraints()
     with pytest.raises(ValueError, match="old requires uniform client weights"):
         Old()
 
 
 def test_a_subclass_may_keep_its_own_constraints_in_an_attribute():
     class Projected(FedAvgStrategy):
-        def __init__(self):
-            self.constraints = [(0, 1)]
-            super().__init__()
+        constraints = [(0, 1)]
 
     assert Projected().constraints == [(0, 1)]
 

@@ -13,7 +13,7 @@ from lightning_fed._lightning import patches
 from lightning_fed.compat.api.deprecation import on_subclass, warn
 from lightning_fed.federation.algorithm import Algorithm
 
-RENAMED = {"company": "constraints", "bears_lost_peers": "supports_fault_tolerance"}
+RENAMED = {"company": "option_constraints", "bears_lost_peers": "supports_fault_tolerance"}
 
 
 class Flag:

@@ -68,9 +68,9 @@ class AsynchronousStrategy(ServerStrategy):
             )
         super().__init__(cohort_size=None, cohort_fraction=None, participation=ByArrival(self), **server)
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
-        return [OptionConstraints(type(self).__name__, breaks=COHORTS_BY_ARRIVAL), *super().constraints()]
+        return [OptionConstraints(type(self).__name__, breaks=COHORTS_BY_ARRIVAL), *super().option_constraints()]
 
     # -------------------------------------------------------------------------------------- what an algorithm writes
 

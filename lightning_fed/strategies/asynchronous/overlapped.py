@@ -66,9 +66,9 @@ class OverlappedStrategy(ServerStrategy):
                 "communication that overlaps with training. Remove the clock."
             )
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
-        return [OptionConstraints(type(self).__name__, breaks=SUMS_UNDERWAY), *super().constraints()]
+        return [OptionConstraints(type(self).__name__, breaks=SUMS_UNDERWAY), *super().option_constraints()]
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         return Underway(zeros) if name == "change" else super().initial_state(name, zeros)

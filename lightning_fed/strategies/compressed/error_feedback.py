@@ -88,10 +88,10 @@ class ErrorFeedbackStrategy(FederatedStrategy):
         super().__init__(**federation)
         self._check_constraints()
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """What the settings need of each other, and what they break."""
         mine = members_of(SETTINGS, compressor=self.compressor, error_feedback=self.error_feedback)
-        return [compresses(type(self).__name__), *super().constraints(), *mine]
+        return [compresses(type(self).__name__), *super().option_constraints(), *mine]
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         super().setup_algorithm(rows, exchange)

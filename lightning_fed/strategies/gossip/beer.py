@@ -16,9 +16,9 @@ class BEERStrategy(CompressedTrackingStrategy):
     trackers, G and H the public copies of V and X. The first tracker is not published, as in the paper.
     """
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
-        return [NO_PROXIMAL, *super().constraints()]
+        return [NO_PROXIMAL, *super().option_constraints()]
 
     def track(self, gradients: Tensor, exchange: Exchange, step: int) -> None:
         self.y_hat.mix_(self.trackers.y, self.gamma)

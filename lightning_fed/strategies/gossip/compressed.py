@@ -76,9 +76,13 @@ class CompressedGossipStrategy(GossipStrategy):
         self.start = start
         super().__init__(topology=topology, **gossip)
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """What the settings need of each other, and what they break."""
-        return [keeps_copies(type(self).__name__), *super().constraints(), *members_of(compressor=self.compressor)]
+        return [
+            keeps_copies(type(self).__name__),
+            *super().option_constraints(),
+            *members_of(compressor=self.compressor),
+        ]
 
     def setup_distributed(self) -> None:
         super().setup_distributed()

@@ -98,11 +98,11 @@ class GossipStrategy(FederatedStrategy):
             self.own = ("start_of_round",)
         self._check_constraints()
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
         steps = {"local_steps": self.local_steps, "gossip_steps": self.gossip_steps}
         return [
-            *super().constraints(),
+            *super().option_constraints(),
             *members_of(max_update_norm=self.max_update_norm, robust=self.robust, attack=self.attack),
             *members_of(SETTINGS, message_dtype=self.message_dtype, **steps),
         ]

@@ -111,9 +111,13 @@ class TrackingStrategy(GossipStrategy):
         self.proximal = proximal
         super().__init__(topology=topology, local_steps=local_steps, rounds_per_epoch=rounds_per_epoch, **gossip)
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """What the settings need of each other, and what they break."""
-        return [tracks(type(self).__name__), *super().constraints(), *members_of(PROXIMAL, proximal=self.proximal)]
+        return [
+            tracks(type(self).__name__),
+            *super().option_constraints(),
+            *members_of(PROXIMAL, proximal=self.proximal),
+        ]
 
     @abstractmethod
     def track(self, gradients: Tensor, exchange: Exchange, step: int) -> None:

@@ -35,10 +35,10 @@ class FedLAMAStrategy(ServerStrategy):
         self.phases = tuple(f"part {number}" for number in range(interval))
         super().__init__(weighting=weighting, **server)
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
         breaks = dict.fromkeys(("whole_rows", "own_steps"), "leave out {it}")
-        return [OptionConstraints(type(self).__name__, breaks=breaks), *super().constraints()]
+        return [OptionConstraints(type(self).__name__, breaks=breaks), *super().option_constraints()]
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         return torch.ones(len(self.sizes)) if name == "tau" else super().initial_state(name, zeros)

@@ -27,9 +27,12 @@ class FedLExStrategy(ServerStrategy):
     may_skip_updates = True  # in the first round
     G: Tensor
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
-        return [OptionConstraints(type(self).__name__, breaks={"whole_rows": "leave out {it}"}), *super().constraints()]
+        return [
+            OptionConstraints(type(self).__name__, breaks={"whole_rows": "leave out {it}"}),
+            *super().option_constraints(),
+        ]
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         return torch.ones_like(zeros) if name == "G" else super().initial_state(name, zeros)

@@ -134,7 +134,7 @@ class MoDeSTStrategy(FederatedStrategy):
         self._live: LiveFederation | None = None
         self._trained_here: dict[int, set[int]] = {}
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """What the settings need of each other, and what they break."""
         simulated = members_of(
             SIMULATION,
@@ -145,7 +145,7 @@ class MoDeSTStrategy(FederatedStrategy):
         )
         return [
             without_own_row(type(self).__name__),
-            *super().constraints(),
+            *super().option_constraints(),
             *members_of(robust=self.robust, attack=self.attack),
             *(simulated if self.is_elastic else []),  # one rank alone simulates, whatever may happen to it
         ]

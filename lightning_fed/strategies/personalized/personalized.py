@@ -69,9 +69,12 @@ class PersonalizedStrategy(ServerStrategy):
         self.new_clients, self.finetune_epochs, self.personalize_every = new_clients, finetune_epochs, personalize_every
         self.finetune_lr = finetune_lr
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
-        return [OptionConstraints(type(self).__name__, breaks={"one_update": "leave out {it}"}), *super().constraints()]
+        return [
+            OptionConstraints(type(self).__name__, breaks={"one_update": "leave out {it}"}),
+            *super().option_constraints(),
+        ]
 
     # -------------------------------------------------------------------------------------- what an algorithm writes
 

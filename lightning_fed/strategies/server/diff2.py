@@ -50,8 +50,8 @@ class DIFF2Strategy(ServerStrategy):
         super().__init__(**server)
         self.restart_every, self.smoothness, self.server_lr = restart_every, smoothness, server_lr
 
-    def constraints(self) -> list[OptionConstraints]:
-        itself, *others = super().constraints()
+    def option_constraints(self) -> list[OptionConstraints]:
+        itself, *others = super().option_constraints()
         # What a client carries over enters its next message before that is clipped, so the bound holds.
         breaks = {name: fix for name, fix in itself.breaks.items() if name != "one_update"}
         needs = {**itself.needs, "full_participation": "each client subtracts its gradient of the last round"}

@@ -43,10 +43,10 @@ class FALDStrategy(ServerStrategy):
         super().__init__(weighting="samples", server_optimizer=None, **server)
         self.correlation, self.temperature = correlation, temperature
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
         needs = {"full_participation": "the samples would follow a different distribution"}
-        return [OptionConstraints(type(self).__name__, needs=needs), *super().constraints()]
+        return [OptionConstraints(type(self).__name__, needs=needs), *super().option_constraints()]
 
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
         rho, n = self.correlation, sum(map(len, self.shards))

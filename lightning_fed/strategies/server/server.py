@@ -125,7 +125,7 @@ class ServerStrategy(LocalWorkMixin):
         self._check_constraints()
         checks.check_options(self, is_sampled=cohort_size is not None or cohort_fraction is not None)
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
         name, rule = type(self).__name__, self.participation
         itself = without_own_row(name)
@@ -138,7 +138,7 @@ class ServerStrategy(LocalWorkMixin):
         of_its_own = not isinstance(rule, (FullParticipation, UniformSample))
         return [
             itself,
-            *super().constraints(),
+            *super().option_constraints(),
             *([OptionConstraints(f"participation={shown(rule)}", breaks=OWN_COHORTS)] if of_its_own else []),
             *members_of(
                 weighting=None if self.client_weights.are_uniform else self.weighting,

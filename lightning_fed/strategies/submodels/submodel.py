@@ -57,9 +57,9 @@ class SubModelStrategy(ServerStrategy):
         check_plain_mean(self, "it averages parts of models")
         self._parts: dict[int, Part] = {}
 
-    def constraints(self) -> list[OptionConstraints]:
+    def option_constraints(self) -> list[OptionConstraints]:
         """The constraints that the compatibility check applies to the options."""
-        itself, *others = super().constraints()
+        itself, *others = super().option_constraints()
         return [replace(itself, breaks={**itself.breaks, "one_update": "leave out {it}"}), *others]
 
     @abstractmethod
