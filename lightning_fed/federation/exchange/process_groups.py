@@ -15,7 +15,6 @@ from lightning_fed.federation.plan.layout import Layout
 # Each NCCL communicator holds GPU memory, so all Trainers of a process share their subgroups. Keyed by the default
 # group, with which `destroy_process_group` destroys them.
 _subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[object, dist.ProcessGroup]] = WeakKeyDictionary()
-_timeouts: WeakKeyDictionary[dist.ProcessGroup, timedelta | None] = WeakKeyDictionary()  # of the latest federation
 
 
 def communication_device(device: torch.device, group: dist.ProcessGroup | None = None) -> torch.device:
@@ -33,7 +32,6 @@ def federation_groups(
     """This rank's group across hosts, and its group within the host (None with one rank per client); collective."""
     ranks, size = list(range(layout.num_ranks)), layout.ranks_per_client
     hosts, replicas = _default_group(), None
-    _timeouts[hosts] = timeout
     if size > 1:
         hosts = _own_subgroup([ranks[replica::size] for replica in range(size)], timeout)
         replicas = _own_subgroup([ranks[first : first + size] for first in ranks[::size]], timeout)
@@ -42,9 +40,9 @@ def federation_groups(
     return hosts, replicas
 
 
-def client_mesh(layout: Layout, device: torch.device) -> DeviceMesh:
+def client_mesh(layout: Layout, device: torch.device, timeout: timedelta | None) -> DeviceMesh:
     """The groups of :func:`federation_groups` as a mesh with ``ModelParallelStrategy``'s dimensions; collective."""
-    ranks, timeout = torch.arange(layout.num_ranks).view(layout.num_hosts, -1, 1), _timeouts[_default_group()]
+    ranks = torch.arange(layout.num_ranks).view(layout.num_hosts, -1, 1)
     groups = [_own_subgroup(ranks.movedim(dim, -1).flatten(0, 1).tolist(), timeout) for dim in range(3)]
     return DeviceMesh.from_group(
         groups, device.type, ranks, mesh_dim_names=("client", "data_parallel", "tensor_parallel")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from typing import Any
 
 from lightning_fed._lightning import LightningModule, _augment_message
 from lightning_fed.federation.clients.sharding import Sharding
@@ -20,7 +21,8 @@ class ShardedClients(Extension):
         self.federation = federation
 
     def connect(self, module: LightningModule) -> None:
-        mesh = client_mesh(self.federation.layout, self.federation.ranks.device)
+        strategy: Any = module.trainer.strategy
+        mesh = client_mesh(self.federation.layout, self.federation.ranks.device, strategy._timeout)
         module._device_mesh = mesh["data_parallel", "tensor_parallel"]
         self.federation.sharding = self.federation.sharding or Sharding(mesh["data_parallel"])
 
