@@ -265,6 +265,15 @@ def test_a_logging_failure_does_not_end_the_fit_and_patches_are_undone() -> None
     assert {*vars(logger)} == before and "log_metrics" not in vars(callback.copy)
 
 
+def test_rejected_hyperparameters_do_not_end_the_fit():
+    class Rejecting(WandbLogger):
+        def log_hyperparams(self, params):
+            raise wandb.errors.CommError(f"rejected lr={params['lr']}")
+
+    with pytest.warns(UserWarning, match=r"could not log the hyperparameters .*rejected lr=0\.1"):
+        assert fit(Rejecting(mode="disabled")).strategy.round == 2
+
+
 class SiteData(LightningDataModule):
     def __init__(self, folder: str, size: int) -> None:
         super().__init__()

@@ -48,6 +48,7 @@ class WandbLogging:
         if trainer.state.fn == TrainerFn.FITTING:
             self.fit.patches.wrap(trainer.strategy, "setup_environment", self._choose_run)
         for logger in self.loggers:
+            self.fit.patches.wrap(logger, "log_hyperparams", self._log_hyperparams)
             self.fit.patches.wrap(logger, "log_metrics", partial(self._log_metrics, logger))
             self.fit.patches.wrap(logger, "_scan_and_log_checkpoints", partial(self._log_checkpoints, logger))
             self.fit.patches.hide_from_copies(logger)  # it may be among a module's hyperparameters
@@ -121,6 +122,10 @@ class WandbLogging:
                 with self._tolerating("write the config"):
                     add_settings(self.loggers[0].experiment, self.federation, self.trainer)
         return self._is_open
+
+    def _log_hyperparams(self, log: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        with self._tolerating("log the hyperparameters"):
+            log(*args, **kwargs)
 
     def _log_metrics(
         self, logger: WandbLogger, log: Callable[..., None], metrics: Mapping[str, Any], *args: Any, **kwargs: Any
