@@ -54,6 +54,13 @@ class Secret:
         state.numpy().view(np.uint64)[TWISTER] = np.frombuffer(words, dtype="<u4")
         return generator.set_state(state)
 
+    def cuda_generator(self, device: torch.device, stream: Stream, *key: int) -> torch.Generator:
+        """A GPU's Philox generator. Its seed has only 64 bits, so 61 bits of its counter are secret too."""
+        seed, counter = struct.unpack("<2Q", self._digest(stream, *key))
+        generator = torch.Generator(device).manual_seed(seed)
+        generator.set_offset(4 * (counter >> 3))  # torch requires a multiple of 4
+        return generator
+
     def noise(self, round: int, size: int) -> np.ndarray:
         """N(0, 1) for a round, float64 ``[size]``."""
         return self.generator(Stream.PRIVACY, round).standard_normal(size)

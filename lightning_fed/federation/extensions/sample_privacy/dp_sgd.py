@@ -175,12 +175,17 @@ class DPSGD(Extension):
         gradients = self._gradients
         with nullcontext() if part.size else untraced(self._local.module):
             output = gradients.per_sample(partial(step, batch, *args, **kwargs), max(part.size, 1))
-        generator = self._secret.torch_generator(Stream.PRIVACY, self.federation.round, part.client, part.index)
-        noisy = gradients.noisy_sum(generator, is_empty=not part.size)
+        noisy = gradients.noisy_sum(self._noise_generator(part), is_empty=not part.size)
         if self.privacy.loss_reduction == "mean":
             torch._foreach_div_(noisy, self._data[part.client].expected_size)
         loss = LossWithGradients.apply(noisy, *gradients.parameters)
         return {**output, "loss": loss} if isinstance(output, Mapping) else loss
+
+    def _noise_generator(self, part: ClientBatch) -> torch.Generator:
+        key, device = (Stream.PRIVACY, self.federation.round, part.client, part.index), self._gradients.noise_device
+        if device.type == "cuda":
+            return self._secret.cuda_generator(device, *key)
+        return self._secret.torch_generator(*key)
 
     def _try_step(self, part: ClientBatch, step: Callable[[Any], Any]) -> None:
         local, module = self._local, self._local.module

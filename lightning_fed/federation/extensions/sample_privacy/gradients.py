@@ -22,10 +22,16 @@ class PrivateGradients:
         module: the user's.
         parameters: those that the optimizer trains.
         privacy: the clipping norm and the noise.
+
+    Attributes:
+        noise_device: the parameters' GPU, or the CPU. With ``secret_seed`` it is the CPU, so that all devices get the
+            same numbers.
     """
 
     def __init__(self, module: nn.Module, parameters: Sequence[nn.Parameter], privacy: SampleLevelPrivacy) -> None:
         self.module, self.parameters, self.privacy = module, parameters, privacy
+        is_on_gpu = privacy.secret_seed is None and any(parameter.is_cuda for parameter in parameters)
+        self.noise_device = parameters[0].device if is_on_gpu else torch.device("cpu")
         self.trainable = {name: each for name, each in module.named_parameters() if each.requires_grad}
         self._layers = [layer for layer in module.modules() if [*layer.parameters(recurse=False)]]
 
@@ -43,8 +49,9 @@ class PrivateGradients:
             del vars(self.module)["autograd_grad_sample_hooks"]  # else it would count as state of the clients
             self._hooks.disable_hooks()
             self._clipper = self._dp_optimizer(self.parameters)
-            # Noise is drawn on the CPU, whose generator takes a longer key and gives all devices the same numbers.
-            self._noise = [nn.Parameter(torch.zeros((), dtype=p.dtype).expand(p.shape)) for p in self.parameters]
+            self._noise = [
+                nn.Parameter(p.new_zeros((), device=self.noise_device).expand(p.shape)) for p in self.parameters
+            ]
             self._noiser = self._dp_optimizer(self._noise)
             warnings.filterwarnings("ignore", "Full backward hook is firing when gradients are computed with respect")
             try:
