@@ -32,14 +32,21 @@ def uniform(seed: int, count: int, dtype: torch.dtype, device: torch.device) -> 
 
 def parallel_uniform(seed: int, count: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     """The numbers of :func:`uniform` from elementwise tensor operations, without any transfer from the host."""
-    generator = np.random.PCG64(seed)
-    numbers = torch.empty(count, dtype=dtype, device=device)
-    per_word, bits, integer = (1, 53, torch.int64) if dtype == torch.float64 else (2, 24, torch.int32)
-    for start in range(0, count, BLOCK_WORDS * per_word):
-        block = numbers[start : start + BLOCK_WORDS * per_word]
-        words = _next_words(generator, -(-len(block) // per_word), device).view(integer)
-        block.copy_(_top_bits(words[: len(block)], bits))
+    bits, integer = (53, torch.int64) if dtype == torch.float64 else (24, torch.int32)
+    words = random_words(seed, count, integer, device)
+    numbers = words.view(dtype)
+    for source, block in zip(words.split(2 * BLOCK_WORDS), numbers.split(2 * BLOCK_WORDS)):
+        block.copy_(_top_bits(source, bits))
     return numbers.mul_(2.0**-bits)
+
+
+def random_words(seed: int, count: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """The generator's first ``count`` outputs of 32 or 64 bits, as int32 or int64."""
+    generator = np.random.PCG64(seed)
+    words = torch.empty(-(-count * dtype.itemsize // 8), dtype=torch.int64, device=device)
+    for block in words.split(BLOCK_WORDS):
+        block.copy_(_next_words(generator, len(block), device))
+    return words.view(dtype)[:count]
 
 
 def _next_words(generator: np.random.PCG64, count: int, device: torch.device) -> Tensor:

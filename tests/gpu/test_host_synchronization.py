@@ -141,11 +141,16 @@ def count_compression(compressor):
     return used
 
 
-@pytest.mark.parametrize("compressor", [TopK(0.1), RandK(0.1), ScaledSign(), Quantize()], ids=repr)
+@pytest.mark.parametrize("compressor", [TopK(0.1), RandK(0.1), RandK(0.9), ScaledSign(), Quantize()], ids=repr)
 def test_compressors_match_the_cpu_without_synchronizing(compressor):
     used = run_emulated(count_compression, compressor)
     assert used["syncs"] == 0
-    assert used["uploads"] == (2 if isinstance(compressor, RandK) else 0)
+    assert used["uploads"] == 0
+
+
+def test_a_sparse_rand_k_uploads_its_indices_without_synchronizing():
+    used = run_emulated(count_compression, RandK(0.01))
+    assert (used["syncs"], used["uploads"]) == (0, 2)
 
 
 class Writing(WithConstants):
