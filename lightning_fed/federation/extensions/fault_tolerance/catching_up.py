@@ -8,7 +8,6 @@ import torch
 from torch import Tensor
 
 from lightning_fed.federation.algorithm import Algorithm
-from lightning_fed.federation.clients.placement import moved
 from lightning_fed.federation.elastic.peers import Peers
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.agreement import refuse
@@ -46,7 +45,7 @@ def state_at_start(federation: Federation, peers: Peers) -> tuple[int, dict[str,
 
 def adopt_state(federation: Federation, round: int, state: dict[str, Any]) -> None:
     """Take the shared state of a round, and skip the rounds before it."""
-    federation.state.load_of_all(moved(state, federation.bank.rows_device))
+    federation.state.load_of_all(state)
     federation.first_round = round
 
 
