@@ -26,10 +26,10 @@ from torch import Tensor
 
 from lightning_fed.federation.elastic.addresses import INTERFACE_VARIABLE
 from lightning_fed.federation.elastic.secret import Signatures
+from lightning_fed.federation.exchange.process_groups import FOREVER
 
 SENDER, RECEIVER = 0, 1  # the ranks within a link's group
 DATA, ACKNOWLEDGEMENT, CLOSING = 0, 1, 2  # the tags of what a link carries
-FOREVER = timedelta(days=3650)
 SHORTEST = 0.001  # seconds; gloo takes zero for "no timeout"
 GLOOS_PATIENCE = 5  # times its timeout, which it waits until a connection is made
 # Of a rank's clients together: as a rule their numbers of samples.

@@ -29,10 +29,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_fed.federation.elastic.addresses import own_address
-from lightning_fed.federation.elastic.links import FOREVER, RECEIVER, SENDER, Inbox, Link, PeerLost, Received, pack
+from lightning_fed.federation.elastic.links import RECEIVER, SENDER, Inbox, Link, PeerLost, Received, pack
 from lightning_fed.federation.elastic.secret import Signatures, SignedStore, asking_store, secret_of_run
 from lightning_fed.federation.elastic.store import connect_store
 from lightning_fed.federation.elastic.threads import ReceiverThread, SenderThread
+from lightning_fed.federation.exchange.process_groups import FOREVER
 
 __all__ = ["PeerLost", "PeerNetwork", "Received"]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import cast
+from typing import NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -11,6 +11,8 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from lightning_fed.federation.plan.layout import Layout
+
+FOREVER = timedelta(days=3650)
 
 # Each NCCL communicator holds GPU memory, so all Trainers of a process share their subgroups. Keyed by the default
 # group, with which `destroy_process_group` destroys them.
@@ -49,8 +51,21 @@ def client_mesh(layout: Layout, device: torch.device, timeout: timedelta | None)
     )
 
 
-def site_groups(layout: Layout, backend: str, timeout: timedelta | None) -> tuple[dist.ProcessGroup, dist.ProcessGroup]:
-    """The group of the sites' first ranks, and the group of this rank's site, on ``backend``; collective.
+class SiteGroups(NamedTuple):
+    """Two process groups of a site's ranks.
+
+    Attributes:
+        training: for gradients and metrics; usually NCCL on GPUs.
+        relay: a gloo group in which they wait for what the first rank receives from other sites. NCCL is unsuitable:
+            its watchdog ends a process that waits longer than the timeout, and it may not notice a dead rank before.
+    """
+
+    training: dist.ProcessGroup
+    relay: dist.ProcessGroup
+
+
+def site_groups(layout: Layout, backend: str, timeout: timedelta | None) -> tuple[dist.ProcessGroup, SiteGroups]:
+    """The group of the sites' first ranks, and the groups of this rank's site, which trains on ``backend``; collective.
 
     Only first ranks may use the former.
     """
@@ -59,7 +74,16 @@ def site_groups(layout: Layout, backend: str, timeout: timedelta | None) -> tupl
     if key not in known:
         group = dist.new_group([ranks[0] for ranks in sites], timeout=timeout, backend="gloo")
         known[key] = cast(dist.ProcessGroup, group)
-    return known[key], _own_subgroup(sites, timeout, backend)
+    training, relay = _own_subgroup(sites, timeout, backend), _own_subgroup(sites, timeout, "gloo", "relay")
+    return known[key], SiteGroups(training, relay)
+
+
+def groups_of_single_site(timeout: timedelta) -> SiteGroups:
+    """The groups of a site whose ranks form the default process group, and which last as long; collective."""
+    known = _subgroups.setdefault(_default_group(), {})
+    if "relay" not in known:
+        known["relay"] = cast(dist.ProcessGroup, dist.new_group(timeout=timeout, backend="gloo"))
+    return SiteGroups(_default_group(), known["relay"])
 
 
 def background_group(group: dist.ProcessGroup, timeout: timedelta | None) -> dist.ProcessGroup:
@@ -83,15 +107,21 @@ def destroy_groups() -> None:
         dist.destroy_process_group()
 
 
+def abort_groups() -> None:
+    """End all process groups without the other ranks, for which NCCL's orderly shutdown would wait."""
+    if dist.is_initialized():
+        dist.distributed_c10d._abort_process_group()
+
+
 def _own_subgroup(
-    partition: list[list[int]], timeout: timedelta | None, backend: str | None = None
+    partition: list[list[int]], timeout: timedelta | None, backend: str | None = None, purpose: str = ""
 ) -> dist.ProcessGroup:
     """Create one group per part and return this rank's.
 
     Every rank creates every group, in the same order: Lightning binds the default group to a device, so NCCL splits
     its communicator, which is collective. Subgroups inherit that device, but not the timeout.
     """
-    known, key = _subgroups.setdefault(_default_group(), {}), (*map(tuple, partition), timeout)
+    known, key = _subgroups.setdefault(_default_group(), {}), (purpose, *map(tuple, partition), timeout)
     if key not in known:
         groups = [dist.new_group(ranks, timeout=timeout, backend=backend) for ranks in partition]
         known[key] = next(group for group in groups if isinstance(group, dist.ProcessGroup))

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from lightning_fed.federation.clients.logs import LogEntry, Logs
-from lightning_fed.federation.exchange.process_groups import communication_device
+from lightning_fed.federation.exchange.process_groups import FOREVER, SiteGroups, communication_device
 
 Result = TypeVar("Result")
 
@@ -30,6 +30,7 @@ class Ranks:
         device: on which this one trains.
         replicas: the ranks that train one client with this one; None if a client has one rank.
         group: the process group of these ranks; by default that of all.
+        relay: a gloo group of these ranks, in which :meth:`of_first` waits without a timeout.
 
     Attributes:
         is_elastic: whether the others go on if a rank fails.
@@ -47,21 +48,24 @@ class Ranks:
         replicas: dist.ProcessGroup | None = None,
         *,
         group: dist.ProcessGroup | None = None,
+        relay: dist.ProcessGroup | None = None,
     ) -> None:
         self.global_rank = global_rank
         self.world_size = world_size
         self.device = device
         self.replicas = replicas
         self.group = group
+        self.relay = relay
         self.site_of: Sequence[int] = ()
         self.machine_of: Sequence[int] = [0] * world_size
         self._site: Ranks | None = None
 
-    def divide_into_sites(self, site_of: Sequence[int], group: dist.ProcessGroup | None) -> None:
-        """Make the ranks members of sites; ``group`` is that of this rank's site."""
+    def divide_into_sites(self, site_of: Sequence[int], groups: SiteGroups | None) -> None:
+        """Make the ranks members of sites; ``groups`` are those of this rank's site."""
+        group, relay = groups or (None, None)
         first, size = site_of.index(site_of[self.global_rank]), site_of.count(site_of[self.global_rank])
         self.site_of, self.replicas = site_of, group if size > 1 else None
-        self._site = Ranks(self.global_rank - first, size, self.device, group=group)
+        self._site = Ranks(self.global_rank - first, size, self.device, group=group, relay=relay)
 
     @property
     def are_sites(self) -> bool:
@@ -125,7 +129,7 @@ class Ranks:
         if self.world_size == 1:
             return function()
         if self.global_rank > 0:
-            failure, received = decode(self.broadcast_bytes(b""))
+            failure, received = decode(self._from_first(b""))
             if failure:
                 raise RuntimeError(f"The first rank of this site has failed. {failure}")
             result: Result = received
@@ -133,10 +137,22 @@ class Ranks:
         try:
             result = function()
         except Exception as error:
-            self.broadcast_bytes(encode((f"{type(error).__name__}: {error}", None)))
+            self._from_first(encode((f"{type(error).__name__}: {error}", None)))
             raise
-        self.broadcast_bytes(encode(("", result)))
+        self._from_first(encode(("", result)))
         return result
+
+    def _from_first(self, content: bytes) -> bytes:
+        """The first rank's bytes. At a site that rank enforces the timeouts, and gloo raises if its process ends."""
+        if self.relay is None:
+            return self.broadcast_bytes(content)
+        ready = torch.zeros(1, device="cpu")
+        if self.global_rank == 0:
+            for rank in range(1, self.world_size):
+                self.relay.send([ready], rank, 0).wait()
+        else:
+            self.relay.recv([ready], 0, 0).wait(FOREVER)
+        return Ranks(self.global_rank, self.world_size, group=self.relay).broadcast_bytes(content)
 
     def gather_files(self, contents: dict[str, Any]) -> dict[str, Any]:
         """What all ranks would write into files, by their names; of an elastic federation this rank's alone.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import warnings
 from collections.abc import Callable
@@ -16,6 +17,7 @@ from lightning_fed._lightning.patches import Patch, Patches, patched
 from lightning_fed.federation.checkpoints.disks import folder_of_site
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
+from lightning_fed.federation.exchange.process_groups import abort_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.extensions.sites.groups import failure_of, name_failed_site
@@ -39,6 +41,7 @@ class Sites(Extension):
 
     def setup(self, trainer: Trainer, patches: Patches) -> None:
         module, ranks = trainer.lightning_module, self.federation.ranks
+        atexit.unregister(abort_groups)  # the program has recovered from an earlier failure
         self._logs = SiteLogs(ranks, module, "training")
         patches.enter_context(metrics_within(ranks.site))
         patches.wrap(module, "on_train_epoch_end", self._end_training_epoch)
@@ -63,6 +66,13 @@ class Sites(Extension):
         self._logs.publish(self._step_logs, samples, samples)
 
     def on_exception(self, exception: BaseException) -> None:
+        ranks = self.federation.ranks
+        if ranks.replicas is not None and ranks.device.type == "cuda":
+            # The site's other ranks may be in an NCCL collective, and the launcher acts only when a process has ended.
+            atexit.register(abort_groups)
+        self._report_failure(exception)
+
+    def _report_failure(self, exception: BaseException) -> None:
         name_failed_site(self.federation.ranks, exception)
 
     def _keep_own_folder(self, setup: Any, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
@@ -123,7 +133,7 @@ class FaultTolerantSites(Sites):
                 stacklevel=2,
             )
 
-    def on_exception(self, exception: BaseException) -> None:
+    def _report_failure(self, exception: BaseException) -> None:
         if (peers := self.federation.peers) is not None and not peers.has_started:
             with suppress(RuntimeError):  # the store may be gone
                 peers.object_to(failure_of(self.federation.ranks, exception))

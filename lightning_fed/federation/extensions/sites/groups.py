@@ -20,7 +20,7 @@ from lightning_fed.federation.elastic.addresses import gloo_listening_at, own_ad
 from lightning_fed.federation.elastic.rendezvous import Rendezvous, rendezvous
 from lightning_fed.federation.elastic.secret import SECRET_VARIABLE
 from lightning_fed.federation.elastic.store import connect_store, is_loopback, store_address
-from lightning_fed.federation.exchange.process_groups import destroy_groups
+from lightning_fed.federation.exchange.process_groups import SiteGroups, destroy_groups, groups_of_single_site
 from lightning_fed.federation.exchange.ranks import Ranks
 
 SITES_VARIABLE = "LIGHTNING_FED_SITES"  # the number of ranks of each site, such as "1,1,2"
@@ -126,7 +126,7 @@ class SiteStart:
             self._initialize("gloo", mine, range(self.world_size), self.timeout, store=prefixed)
         return own_address(self.address[0], store)
 
-    def join_site(self, ranks: range, backend: str) -> dist.ProcessGroup | None:
+    def join_site(self, ranks: range, backend: str) -> SiteGroups | None:
         """With fault tolerance: make the ranks of this site the default process group; None for a single rank.
 
         Raises:
@@ -141,17 +141,19 @@ class SiteStart:
                 f"on_peer_loss='drop' needs a default process group of this site's {len(ranks)} ranks, but there is "
                 f"one of {dist.get_world_size()}. Call torch.distributed.destroy_process_group() before the fit."
             )
+        # With fault tolerance `timeout` may be seconds, but the first rank alone connects, logs and saves.
+        timeout = max(self.timeout, default_pg_timeout) + timedelta(seconds=self.seconds)
+        mine = "127.0.0.1" if len(ranks) <= self.local_size else None
         if not dist.is_initialized():
             assert self.address is not None
             met, store = self._meet(f"site of rank {ranks.start}", ranks, at_least=60.0), self._connect()
             if met.missing:
                 raise self._absence([f"rank {rank}" for rank in met.missing])
-            mine = "127.0.0.1" if len(ranks) <= self.local_size else own_address(self.address[0], store)
-            # The site's other ranks wait here while its first rank waits for other sites.
-            timeout = max(self.timeout, default_pg_timeout) + timedelta(seconds=self.seconds)
+            mine = mine or own_address(self.address[0], store)
             prefixed = dist.PrefixStore(met.token, store)
             self._initialize(backend, mine, ranks, timeout, store=prefixed)
-        return dist.group.WORLD
+        with gloo_listening_at(mine):
+            return groups_of_single_site(timeout)
 
     def _connect(self) -> dist.TCPStore:
         assert self.address is not None
