@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import cast
+from typing import NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -12,10 +12,11 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from lightning_fed.federation.plan.layout import Layout
 
+FOREVER = timedelta(days=3650)
+
 # Each NCCL communicator holds GPU memory, so all Trainers of a process share their subgroups. Keyed by the default
 # group, with which `destroy_process_group` destroys them.
 _subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[object, dist.ProcessGroup]] = WeakKeyDictionary()
-_timeouts: WeakKeyDictionary[dist.ProcessGroup, timedelta | None] = WeakKeyDictionary()  # of the latest federation
 
 
 def communication_device(device: torch.device, group: dist.ProcessGroup | None = None) -> torch.device:
@@ -33,7 +34,6 @@ def federation_groups(
     """This rank's group across hosts, and its group within the host (None with one rank per client); collective."""
     ranks, size = list(range(layout.num_ranks)), layout.ranks_per_client
     hosts, replicas = _default_group(), None
-    _timeouts[hosts] = timeout
     if size > 1:
         hosts = _own_subgroup([ranks[replica::size] for replica in range(size)], timeout)
         replicas = _own_subgroup([ranks[first : first + size] for first in ranks[::size]], timeout)
@@ -42,17 +42,30 @@ def federation_groups(
     return hosts, replicas
 
 
-def client_mesh(layout: Layout, device: torch.device) -> DeviceMesh:
+def client_mesh(layout: Layout, device: torch.device, timeout: timedelta | None) -> DeviceMesh:
     """The groups of :func:`federation_groups` as a mesh with ``ModelParallelStrategy``'s dimensions; collective."""
-    ranks, timeout = torch.arange(layout.num_ranks).view(layout.num_hosts, -1, 1), _timeouts[_default_group()]
+    ranks = torch.arange(layout.num_ranks).view(layout.num_hosts, -1, 1)
     groups = [_own_subgroup(ranks.movedim(dim, -1).flatten(0, 1).tolist(), timeout) for dim in range(3)]
     return DeviceMesh.from_group(
         groups, device.type, ranks, mesh_dim_names=("client", "data_parallel", "tensor_parallel")
     )
 
 
-def site_groups(layout: Layout, backend: str, timeout: timedelta | None) -> tuple[dist.ProcessGroup, dist.ProcessGroup]:
-    """The group of the sites' first ranks, and the group of this rank's site, on ``backend``; collective.
+class SiteGroups(NamedTuple):
+    """Two process groups of a site's ranks.
+
+    Attributes:
+        training: for gradients and metrics; usually NCCL on GPUs.
+        relay: a gloo group in which they wait for what the first rank receives from other sites. NCCL is unsuitable:
+            its watchdog ends a process that waits longer than the timeout, and it may not notice a dead rank before.
+    """
+
+    training: dist.ProcessGroup
+    relay: dist.ProcessGroup
+
+
+def site_groups(layout: Layout, backend: str, timeout: timedelta | None) -> tuple[dist.ProcessGroup, SiteGroups]:
+    """The group of the sites' first ranks, and the groups of this rank's site, which trains on ``backend``; collective.
 
     Only first ranks may use the former.
     """
@@ -61,7 +74,16 @@ def site_groups(layout: Layout, backend: str, timeout: timedelta | None) -> tupl
     if key not in known:
         group = dist.new_group([ranks[0] for ranks in sites], timeout=timeout, backend="gloo")
         known[key] = cast(dist.ProcessGroup, group)
-    return known[key], _own_subgroup(sites, timeout, backend)
+    training, relay = _own_subgroup(sites, timeout, backend), _own_subgroup(sites, timeout, "gloo", "relay")
+    return known[key], SiteGroups(training, relay)
+
+
+def groups_of_single_site(timeout: timedelta) -> SiteGroups:
+    """The groups of a site whose ranks form the default process group, and which last as long; collective."""
+    known = _subgroups.setdefault(_default_group(), {})
+    if "relay" not in known:
+        known["relay"] = cast(dist.ProcessGroup, dist.new_group(timeout=timeout, backend="gloo"))
+    return SiteGroups(_default_group(), known["relay"])
 
 
 def background_group(group: dist.ProcessGroup, timeout: timedelta | None) -> dist.ProcessGroup:
@@ -85,15 +107,21 @@ def destroy_groups() -> None:
         dist.destroy_process_group()
 
 
+def abort_groups() -> None:
+    """End all process groups without the other ranks, for which NCCL's orderly shutdown would wait."""
+    if dist.is_initialized():
+        dist.distributed_c10d._abort_process_group()
+
+
 def _own_subgroup(
-    partition: list[list[int]], timeout: timedelta | None, backend: str | None = None
+    partition: list[list[int]], timeout: timedelta | None, backend: str | None = None, purpose: str = ""
 ) -> dist.ProcessGroup:
     """Create one group per part and return this rank's.
 
     Every rank creates every group, in the same order: Lightning binds the default group to a device, so NCCL splits
     its communicator, which is collective. Subgroups inherit that device, but not the timeout.
     """
-    known, key = _subgroups.setdefault(_default_group(), {}), (*map(tuple, partition), timeout)
+    known, key = _subgroups.setdefault(_default_group(), {}), (purpose, *map(tuple, partition), timeout)
     if key not in known:
         groups = [dist.new_group(ranks, timeout=timeout, backend=backend) for ranks in partition]
         known[key] = next(group for group in groups if isinstance(group, dist.ProcessGroup))
