@@ -29,6 +29,7 @@ from lightning_fed.federation.module.auxiliary import Auxiliary
 from lightning_fed.federation.module.initial_model import common_tensors, start_alike
 from lightning_fed.federation.module.lazy_layers import initialize_lazy_layers
 from lightning_fed.federation.module.memory_format import kept_memory_format
+from lightning_fed.federation.module.rnn_dropout import layerwise_rnn_dropout
 from lightning_fed.federation.plan.phases import check_phases
 from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.trainer.checkpointing import Checkpointing
@@ -135,6 +136,7 @@ class ClientSetup:
                 f"num_clients is not set. For a federation pass strategy={type(strategy).__name__}(num_clients=...)."
             )
         _optimizers_to_device(strategy.optimizers, strategy.root_device)
+        strategy._until_teardown.enter_context(layerwise_rnn_dropout(module))
         self.fit.start_training(module)
         self._checkpointing.keep_last_step(trainer, strategy._settings, strategy._until_teardown)
         for extension in federation.extensions:
