@@ -52,7 +52,7 @@ def adopt_state(federation: Federation, round: int, state: dict[str, Any]) -> No
 def start_peers(federation: Federation, peers: Peers) -> list[Tensor]:
     """Begin to listen. Returns the model of the others if this rank is behind and has no other way to get it."""
     bank = federation.bank
-    peers.snapshots.own_model = lambda: exchanged_part(federation, bank.consensus)
+    peers.snapshots.own_model = lambda: exchanged_part(federation, bank.stored_consensus)
     peers.meetings.position = lambda: (federation.round, federation.joint_index)
     # The most that ranks send each other: the rows of all clients of one, and no number has more than 8 bytes.
     vectors = max(len(bank.clients) + 1, STATE_VECTORS * shares_state(federation))
