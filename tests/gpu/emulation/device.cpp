@@ -304,6 +304,12 @@ extern "C" {
 int get_device() { return current; }
 void set_device(int index) { current = index; }
 
+void resize(StorageImpl* storage, size_t size) {
+  DataPtr data = on_device(host_bytes(size), storage->device());
+  if (size_t kept = std::min(size, storage->nbytes())) memcpy(data.get(), storage->data(), kept);
+  storage->set_data_ptr_noswap(std::move(data)), storage->set_nbytes(size);
+}
+
 void install() {
   new ((void*)&at::detail::getCUDAHooks()) Hooks;  // made once by torch, and without fields
   impl::registerDeviceGuard(kCUDA, new Guard);
