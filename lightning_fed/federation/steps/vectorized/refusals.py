@@ -23,6 +23,7 @@ from lightning_fed.federation.clients.object_graph import ObjectGraph
 from lightning_fed.federation.clients.places import CONTENTS
 from lightning_fed.federation.clients.values import atoms_of, equal
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
+from lightning_fed.federation.steps.direct_calls import loss_and_extra
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.optimizer_trials import stacking_problem
 from lightning_fed.federation.steps.vectorized.below_vmap import leaked
@@ -100,7 +101,7 @@ class Trial:
         local_step.logs.of_wave = True
         try:
             with self.bank.without_traces():
-                self._alone = {number: local_step.gradient_of(parts[number], step) for number in (0, len(parts) - 1)}
+                self._alone = {number: self._sequential(parts[number], step) for number in (0, len(parts) - 1)}
                 self._restore_rows()
         except CannotVectorize:
             self.restore()
@@ -110,6 +111,20 @@ class Trial:
         self._graph = ObjectGraph(self.module, {*map(id, self.module.modules())}, self._in_rows, ())
         self._marks = self._written_values()
         self._positions = generator_positions()
+
+    def _sequential(self, part: ClientBatch, step: Callable[..., Any]) -> tuple[float, list[Tensor | None]]:
+        """One client's loss and gradient without vmap."""
+        losses = [math.nan]
+
+        def recording(*args: Any) -> Any:
+            output = step(*args)
+            loss, _ = loss_and_extra(output, self.module.trainer.accumulate_grad_batches)
+            if loss is not None and loss.numel() == 1:
+                losses.append(loss.item())
+            return output
+
+        gradient = self.local_step.gradient_of(part, recording)
+        return losses[-1], gradient
 
     def compare(self, losses: Tensor | None, *, may_retry: bool = False) -> bool:
         """Check the wave's gradients before they are applied.
@@ -146,30 +161,47 @@ class Trial:
                 )
         if losses is None:
             return False
-        trained = [parameter for parameter in self.bank.parameters if parameter.requires_grad]
-        try:
-            found = torch.autograd.grad(losses.sum(), trained, retain_graph=True, allow_unused=True)
-        except Exception as error:
-            raise explain(error, self.module) from error
-        of_trained = dict(zip(trained, found))
-        gradients = [of_trained.get(parameter) for parameter in self.bank.parameters]
+        gradients, tolerance = self._gradients(losses.sum()), self._eps() ** 0.5
         is_conclusive = True
-        for number, alone in self._alone.items():
+        for number, (loss, alone) in self._alone.items():
             together = [None if gradient is None else gradient[number] for gradient in gradients]
             distance = relative_distance(together, alone)
-            if distance > self._tolerance() and not (may_retry and self._convolves() and distance < FLIP_DISTANCE):
+            if distance <= tolerance or self._is_rounding(distance, losses, number, loss):
+                continue
+            if distance > tolerance and not (may_retry and self._convolves() and distance < FLIP_DISTANCE):
                 raise CannotVectorize(
                     f"the gradient of client {self.parts[number].client} differs by {distance:.1%} from its "
                     f"sequential gradient, so an operation in {name}.training_step mixes the vectorized clients"
                 )
-            is_conclusive &= distance <= self._tolerance()  # not NaN either
+            is_conclusive = False  # also if the distance is NaN
         return is_conclusive
 
-    def _tolerance(self) -> float:
+    def _gradients(self, loss: Tensor) -> list[Tensor | None]:
+        trained = [parameter for parameter in self.bank.parameters if parameter.requires_grad]
+        try:
+            found = torch.autograd.grad(loss, trained, retain_graph=True, allow_unused=True)
+        except Exception as error:
+            raise explain(error, self.module) from error
+        return [*map(dict(zip(trained, found)).get, self.bank.parameters)]
+
+    def _is_rounding(self, distance: float, losses: Tensor, number: int, sequential_loss: float) -> bool:
+        """Whether ReLUs or pooling indices that rounding has flipped explain the distance between two gradients.
+
+        In ResNet-18 they change the gradient by about 1% in float32, 15% at the precision of TF32 and 30% at that of
+        bfloat16. But they do not change the loss, and never make it depend on another client's parameters.
+        """
+        eps = self._eps()
+        is_same_loss = abs(losses[number].item() - sequential_loss) <= eps ** (2 / 3) * max(abs(sequential_loss), 1)
+        if not (is_same_loss and distance < 3 * eps**0.25):
+            return False
+        gradients = [gradient for gradient in self._gradients(losses[number]) if gradient is not None]
+        return not any(gradient[:number].any() or gradient[number + 1 :].any() for gradient in gradients)
+
+    def _eps(self) -> float:
         plugin, dtypes = self.local_step.precision, {parameter.dtype for parameter in self.bank.parameters}
         is_of_rows = self.local_step.context_is_empty or isinstance(plugin, (DoublePrecision, HalfPrecision))
         eps = max(torch.finfo(dtype if is_of_rows else torch.bfloat16).eps for dtype in dtypes)
-        return max(eps, TF32_EPS if self._may_be_tf32() else 0.0) ** 0.5
+        return max(eps, TF32_EPS if self._may_be_tf32() else 0.0)
 
     def _convolves(self) -> bool:
         return any(isinstance(part, nn.modules.conv._ConvNd) for part in self.module.modules())
