@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
 
+from lightning_fed import FederatedStrategy
 from lightning_fed._lightning import (
     ClusterEnvironment,
     LightningEnvironment,
     SLURMEnvironment,
     TorchElasticEnvironment,
+    Trainer,
 )
 
 
@@ -41,6 +45,27 @@ class Cluster:
     @property
     def world_size(self) -> int:
         return self.devices * self.num_nodes
+
+    def join(self, rank: int, port: int) -> Cluster:
+        """Make this process one of the ranks that the command has started on this node."""
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), NODE_RANK="0", LOCAL_RANK=str(rank))
+        return replace(self, rank=rank)
+
+    def strategy(self, kind: Callable[..., FederatedStrategy], **options: Any) -> FederatedStrategy:
+        options.update(cluster_environment=self.environment(), process_group_backend=self.backend)
+        return kind(seed=0, timeout=self.timeout, **options)
+
+    def trainer(self, strategy: FederatedStrategy | None, **settings: Any) -> Trainer:
+        """A Trainer on these ranks; plain Lightning if there is no strategy."""
+        return Trainer(
+            strategy=strategy or "auto",
+            plugins=None if strategy else self.environment(),
+            accelerator=self.accelerator,
+            devices=self.devices,
+            num_nodes=self.num_nodes,
+            default_root_dir=os.path.dirname(__file__),  # on SLURM, Lightning resumes from any hpc_ckpt file in here
+            **settings,
+        )
 
 
 def launched_cluster() -> Cluster | None:

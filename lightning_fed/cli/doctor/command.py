@@ -12,6 +12,8 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -42,13 +44,21 @@ def main(argv: list[str]) -> int:
     add("--timeout", type=float, default=120.0, help="seconds to wait for another rank (default: 120)")
     add("--megabytes", type=int, default=32, help="message size of the bandwidth test (default: 32)")
     add("--verbose", action="store_true", help="show Lightning's messages and the traceback of a failure")
+    add("--full", action="store_true", help="also check precisions, compilation, sharding, speed and memory")
+    add("--report", type=Path, help="Markdown file that --full writes (default: doctor-report.md)")
     options = parser.parse_args(argv)
     try:
         cluster = choose_cluster(options)
+        report = choose_report(options, cluster)
     except ValueError as error:
         parser.error(str(error))
     if cluster.rank == 0:
-        print_environment(cluster)
+        print(describe_environment(cluster), flush=True)
+    if report is not None:
+        from lightning_fed.cli.doctor.full import CHECKS, HardwareCheck, run_checks  # imports timm, which is slow
+
+        checks = {"basic checks": HardwareCheck(partial(run_basic_checks, options), cluster.devices), **CHECKS}
+        return run_checks(checks, cluster, describe_environment(cluster), report, options.verbose)
     if cluster.environment is not LightningEnvironment:
         return Doctor(cluster, options).run()
     try:
@@ -84,23 +94,51 @@ def choose_cluster(options: argparse.Namespace) -> Cluster:
     return replace(cluster, accelerator=accelerator, backend=options.backend or backend, timeout=options.timeout)
 
 
+def choose_report(options: argparse.Namespace, cluster: Cluster) -> Path | None:
+    """The file that ``--full`` writes, or None without that option.
+
+    Raises:
+        ValueError: if the file cannot be written, or a launcher has started the command.
+    """
+    if not options.full:
+        if options.report is not None:
+            raise ValueError("Only --full writes a report. Add --full, or omit --report.")
+        return None
+    if cluster.environment not in (SingleProcess, LightningEnvironment):
+        raise ValueError("--full starts its own ranks on one node. Run it without torchrun, or with srun --ntasks 1.")
+    path = options.report or Path("doctor-report.md")
+    try:
+        path.open("a").close()
+    except OSError as error:
+        raise ValueError(f"Cannot write {path}: {error.strerror}. Choose another file with --report.") from error
+    return path
+
+
 def run_local_rank(rank: int, cluster: Cluster, options: argparse.Namespace, port: int) -> None:
-    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), NODE_RANK="0", LOCAL_RANK=str(rank))
-    sys.exit(Doctor(replace(cluster, rank=rank), options).run())
+    sys.exit(Doctor(cluster.join(rank, port), options).run())
 
 
-def print_line(title: str, text: str) -> None:
-    print(f"{title + ':':<18}{text}", flush=True)
+def run_basic_checks(options: argparse.Namespace, cluster: Cluster) -> str:
+    """The checks that run without ``--full``, as one of its checks."""
+    doctor = Doctor(cluster, options)
+    doctor.check()
+    return "\n  ".join([f"on {cluster.devices} rank(s)", *doctor.lines])
 
 
-def print_environment(cluster: Cluster) -> None:
-    print_line("python", f"{platform.python_version()} on {platform.platform()}")
-    for package in (lightning_fed, lightning, torch):
-        print_line(package.__name__, package.__version__)
-    print_line("CUDA", f"{torch.version.cuda or 'not in this torch build'}, {torch.cuda.device_count()} GPU(s) visible")
-    print_line("NCCL", ".".join(map(str, torch.cuda.nccl.version())) if dist.is_nccl_available() else "not available")
-    print_line("devices", f"{cluster.devices} x {cluster.accelerator} on {cluster.num_nodes} node(s)")
-    print_line("backend", str(cluster.backend) if cluster.world_size > 1 else "none (one rank)")
+def format_line(title: str, text: str) -> str:
+    return f"{title + ':':<18}{text}"
+
+
+def describe_environment(cluster: Cluster) -> str:
+    facts = {
+        "python": f"{platform.python_version()} on {platform.platform()}",
+        **{package.__name__: package.__version__ for package in (lightning_fed, lightning, torch)},
+        "CUDA": f"{torch.version.cuda or 'not in this torch build'}, {torch.cuda.device_count()} GPU(s) visible",
+        "NCCL": ".".join(map(str, torch.cuda.nccl.version())) if dist.is_nccl_available() else "not available",
+        "devices": f"{cluster.devices} x {cluster.accelerator} on {cluster.num_nodes} node(s)",
+        "backend": str(cluster.backend) if cluster.world_size > 1 else "none (one rank)",
+    }
+    return "\n".join(format_line(*fact) for fact in facts.items())
 
 
 def describe(device: torch.device) -> str:
@@ -129,12 +167,17 @@ class Doctor:
     def __init__(self, cluster: Cluster, options: argparse.Namespace) -> None:
         self.cluster, self.options = cluster, options
         self.stage = "CPU reference"
+        self.lines: list[str] = []
+
+    def check(self) -> None:
+        """Raises at the first failure."""
+        with nullcontext() if self.options.verbose else quiet():
+            self._check_network(self._check_training())
 
     def run(self) -> int:
         """Returns the exit code."""
         try:
-            with nullcontext() if self.options.verbose else quiet():
-                self._check_network(self._check_training())
+            self.check()
             self.stage = "shutdown"
             destroy_groups()
         except Exception as error:
@@ -174,4 +217,5 @@ class Doctor:
 
     def _report(self, title: str, text: str) -> None:
         if self.cluster.rank == 0:
-            print_line(title, text)
+            self.lines.append(format_line(title, text))
+            print(self.lines[-1], flush=True)

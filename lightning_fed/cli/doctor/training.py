@@ -41,22 +41,8 @@ class Classifier(LightningModule):
 
 def fit(name: str, cluster: Cluster, num_clients: int, epochs: int = 2, resume: str | None = None) -> Trainer:
     """Train with one of ``STRATEGIES``."""
-    strategy = STRATEGIES[name](
-        num_clients=num_clients,
-        seed=0,
-        cluster_environment=cluster.environment(),
-        process_group_backend=cluster.backend,
-        timeout=cluster.timeout,
-    )
-    trainer = Trainer(
-        strategy=strategy,
-        accelerator=cluster.accelerator,
-        devices=cluster.devices,
-        num_nodes=cluster.num_nodes,
-        max_epochs=epochs,
-        barebones=True,
-        default_root_dir=os.path.dirname(__file__),  # on SLURM, Lightning resumes from any hpc_ckpt file in here
-    )
+    strategy = cluster.strategy(STRATEGIES[name], num_clients=num_clients)
+    trainer = cluster.trainer(strategy, max_epochs=epochs, barebones=True)
     torch.manual_seed(0)
     features = torch.randn(8 * num_clients, 6, dtype=torch.float64)
     trainer.fit(Classifier(), DataLoader(TensorDataset(features, features[:, :3].argmax(dim=1)), 4), ckpt_path=resume)
