@@ -62,9 +62,6 @@ class OptionConstraints:
             )
 
 
-Member = OptionConstraints
-
-
 @runtime_checkable
 class HasMember(Protocol):
     """An object that users pass for a setting (a robust rule, an attack, a compressor), and that speaks for itself."""

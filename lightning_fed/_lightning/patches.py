@@ -47,9 +47,6 @@ class Patch:
             del ACTIVE[key]
 
 
-patched = Patch
-
-
 def assign(owner: object, name: str, value: Any) -> None:
     """Set or remove an object's own attribute, bypassing a ``__setattr__`` such as that of ``nn.Module``."""
     if name == "__class__":

@@ -18,7 +18,7 @@ from torch import Tensor
 from typing_extensions import Self
 
 from lightning_fed.checks import check_choice, check_numbers
-from lightning_fed.constraints import Member
+from lightning_fed.constraints import OptionConstraints
 
 Scope = Literal["model", "layer"]
 
@@ -94,10 +94,10 @@ class Compressor(ABC):
         self.device = torch.device("cpu")
         self.state: Tensor | None = None
 
-    def member(self) -> Member:
+    def member(self) -> OptionConstraints:
         """The compressor's constraints on the other options."""
         breaks = {} if self.is_contractive else {"contraction": "leave out the scaling (unbiased=False)"}
-        return Member(f"compressor={self}", breaks=breaks)
+        return OptionConstraints(f"compressor={self}", breaks=breaks)
 
     def bind(self, layers: Sequence[Layer], rows_CP: Tensor) -> Self:
         """Return a copy bound to these layers, with the client count, dtype and device of ``rows``.

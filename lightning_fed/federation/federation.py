@@ -70,7 +70,7 @@ class Federation:
     has_met_peers: bool = False  # a fault-tolerant fit has started
     is_set_aside: bool = False  # the module has other weights than the clients left in it, and is only evaluated
     shares_full_batch: bool = False  # the training data is one batch, which every client gets
-    reckons: str | None = None  # what needs one optimizer step per minibatch, such as SCAFFOLD
+    single_step_required_by: str | None = None  # what needs one optimizer step per minibatch, such as SCAFFOLD
 
     # Created with the clients, or from the training data; they outlast a fit.
     bank = Required[ClientBank]("The clients' rows exist from the setup of `fit` on.")

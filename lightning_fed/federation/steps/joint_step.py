@@ -118,7 +118,7 @@ class JointStep:
         Raises:
             ValueError: if the strategy needs the backward pass or the number of steps.
         """
-        if not self.local.passes.is_plain or self.federation.reckons is not None:
+        if not self.local.passes.is_plain or self.federation.single_step_required_by is not None:
             raise ValueError(
                 f"{type(self.module).__name__} calls optimizer.step() itself during automatic optimization, which "
                 f"bypasses the gradient handling of {type(self._trainer.strategy).__name__}. Return the loss from "

@@ -29,8 +29,8 @@ class ManualSteps:
     def training_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run the bound client's ``training_step``."""
         output = self.local.training_step(step, *args, **kwargs)
-        if self.local.federation.reckons is not None:
-            self.require_single_steps(self.local.federation.reckons)
+        if self.local.federation.single_step_required_by is not None:
+            self.require_single_steps(self.local.federation.single_step_required_by)
         return output
 
     def end_round(self) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from lightning_fed._lightning import ModelCheckpoint, WandbLogger, _scan_checkpoints, rank_zero_warn
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.checkpoints.durable_files import followed, known_digest
 from lightning_fed.federation.checkpoints.manifest import MANIFEST, manifests_in
 
@@ -27,7 +27,7 @@ def with_client_files(logger: WandbLogger, callback: ModelCheckpoint, is_private
             add_client_files(artifact, followed(path), is_private)
         return log_artifact(artifact, *args, **kwargs)
 
-    with patched(run, "log_artifact", complete_and_log):
+    with Patch(run, "log_artifact", complete_and_log):
         yield
 
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from lightning_fed._lightning import Trainer, WandbLogger, rank_zero_warn
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.checkpoints.durable_files import path_of, read_mapped
 from lightning_fed.federation.checkpoints.manifest import find_newest_complete
 from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
@@ -73,7 +73,7 @@ class RunIdentity:
     def _try_to_open(self, **changes: Any) -> Exception | None:
         """Open the run, if this rank logs, with other arguments for ``wandb.init``; returns the error, if any."""
         try:
-            with patched(self.loggers[0], "_wandb_init", {**self._arguments, **changes}):
+            with Patch(self.loggers[0], "_wandb_init", {**self._arguments, **changes}):
                 _ = self.loggers[0].experiment
         except Exception as error:
             return error

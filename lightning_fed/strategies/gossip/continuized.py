@@ -51,7 +51,7 @@ class ContinuizedStrategy(EventGossipStrategy):
     def setup(self, trainer: Trainer) -> None:
         super().setup(trainer)
         if trainer.state.fn == TrainerFn.FITTING:
-            self.federation.reckons = type(self).__name__
+            self.federation.single_step_required_by = type(self).__name__
             check_sgd(self.optimizers, type(self).__name__, allows_momentum=False)
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:

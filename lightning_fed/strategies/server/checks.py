@@ -51,10 +51,10 @@ def check_options(strategy: Any, is_sampled: bool) -> None:
 
 def check_plain_steps(strategy: Any) -> None:
     """Require plain SGD, and one step per minibatch, if the algorithm or its weighting relies on that."""
-    strategy.federation.reckons, weights = None, strategy.client_weights
+    strategy.federation.single_step_required_by, weights = None, strategy.client_weights
     for name, part in ((type(strategy).__name__, strategy), (f"weighting={weights!r}", weights)):
         if part.needs_plain_steps:
-            strategy.federation.reckons = name
+            strategy.federation.single_step_required_by = name
             check_sgd(strategy.optimizers, name, allows_momentum(part))
 
 

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info, rank_zero_warn
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.checks import check_kinds
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.clients.values import marks_of
@@ -142,7 +142,7 @@ class DPSGD(Extension):
                 "Epsilon continues from the checkpoint. It omits any later rounds that other sites have already seen."
             )
         end_epoch = partial(self._end_epoch, module, module.on_train_epoch_end)
-        stack.enter_context(patched(module, "on_train_epoch_end", end_epoch))
+        stack.enter_context(Patch(module, "on_train_epoch_end", end_epoch))
         stack.enter_context(self._gradients.attached())
 
     # --------------------------------------------------------------------------------------------------------- steps

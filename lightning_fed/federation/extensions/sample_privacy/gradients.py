@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.federation.steps.direct_calls import backpropagate
 
@@ -42,9 +42,9 @@ class PrivateGradients:
 
         with ExitStack() as undo:
             for layer in self.module.modules():
-                undo.enter_context(patched(layer, "_is_full_backward_hook", layer._is_full_backward_hook))
+                undo.enter_context(Patch(layer, "_is_full_backward_hook", layer._is_full_backward_hook))
                 if vars(layer).get("inplace") is True:  # backward hooks forbid it
-                    undo.enter_context(patched(layer, "inplace", False))
+                    undo.enter_context(Patch(layer, "inplace", False))
             self._hooks = GradSampleHooks(self.module, loss_reduction=self.privacy.loss_reduction)
             del vars(self.module)["autograd_grad_sample_hooks"]  # else it would count as state of the clients
             self._hooks.disable_hooks()

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, nll_loss
 from torch.overrides import TorchFunctionMode
 
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.extensions.sample_privacy.gradients import PrivateGradients
 from lightning_fed.federation.extensions.sample_privacy.poisson import ClientData
 from lightning_fed.federation.plan.randomness import seed_generators
@@ -64,7 +64,7 @@ def check_independence(gradients: PrivateGradients, data: ClientData, step: Call
         stack.callback(gradients.clear)
         for layer in gradients.module.modules():
             if isinstance(layer, nn.modules.dropout._DropoutNd):
-                stack.enter_context(patched(layer, "training", False))
+                stack.enter_context(Patch(layer, "training", False))
         with WeightedMeans():
             among_others = gradient_beside(others)
         check_complete(gradients, differ)

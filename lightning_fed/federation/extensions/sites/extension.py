@@ -13,7 +13,7 @@ from typing import Any
 from torchmetrics import Metric
 
 from lightning_fed._lightning import CombinedLoader, Trainer, sized_len
-from lightning_fed._lightning.patches import Patch, Patches, patched
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.checkpoints.disks import folder_of_site
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
@@ -79,7 +79,7 @@ class Sites(Extension):
         """Set up a ``ModelCheckpoint``, for which Lightning would broadcast the folder of rank 0."""
         callback, ranks = setup.__self__, self.federation.ranks
         is_default = callback.dirpath is None
-        with patched(trainer.strategy, "broadcast", lambda value, src=0: value):
+        with Patch(trainer.strategy, "broadcast", lambda value, src=0: value):
             setup(trainer, *args, **kwargs)
         # Below the site's own root, the logger's name and version are those of rank 0, the only rank that logs.
         root = str(next((logger.save_dir for logger in trainer.loggers[:1]), None) or trainer.default_root_dir)

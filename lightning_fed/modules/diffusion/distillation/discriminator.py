@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.nn.functional import softplus
 
-from lightning_fed._lightning.patches import patched
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.checks import check_counts, check_kinds, check_names, given
 from lightning_fed.fsdp import sharded_parts
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition, empty_text
@@ -50,7 +50,7 @@ def ending_in_order(part: nn.Module, found: dict[nn.Module, Tensor]) -> Iterator
         if has_ended:
             raise _AllSeen
 
-    with patched(part, "forward", until_seen), part.register_forward_hook(raise_again):
+    with Patch(part, "forward", until_seen), part.register_forward_hook(raise_again):
         yield
 
 
