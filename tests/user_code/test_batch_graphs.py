@@ -54,7 +54,7 @@ def dfedsam():
     return silent_trainer(DFedSAMStrategy(num_clients=3), max_epochs=2)
 
 
-@pytest.mark.parametrize("kind", [Hooked, Manual])
+@pytest.mark.parametrize("kind", [Derivative, Hooked, Manual])
 def test_sam_in_a_federation(kind):
     assert_graph_has_no_effect(kind, indexed, dfedsam)
 

@@ -24,6 +24,7 @@ from lightning_fed.federation.steps.phase_settings import PhaseSettings
 from lightning_fed.federation.steps.vectorized.clients_per_step import ClientsPerStep
 from lightning_fed.federation.steps.vectorized.refusals import WAY_OUT, CannotVectorize, check_vectorized
 from lightning_fed.federation.steps.vectorized.step import VectorizedStep
+from lightning_fed.sharpness.batch_graph import first_pass_options
 
 COUNTERS = "ready", "completed"  # of optimizer steps; the latter is `global_step`
 missing_losses = WarningCache()  # warns once
@@ -211,8 +212,11 @@ class JointStep:
             self._outcome = None if loss is None else loss.detach().clone(), extra  # a CUDA graph reuses its outputs
             if not self.bank.training.keep_gradients:
                 self.bank.training.clear_gradients()
-            if loss is not None:
-                backpropagate(loss) if local.passes.is_plain else local.backward(partial(backpropagate, loss))
+            if loss is not None and local.passes.is_plain:
+                backpropagate(loss)
+            elif loss is not None:
+                options = first_pass_options(self.module, local.part.batch) if local.passes.rule and local.part else {}
+                local.backward(partial(backpropagate, loss, **options))
             elif local.passes.has_replicas:
                 local.backward(lambda: None)
         if optimizer is not None:
