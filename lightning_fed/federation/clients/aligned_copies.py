@@ -64,4 +64,5 @@ def copy_all(pairs: list[tuple[Tensor, Tensor]]) -> None:
     """Copy the second tensor of each pair into the first, with one kernel launch."""
     if pairs:
         with torch.inference_mode():  # evaluation may have bound inference tensors
-            torch._foreach_copy_(*zip(*pairs))
+            targets, sources = zip(*pairs)
+            torch._foreach_copy_(targets, sources)
