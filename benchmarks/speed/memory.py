@@ -47,10 +47,10 @@ class Side(NamedTuple):
 SIDES = {
     "FedAvg": Side(FedAvgStrategy, 3 * (C - 1) + 2 + 1),
     "DiLoCo": Side(partial(DiLoCoStrategy, 2), 3 * (C - 1) + 3 + 3),
-    "gossip": Side(partial(GossipStrategy, optimizer_state="keep"), 3 * (C - 1) + 1 + 1),
+    "gossip": Side(partial(GossipStrategy, optimizer_state="keep"), 3 * (C - 1) + 1 + 2),
     "DFedSAM": Side(DFedSAMStrategy, 3 * (C - 1) + 1 + 2),
     "SCAFFOLD": Side(ScaffoldStrategy, (C - 1) + C + 3 + 3 * C + 6, uses_adam=False),
-    "EControl": Side(EControlStrategy, 3 * C + 3 + 2),
+    "EControl": Side(EControlStrategy, 3 * C + 3 + 3),
 }
 
 

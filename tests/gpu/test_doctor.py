@@ -33,8 +33,8 @@ def test_two_ranks_of_torchrun():
 
 
 GPU = Cluster(accelerator="cuda")
-# The emulation cannot compile, W&B does not depend on the device, and uploads have a test of their own.
-ELSEWHERE = ["compiled module", "CUDA graphs", "W&B resume", "DP-SGD noise", "RandK indices"]
+# The emulation cannot compile, and W&B does not depend on the device.
+ELSEWHERE = ["compiled module", "CUDA graphs", "W&B resume"]
 
 
 @pytest.fixture
