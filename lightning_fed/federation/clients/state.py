@@ -89,7 +89,7 @@ class DeclaredState:
         self._home = {name: self._made(value) for name, value in self._begin.items()}
         self._present: list[int] | None = None
         self._marks: dict[str, Any] = {}
-        self.hold()
+        self.hold(stores=False)  # the algorithm may still have the state of an earlier setup
 
     def _made(self, value: Tensor) -> Tensor:
         rows = value.to(self.bank.rows_device).expand(len(self.bank.clients), *value.shape)
