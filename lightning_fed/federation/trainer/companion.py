@@ -15,7 +15,7 @@ from lightning_fed.federation.checks.runtime_checks import check_monitors, check
 from lightning_fed.federation.data.training_data import request_whole
 from lightning_fed.federation.data.visible_loader import show_minibatches
 from lightning_fed.federation.fit import Fit
-from lightning_fed.federation.rounds.consensus import warn_of_last_model
+from lightning_fed.federation.rounds.consensus import refresh_consensus, warn_of_last_model
 from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
@@ -183,6 +183,7 @@ class Companion(EngineCallback):
             interval = f"val_check_interval={getattr(trainer, 'val_check_interval', 'a time')}"
             warn_of_last_model(self.federation, f"validation ({interval})", "validate once an epoch")
         self.fit.running.enter_validation()
+        refresh_consensus(self.federation)  # before other callbacks, which may swap weights in
 
     def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.fit.evaluation.publish()
