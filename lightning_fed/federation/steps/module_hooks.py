@@ -67,19 +67,18 @@ class ModuleHooks:
     def _start_all(self, joint: JointBatch) -> int | None:
         """Lightning's ``on_train_batch_start``.
 
-        A callback is common to all clients and may keep values from this hook until the end of the step, so with
-        callbacks, a client's hooks directly precede its step, unless clients are vectorized. The first client's run now
-        in any case, because their result may end the epoch.
+        A hook may keep values or change weights until the end of the step, so a client's hooks directly precede its
+        step, unless clients are vectorized. The first client's run now in any case: their result may end the epoch.
         """
-        local, has_callbacks = self._local, bool(self.callbacks.per_client[START])
-        if START not in self._own and not has_callbacks:
+        local = self._local
+        if START not in self._own and not self.callbacks.per_client[START]:
             return None
         joint.separate()
         answers = []
         for part in joint.parts:
             with local.turn(part):
                 answers.append(self._start(part))
-            if has_callbacks and not any(answers) and local.federation.policy.clients_per_step == 1:
+            if not any(answers) and local.federation.policy.clients_per_step == 1:
                 self._pending = {later.client for later in joint.parts[1:]}
                 local._record_rates()
                 return None
