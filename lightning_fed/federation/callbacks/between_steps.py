@@ -37,7 +37,7 @@ class BetweenSteps:
     def __init__(self, federation: Federation, module: LightningModule) -> None:
         self.federation, self.module = federation, module
         self._is_seen = True  # there are callbacks that may look
-        self._has_readers = self._has_averages = self._shows_consensus = False
+        self._has_readers = self._has_averages = self._shows_consensus = self._has_stepped = False
         self._sealed: tuple[int | None, Checksum, list[tuple[int, ...]]] | None = None  # a client, as it was
         self._was_written: Tensor | bool = False  # a GPU's answer is read at the end of the epoch or before a save
         self._kept_aside = WeightsKeptAside(module)
@@ -151,6 +151,10 @@ class BetweenSteps:
         Raises:
             ValueError: if they have changed what is one client's of several.
         """
+        if not self._has_stepped:
+            self._has_stepped = True
+            self.federation.bank.absorb()  # the backup of a finished swap is then no view of the model
+            self._kept_aside.warn_of_views(self.federation.bank.consensus[0])
         if self.federation.joint_batch.index == 0:
             self._is_seen = shows_batches(self.module)
         self._look_aside(is_within_step=False)

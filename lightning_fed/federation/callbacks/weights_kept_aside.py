@@ -6,12 +6,12 @@ Nobody declares such state: it is recognized by its shapes, and by changing from
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from torch import Tensor, nn
 
-from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed.federation.clients.values import CONSTANTS
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.module_state.checksums import fingerprint
@@ -38,9 +38,21 @@ class WeightsKeptAside:
 
     def look(self) -> None:
         """Take the baseline for :meth:`check`."""
+        self._before = self._find(self._callbacks())
+
+    def warn_of_views(self, vector: Tensor) -> None:
+        """Warn about callbacks that keep views of the bound vector, which the parameters are about to leave."""
+        for name, tensors in self._kept_by(self._callbacks()):
+            dense = (tensor for tensor in tensors if type(tensor) is Tensor and tensor.layout == vector.layout)
+            if any(tensor.data_ptr() == vector.data_ptr() for tensor in dense):
+                rank_zero_warn(
+                    f"{name} keeps views of the weights, as from detach(), .data or state_dict(). They do not follow "
+                    "training, because each client has its own storage. Keep the parameters themselves, or clones."
+                )
+
+    def _callbacks(self) -> list[Any]:
         callbacks: list[Any] = self._module.trainer.callbacks  # type: ignore[attr-defined]
-        owners = [callback for callback in callbacks if not isinstance(callback, EngineCallback)]
-        self._before = self._find(owners)
+        return [callback for callback in callbacks if not isinstance(callback, EngineCallback)]
 
     def check(self, is_within_step: bool) -> None:
         """Refuse what has changed since the last look.
@@ -67,14 +79,15 @@ class WeightsKeptAside:
             )
 
     def _find(self, owners: Iterable[Any]) -> Prints:
-        found: Prints = {}
+        return {name: [*map(fingerprint, tensors)] for name, tensors in self._kept_by(owners)}
+
+    def _kept_by(self, owners: Iterable[Any]) -> Iterator[tuple[str, list[Tensor]]]:
         for owner in owners:
             for name, value in vars(owner).items():
                 tensors = [] if type(value) in CONSTANTS else tensors_in(value)
                 kept = [tensor for tensor in tensors if id(tensor) not in self._its_own]
                 if kept and not self._shapes - Counter(tensor.shape for tensor in kept):
-                    found[f"{type(owner).__name__}.{name}"] = [*map(fingerprint, kept)]
-        return found
+                    yield f"{type(owner).__name__}.{name}", kept
 
 
 def trained(module: nn.Module) -> list[nn.Parameter]:
