@@ -117,6 +117,7 @@ class IsolationCheck(EngineCallback):
         """Run one Trainer step of the fit."""
         federation = federation_of(trainer)
         segment = self._segment = self._segment or self._fork(trainer)
+        federation.align_parameters()
         with nullcontext() if segment.recorder is None else segment.recorder.recording():
             advance(fetcher)
         if federation.round > segment.round or federation.joint_index >= segment.stop:

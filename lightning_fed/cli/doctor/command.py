@@ -44,7 +44,7 @@ def main(argv: list[str]) -> int:
     add("--timeout", type=float, default=120.0, help="seconds to wait for another rank (default: 120)")
     add("--megabytes", type=int, default=32, help="message size of the bandwidth test (default: 32)")
     add("--verbose", action="store_true", help="show Lightning's messages and the traceback of a failure")
-    add("--full", action="store_true", help="also check precisions, compilation, sharding, speed and memory")
+    add("--full", action="store_true", help="also check precisions, compilation, sharding, speed and memory (slow)")
     add("--report", type=Path, help="Markdown file that --full writes (default: doctor-report.md)")
     options = parser.parse_args(argv)
     try:

@@ -105,6 +105,8 @@ class ClientSetup:
         else:
             has_forked = self._checkpointing.was_fitted_in_workers
             why = "they ended with the ranks of `fit`" if has_forked else "call `fit` with this Trainer first"
+            if self.fit.has_clients_of(module):
+                why = "the module's weights have changed since the fit"
             raise ValueError(
                 f"evaluate={strategy.evaluate!r} needs the clients' own models, and there are none ({why}). Pass the "
                 "`ckpt_path` of a federated run, saved without save_weights_only, or set evaluate='consensus'."
