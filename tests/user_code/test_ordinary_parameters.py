@@ -115,3 +115,61 @@ def test_clients_share_one_copy_of_a_misaligned_parameter():
 
     run("dfedsam", Module)
     assert len(addresses) == 1
+
+
+@pytest.mark.parametrize("name", ["econtrol", "gossip"])
+def test_swapping_weights_for_validation_within_an_epoch_leaves_training_unchanged(name):
+    swapped, untouched = (
+        fit(strategy(name), "cpu", OddNet, callbacks=callbacks, val_check_interval=1).lightning_module.state_dict()
+        for callbacks in ([ValidatesHalvedWeights(in_place=False)], [])
+    )
+    torch.testing.assert_close(swapped, untouched, rtol=0, atol=0)
+
+
+class Perturbed(OddNet):
+    def __init__(self, in_hook):
+        super().__init__()
+        self.in_hook = in_hook
+
+    def perturb(self):
+        self.backup = [parameter.data for parameter in self.parameters()]
+        for parameter in self.parameters():
+            parameter.data = parameter.data * 1.3
+
+    def on_train_batch_start(self, *_):
+        if self.in_hook:
+            self.perturb()
+
+    def loss(self, batch):
+        if not self.in_hook:
+            self.perturb()
+        return super().loss(batch)
+
+    def on_after_backward(self):
+        for parameter, backup in zip(self.parameters(), self.backup):
+            parameter.data = backup
+
+
+@pytest.mark.parametrize("case", ["feddyn", "econtrol"])
+def test_a_batch_hook_may_swap_weights_until_the_backward_pass(case):
+    assert_same(run(case, partial(Perturbed, True)), run(case, partial(Perturbed, False)), tolerance=0)
+
+
+@pytest.mark.parametrize("name", ["feddyn", "fedinit", "ditto"])
+def test_editing_weights_before_the_first_round_equals_editing_them_before_the_fit(name):
+    def halved(module):
+        module.net[2].weight.data.mul_(0.5)
+        return module
+
+    hook = pl.callbacks.LambdaCallback(on_train_start=lambda trainer, module: halved(module))
+    in_hook = fit(strategy(name), "cpu", OddNet, callbacks=[hook])
+    assert_same(in_hook, fit(strategy(name), "cpu", lambda: halved(OddNet())), tolerance=0)
+
+
+def test_views_that_a_callback_keeps_get_a_warning():
+    class Average(pl.Callback):
+        def on_train_start(self, trainer, module):
+            self.weights = module.state_dict()
+
+    with pytest.warns(UserWarning, match=r"Average\.weights keeps views of the weights"):
+        run("dfedsam", OddNet, [Average()])
