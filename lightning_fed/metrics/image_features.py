@@ -12,7 +12,6 @@ import copy
 from functools import cache
 from typing import TYPE_CHECKING
 
-import timm
 import torch
 from torch import Tensor, nn
 
@@ -66,6 +65,8 @@ class TimmFeatures(nn.Module):
     std: Tensor
 
     def __init__(self, name: str, pretrained: bool = True) -> None:
+        import timm  # takes over a second, and every program with one of our callbacks imports this file
+
         super().__init__()
         check_names(name=name)
         check_flags(pretrained=pretrained)
