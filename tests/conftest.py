@@ -73,7 +73,10 @@ def pytest_collection_finish() -> None:
             "lightning_fed.data",
             "lightning_fed.modules.diffusion",
             "pytest",
+            "s3fs",  # Lightning imports it to check any checkpoint folder
             "sklearn.datasets",
+            "torch.distributed.algorithms.ddp_comm_hooks",
+            "torch.distributed.checkpoint",
         ]
     )
     # A pytest-xdist worker runs from this file name, for which inspect.stack() would search all modules at each call.

@@ -11,6 +11,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
+from ranks import SEARCH_PATH
 
 from lightning_fed import FedAvgStrategy, _lightning
 from lightning_fed._lightning import choice
@@ -169,4 +170,4 @@ trainer:
 def test_a_pytorch_lightning_program_with_sorted_imports(tmp_path):
     (tmp_path / "main.py").write_text(PROGRAM)
     (tmp_path / "fit.yaml").write_text(CONFIG)
-    assert "all checked" in run(tmp_path, HUB.parents[1], "main.py")
+    assert "all checked" in run(tmp_path, SEARCH_PATH, "main.py")

@@ -10,3 +10,5 @@ atexit.register(gc.freeze)  # the last handler to run; it saves the collection a
 
 # Each Trainer scans all installed packages for callbacks, a quarter of the time of a small fit.
 importlib.metadata.entry_points = functools.cache(importlib.metadata.entry_points)
+# transformers and diffusers each read the file lists of all installed packages on import.
+importlib.metadata.packages_distributions = functools.cache(importlib.metadata.packages_distributions)
