@@ -399,7 +399,8 @@ def archive_of(version):
 
 def unpack(version, folder):
     with tarfile.open(archive_of(version)) as archive:
-        archive.extractall(folder, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.10.12 and 3.11.4
+        archive.extractall(folder)
 
 
 def record(name, folder):
