@@ -13,7 +13,7 @@ from torch import Tensor
 from lightning_fed.checks import check_counts, check_kinds, check_numbers, given
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser
-from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, ddpm_step
+from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM
 from lightning_fed.modules.diffusion.denoisers.sampling import consistency_steps
 from lightning_fed.modules.diffusion.diffusion_module import DiffusionModule
 from lightning_fed.modules.diffusion.pipelines import (
@@ -23,7 +23,7 @@ from lightning_fed.modules.diffusion.pipelines import (
     grid_sigma,
     grid_timestep,
 )
-from lightning_fed.modules.diffusion.schedulers import counts_steps_only
+from lightning_fed.modules.diffusion.schedulers import counts_steps_only, nearest_step, start_step
 
 
 class FewStepGenerator(DiffusionModule):
@@ -72,12 +72,7 @@ def call_of(denoiser: EDMDenoiser, sigmas: Sequence[float]) -> dict[str, Any]:
         return consistency_call(denoiser, sigmas)
     if denoiser.parametrisation == "flow":  # whose times diffusers calls sigmas
         return {"sigmas": [1.0, *(sigma / (1 + sigma) for sigma in sigmas)]}
-    return {"timesteps": [999, *(nearest_step(denoiser, sigma) for sigma in sigmas)]}
-
-
-def nearest_step(denoiser: EDMDenoiser, sigma: float) -> int:
-    """Of DDPM's schedule, 0 to 999."""
-    return round(float(ddpm_step(torch.tensor(sigma, dtype=torch.float64, device="cpu"), denoiser.betas)))
+    return {"timesteps": [start_step(denoiser), *(nearest_step(denoiser, sigma) for sigma in sigmas)]}
 
 
 def nearest_level(denoiser: EDMDenoiser, sigma: float) -> float:
@@ -94,9 +89,10 @@ def even_levels(denoiser: EDMDenoiser, steps: int) -> tuple[float, ...]:
     if denoiser.parametrisation == "flow":
         return tuple((steps - done) / done for done in range(1, steps))
     if denoiser.parametrisation in DDPM:
+        start = start_step(denoiser)
         # Rounded as diffusers does it.
-        behind = np.linspace(0, 1000, steps, endpoint=False).astype(int)[1:]
-        return tuple(denoiser.betas.sigmas().numpy()[999 - behind].tolist())
+        behind = np.linspace(0, start + 1, steps, endpoint=False).astype(int)[1:]
+        return tuple(denoiser.betas.sigmas().numpy()[start - behind].tolist())
     return tuple(grid_sigma(denoiser, (GRID - 1) * done // steps) for done in range(1, steps))
 
 

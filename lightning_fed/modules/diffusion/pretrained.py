@@ -34,7 +34,7 @@ from lightning_fed.modules.diffusion.denoisers.denoiser import (
     betas_of,
     remember_in,
 )
-from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Betas, Parametrisation
+from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Betas, BetaSchedule, Parametrisation
 from lightning_fed.modules.diffusion.diffusion_module import CLASS_KEY, MEANING_KEY, DiffusionModule
 from lightning_fed.modules.diffusion.model_parallel import check_single_file
 from lightning_fed.modules.diffusion.pipelines import PIPELINES
@@ -56,7 +56,7 @@ def load_denoiser(
     sigma_max: float | None = None,
     parametrisation: Parametrisation | None = None,
     boundary: bool = False,
-    betas: Betas | None = None,
+    betas: BetaSchedule | None = None,
     setting: str = "network",
     kind: type[EDMDenoiser] = EDMDenoiser,
 ) -> EDMDenoiser:
@@ -123,7 +123,7 @@ def _check_bare(network: nn.Module, setting: str) -> None:
         rank_zero_warn(f"{what} Assuming {DEFAULTS['parametrisation']!r}.")
 
 
-def _follow_schedule(network: nn.Module, betas: Betas, setting: str, is_bare: bool) -> None:
+def _follow_schedule(network: nn.Module, betas: BetaSchedule, setting: str, is_bare: bool) -> None:
     """Let a bare network remember the schedule of its teacher, unless it has one of its own.
 
     Raises:
@@ -132,13 +132,14 @@ def _follow_schedule(network: nn.Module, betas: Betas, setting: str, is_bare: bo
     if is_bare and betas != Betas() and BETAS_KEY not in network_config(network):
         remember_in(network, **{BETAS_KEY: list(betas)})
     if (own := betas_of(network)) != betas:
+        ours, theirs = (tuple(each) if isinstance(each, Betas) else each for each in (own, betas))
         raise ValueError(
-            f"{setting} was trained with DDPM's schedule {tuple(own)}, the teacher with {tuple(betas)}: take one like "
+            f"{setting} was trained with DDPM's schedule {ours}, the teacher with {theirs}: take one like "
             f"the teacher, or leave {setting} out to start from a copy of it."
         )
 
 
-def _levels_of(betas: Betas) -> dict[str, float]:
+def _levels_of(betas: BetaSchedule) -> dict[str, float]:
     """The smallest and the largest noise level of DDPM's schedule."""
     sigmas = betas.sigmas()
     return {"sigma_min": float(sigmas[0]), "sigma_max": float(sigmas[-1])}

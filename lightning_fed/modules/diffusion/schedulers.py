@@ -5,10 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 import diffusers
+import torch
 
 from lightning_fed.modules.diffusion.denoisers.conditions import network_config
-from lightning_fed.modules.diffusion.denoisers.denoiser import BETAS_KEY, SHIFT_KEY, EDMDenoiser
-from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Betas, Parametrisation
+from lightning_fed.modules.diffusion.denoisers.denoiser import BETAS_KEY, ONE_STEP_KEY, SHIFT_KEY, EDMDenoiser
+from lightning_fed.modules.diffusion.denoisers.parametrisations import (
+    DDPM,
+    Betas,
+    BetaSchedule,
+    BetaTable,
+    Parametrisation,
+    ddpm_step,
+)
 
 # What each scheduler tells a network of the noise level; those of DDPM's kind have a beta_schedule instead.
 SCHEDULERS: dict[str, Parametrisation] = {
@@ -25,6 +33,8 @@ SHIFTS = ("shift", "use_dynamic_shifting", "base_shift", "max_shift", "base_imag
 GRID = 1281
 # With so large a timestep_scaling an LCMScheduler mixes nothing of the noisy image into the estimate.
 NO_BOUNDARY = 1e6
+# Replaces a final cumulative alpha of 0, as in diffusers' solvers, so that the noise level is finite (4,096).
+TERMINAL_ALPHA = 2**-24
 
 
 def noise_of(scheduler: Any) -> dict[str, Any]:
@@ -43,14 +53,7 @@ def noise_of(scheduler: Any) -> dict[str, Any]:
     if "beta_schedule" in config and name not in SCHEDULERS:
         if prediction not in DDPM:
             raise ValueError(f"{name} has prediction_type={prediction!r}: it must be one of {', '.join(DDPM)}.")
-        betas = Betas(config["beta_schedule"], config["beta_start"], config["beta_end"])
-        odd = config.get("trained_betas") is not None or config.get("rescale_betas_zero_snr")
-        if betas.kind not in ("linear", "scaled_linear") or config["num_train_timesteps"] != 1000 or odd:
-            raise ValueError(
-                f"{name} has beta_schedule={betas.kind!r} in {config['num_train_timesteps']} steps"
-                f"{', changed by trained_betas or rescale_betas_zero_snr' if odd else ''}: it must be 'linear' or "
-                "'scaled_linear' in 1,000 steps."
-            )
+        betas = _schedule_of(scheduler, prediction)
         if (told := config.get("timestep_type", "discrete")) != "discrete":
             raise ValueError(f"{name} has timestep_type={told!r}: only 'discrete' is supported.")
         return {"parametrisation": prediction, **({} if betas == Betas() else {BETAS_KEY: list(betas)})}
@@ -68,6 +71,38 @@ def noise_of(scheduler: Any) -> dict[str, Any]:
         return {"parametrisation": "flow", SHIFT_KEY: {key: config[key] for key in SHIFTS if key in config}}
     levels = {key: config[key] for key in ("sigma_data", "sigma_min", "sigma_max") if key in config}
     return {"parametrisation": SCHEDULERS[name], **levels}
+
+
+def _schedule_of(scheduler: Any, prediction: str) -> BetaSchedule:
+    config, name = scheduler.config, type(scheduler).__name__
+    is_changed = config.get("trained_betas") is not None or config.get("rescale_betas_zero_snr")
+    kind = config["beta_schedule"]
+    if kind in ("linear", "scaled_linear") and config["num_train_timesteps"] == 1000 and not is_changed:
+        return Betas(kind, config["beta_start"], config["beta_end"])
+    betas = scheduler.betas.clone()
+    if len(betas) != config["num_train_timesteps"]:
+        raise ValueError(f"{name} has {len(betas)} trained_betas: set num_train_timesteps={len(betas)}.")
+    if betas[-1] == 1:
+        if prediction == "epsilon":
+            raise ValueError(
+                f"{name} has zero terminal SNR, at which the predicted noise does not determine an image. Use a "
+                "model with prediction_type='v_prediction' or 'sample', or turn off rescale_betas_zero_snr."
+            )
+        betas[-1] = 1 - (TERMINAL_ALPHA / (1 - betas[:-1]).prod()).clamp(max=0.5)
+    if len(betas) < 2 or not ((betas > 0) & (betas < 1)).all():
+        raise ValueError(f"{name} has an invalid schedule: it needs at least two betas, all in (0, 1).")
+    return BetaTable("table", tuple(betas.tolist()))
+
+
+def nearest_step(denoiser: EDMDenoiser, sigma: float) -> int:
+    """The step of the denoiser's DDPM schedule that is nearest to a noise level, counted from 0."""
+    return round(float(ddpm_step(torch.tensor(sigma, dtype=torch.float64, device="cpu"), denoiser.betas)))
+
+
+def start_step(denoiser: EDMDenoiser) -> int:
+    """The step of its DDPM schedule at which sampling starts: the last one, except for students with a lower start."""
+    is_student = network_config(denoiser.network).get(ONE_STEP_KEY, True)
+    return nearest_step(denoiser, denoiser.sigma_max) if is_student else len(denoiser.betas.values) - 1
 
 
 def counts_steps_only(denoiser: EDMDenoiser) -> bool:
@@ -112,9 +147,14 @@ def scheduler_of(denoiser: EDMDenoiser, renoisings: int = 0) -> Any:
             return schedulers.FlowMatchEulerDiscreteScheduler(stochastic_sampling=True, shift_terminal=last_time)
         return schedulers.FlowMatchEulerDiscreteScheduler(**network_config(denoiser.network).get(SHIFT_KEY, {}))
     if name in DDPM and not denoiser.boundary:
-        ddpm = {"beta_schedule": betas.kind, "beta_start": betas.start, "beta_end": betas.end, "prediction_type": name}
+        steps = start_step(denoiser) + 1
+        ddpm: dict[str, Any] = {"num_train_timesteps": steps, "prediction_type": name}
+        if isinstance(betas, Betas) and steps == len(betas.values):
+            ddpm |= {"beta_schedule": betas.kind, "beta_start": betas.start, "beta_end": betas.end}
+        else:  # pipelines start at the last step, so the schedule ends where sampling starts
+            ddpm["trained_betas"] = betas.values[:steps].tolist()
         if renoisings:
-            return schedulers.LCMScheduler(**ddpm, original_inference_steps=1000, timestep_scaling=NO_BOUNDARY)
+            return schedulers.LCMScheduler(**ddpm, original_inference_steps=steps, timestep_scaling=NO_BOUNDARY)
         return schedulers.DPMSolverMultistepScheduler(**ddpm, solver_order=1, timestep_spacing="linspace")
     raise ValueError(
         f"parametrisation={name!r} with boundary={denoiser.boundary}: diffusers has no scheduler for it. Train "

@@ -358,12 +358,12 @@ def test_the_folder_of_a_one_step_generator_teaches_nobody(make: Any, tmp_path: 
         (diffusers.EDMEulerScheduler(prediction_type="v_prediction"), "prediction_type='v_prediction': only 'epsilon'"),
         (diffusers.DDIMScheduler(prediction_type="flow"), "prediction_type='flow': it must be one of epsilon, v_pred"),
         (
-            diffusers.DDIMScheduler(beta_schedule="squaredcos_cap_v2"),
-            "beta_schedule='squaredcos_cap_v2' in 1000 steps:",
+            diffusers.DDIMScheduler(trained_betas=[0.1, 0.2]),
+            "2 trained_betas: set num_train_timesteps=2",
         ),
         (
             diffusers.DDIMScheduler(rescale_betas_zero_snr=True),
-            "changed by trained_betas or rescale_betas_zero_snr: it",
+            "zero terminal SNR, at which the predicted noise does not determine an image",
         ),
         (
             diffusers.KarrasVeScheduler(),

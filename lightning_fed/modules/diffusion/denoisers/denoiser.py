@@ -31,6 +31,8 @@ from lightning_fed.modules.diffusion.denoisers.parametrisations import (
     DDPM,
     NAMES,
     Betas,
+    BetaSchedule,
+    BetaTable,
     Parametrisation,
     Scalings,
     scalings,
@@ -127,12 +129,12 @@ class EDMDenoiser(nn.Module):
         return type(self.network).__name__ == FLUX
 
     @property
-    def betas(self) -> Betas:
+    def betas(self) -> BetaSchedule:
         """DDPM's schedule, in which networks that predict noise, v or the image are told the noise level."""
         return betas_of(self.network)
 
     @property
-    def schedule(self) -> Betas | None:
+    def schedule(self) -> BetaSchedule | None:
         """The same, and None for other networks."""
         return self.betas if self.parametrisation in DDPM else None
 
@@ -343,9 +345,10 @@ def remember_in(network: nn.Module, **training: Any) -> None:
         network.register_to_config(**training)  # type: ignore[operator]
 
 
-def betas_of(network: nn.Module) -> Betas:
+def betas_of(network: nn.Module) -> BetaSchedule:
     """DDPM's schedule of a network, as its configuration remembers it."""
-    return Betas(*network_config(network).get(BETAS_KEY, ()))
+    stored = network_config(network).get(BETAS_KEY, [])
+    return BetaTable("table", tuple(stored[1])) if stored and stored[0] == "table" else Betas(*stored)
 
 
 def like_images(values: Tensor, images: Tensor) -> Tensor:

@@ -45,16 +45,45 @@ class Betas(NamedTuple):
     start: float = 0.0001
     end: float = 0.02
 
-    def sigmas(self) -> Tensor:
-        """The noise level after each step, rising, float64 ``[1000]``."""
+    @property
+    def values(self) -> Tensor:
+        """The beta of each step, float64 ``[1000]``."""
         power = 1 if self.kind == "linear" else 2
         root = torch.linspace(
             self.start ** (1 / power), self.end ** (1 / power), 1000, dtype=torch.float64, device="cpu"
         )
-        alpha_bar = (root**power).neg().log1p().cumsum(0).exp()
-        return ((1 - alpha_bar) / alpha_bar).sqrt()
+        return root**power
+
+    def sigmas(self) -> Tensor:
+        """The noise level after each step, rising, float64 ``[1000]``."""
+        return _sigmas_of(self.values)
 
 
+class BetaTable(NamedTuple):
+    """Any other DDPM schedule, given by the beta of each step."""
+
+    kind: Literal["table"]
+    entries: tuple[float, ...]
+
+    @property
+    def values(self) -> Tensor:
+        """The beta of each step, float64 ``[steps]``."""
+        return torch.tensor(self.entries, dtype=torch.float64, device="cpu")
+
+    def sigmas(self) -> Tensor:
+        """The noise level after each step, rising, float64 ``[steps]``."""
+        return _sigmas_of(self.values)
+
+    def __repr__(self) -> str:
+        return f"({len(self.entries)} betas from {self.entries[0]:.6g} to {self.entries[-1]:.6g})"
+
+
+def _sigmas_of(betas: Tensor) -> Tensor:
+    alpha_bar = betas.neg().log1p().cumsum(0).exp()
+    return ((1 - alpha_bar) / alpha_bar).sqrt()
+
+
+BetaSchedule = Betas | BetaTable
 BETAS = Betas()
 
 
@@ -122,7 +151,7 @@ SCALINGS: dict[Parametrisation, Callable[[Tensor, Tensor, float], Scalings]] = {
 }
 
 
-def time_of(name: Parametrisation, sigma: Tensor, sigma_data: float, betas: Betas) -> Tensor:
+def time_of(name: Parametrisation, sigma: Tensor, sigma_data: float, betas: BetaSchedule) -> Tensor:
     """What a network is told of noise levels, of their shape and type."""
     match name:
         case "edm":
@@ -138,14 +167,14 @@ def time_of(name: Parametrisation, sigma: Tensor, sigma_data: float, betas: Beta
 
 
 @cache
-def _levels_of(betas: Betas, device: torch.device, dtype: torch.dtype) -> Tensor:
+def _levels_of(betas: BetaSchedule, device: torch.device, dtype: torch.dtype) -> Tensor:
     """Logarithms of a schedule's noise levels, which every evaluation of a network needs."""
     with torch.inference_mode(False):
         return betas.sigmas().log().to(device, dtype)
 
 
-def ddpm_step(sigma: Tensor, betas: Betas = BETAS) -> Tensor:
-    """The step of DDPM's schedule with this noise level, 0 to 999; between two of them by the logarithm."""
+def ddpm_step(sigma: Tensor, betas: BetaSchedule = BETAS) -> Tensor:
+    """The step of DDPM's schedule with this noise level, from 0; between two of them by the logarithm."""
     levels = _levels_of(betas, sigma.device, sigma.dtype)
     log = sigma.log().clamp(levels[0], levels[-1])
     upper = torch.searchsorted(levels, log.contiguous()).clamp(min=1)

@@ -18,7 +18,7 @@ from lightning_fed.modules.diffusion.denoisers.denoiser import SHIFT_KEY, EDMDen
 from lightning_fed.modules.diffusion.denoisers.flux import SIDE, images_of
 from lightning_fed.modules.diffusion.denoisers.gaussian_start import GaussianStart
 from lightning_fed.modules.diffusion.denoisers.noise import karras_sigmas
-from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Betas
+from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, BetaSchedule
 
 # The noise level of a rectified flow at time 1 is infinite; with this one numbers of 32 bits are those at time 1.
 INFINITE = 1e9
@@ -58,18 +58,19 @@ def flow_sigmas(denoiser: EDMDenoiser, steps: int, shape: Sequence[int]) -> list
     return [*(shift * times / (1 - times)).clamp(max=INFINITE).tolist(), 0.0]
 
 
-def ddpm_sigmas(betas: Betas, steps: int) -> list[float]:
+def ddpm_sigmas(betas: BetaSchedule, steps: int) -> list[float]:
     """The same of DDPM's schedule: equally many of its steps at a time, from the last ("linspace" in diffusers).
 
     Raises:
         ValueError: if the schedule has fewer steps.
     """
-    if steps > 1000:
+    sigmas = betas.sigmas()
+    if steps > len(sigmas):
         raise ValueError(
-            f"steps={steps} exceeds the length of the network's training schedule. Use at most 1,000 steps."
+            f"steps={steps} exceeds the length of the network's training schedule. Use at most {len(sigmas):,} steps."
         )
-    rising = np.linspace(0, 999, steps + 1).round().astype(int)
-    return [*betas.sigmas()[rising[:0:-1].copy()].tolist(), 0.0]
+    rising = np.linspace(0, len(sigmas) - 1, steps + 1).round().astype(int)
+    return [*sigmas[rising[:0:-1].copy()].tolist(), 0.0]
 
 
 def initial_noise_level(denoiser: EDMDenoiser) -> float:

@@ -15,7 +15,7 @@ from lightning_fed.checks import check_numbers
 from lightning_fed.modules.diffusion.denoisers.adapters import adapted_network
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser
-from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Betas
+from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, BetaSchedule
 from lightning_fed.modules.diffusion.diffusion_module import DiffusionModule
 from lightning_fed.modules.diffusion.pretrained import (
     DEFAULTS,
@@ -108,7 +108,7 @@ def denoiser_from(
     source: nn.Module | Mapping[str, Any] | str | Path,
     setting: str,
     levels: Mapping[str, Any],
-    betas: Betas | None = None,
+    betas: BetaSchedule | None = None,
     is_student: bool = False,
 ) -> EDMDenoiser:
     """A denoiser of whatever one may be given as.

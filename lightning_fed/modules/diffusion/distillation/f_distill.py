@@ -21,7 +21,7 @@ from lightning_fed.modules.diffusion.denoisers.conditions import Condition, join
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser, like_images
 from lightning_fed.modules.diffusion.denoisers.guidance import Guidance, GuidedDenoiser, guided_teacher
 from lightning_fed.modules.diffusion.denoisers.noise import NoiseDistribution, Weighting, karras_positions
-from lightning_fed.modules.diffusion.denoisers.parametrisations import NAMES, Parametrisation
+from lightning_fed.modules.diffusion.denoisers.parametrisations import NAMES, BetaTable, Parametrisation
 from lightning_fed.modules.diffusion.denoisers.sampling import generator_start, renoised
 from lightning_fed.modules.diffusion.diffusion_module import HoldsFrozen, StepRecord
 from lightning_fed.modules.diffusion.distillation.alternating_training import AlternatingTraining
@@ -48,6 +48,10 @@ from lightning_fed.modules.diffusion.distillation.divergences import Divergence,
 from lightning_fed.modules.diffusion.distillation.objectives import Objective, StudentBatch, gan_losses, pixel_mean
 from lightning_fed.modules.diffusion.few_steps import FewStepGenerator, levels_of_student
 from lightning_fed.modules.diffusion.pretrained import DEFAULTS, network_setting
+
+# About where the linear schedule ends. The cosine schedule reaches 20,000 in its last few steps, and more than half
+# of the training noise levels would fall among them.
+MAX_TRAINING_SIGMA = 160.0
 
 
 @dataclass
@@ -199,6 +203,8 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         self.guidance = None if guidance is None else Guidance.of(guidance, "guidance")
         self.hold_frozen("teacher", guided_teacher(loaded, self.guidance))
         self.sigma_min, self.sigma_max = loaded.sigma_min, loaded.sigma_max
+        if isinstance(loaded.schedule, BetaTable):
+            self.sigma_max = min(self.sigma_max, MAX_TRAINING_SIGMA)
         self.divergence = Divergence.of(divergence, "divergence")
         self.objective = Objective.of(objective, "objective")
         self.noise = NoiseDistribution.of(noise, "noise")
