@@ -27,6 +27,14 @@ SCHEDULERS: dict[str, Parametrisation] = {
     "FlowMatchHeunDiscreteScheduler": "flow",
 }
 SHIFTS = ("shift", "use_dynamic_shifting", "base_shift", "max_shift", "base_image_seq_len", "max_image_seq_len")
+# Further settings of a flow's schedule, with their defaults. They are stored only if they differ.
+SPACINGS = {
+    "time_shift_type": "exponential",
+    "shift_terminal": None,
+    "use_karras_sigmas": False,
+    "use_exponential_sigmas": False,
+    "use_beta_sigmas": False,
+}
 
 # Levels of an exported consistency model: those of improved consistency training at the end of its curriculum, of which
 # neighbours differ by less than 2 %.
@@ -67,8 +75,11 @@ def noise_of(scheduler: Any) -> dict[str, Any]:
         raise ValueError(f"{name} has num_train_timesteps={config['num_train_timesteps']}: it must be 1,000.")
     if config.get("invert_sigmas"):
         raise ValueError(f"{name} has invert_sigmas=True: a flow's time must go from 1, which is noise, to 0.")
-    if config.get("shift", 1.0) != 1.0 or config.get("use_dynamic_shifting"):
-        return {"parametrisation": "flow", SHIFT_KEY: {key: config[key] for key in SHIFTS if key in config}}
+    if SCHEDULERS[name] == "flow":
+        spacing = {key: config[key] for key, default in SPACINGS.items() if config.get(key, default) != default}
+        if spacing or config.get("shift", 1.0) != 1.0 or config.get("use_dynamic_shifting"):
+            shifts = {key: config[key] for key in SHIFTS if key in config}
+            return {"parametrisation": "flow", SHIFT_KEY: shifts | spacing}
     levels = {key: config[key] for key in ("sigma_data", "sigma_min", "sigma_max") if key in config}
     return {"parametrisation": SCHEDULERS[name], **levels}
 
@@ -145,7 +156,11 @@ def scheduler_of(denoiser: EDMDenoiser, renoisings: int = 0) -> Any:
         if renoisings:
             last_time = 1 / (1 + renoisings) if counts_steps_only(denoiser) else None
             return schedulers.FlowMatchEulerDiscreteScheduler(stochastic_sampling=True, shift_terminal=last_time)
-        return schedulers.FlowMatchEulerDiscreteScheduler(**network_config(denoiser.network).get(SHIFT_KEY, {}))
+        config = network_config(denoiser.network)
+        shifts = dict(config.get(SHIFT_KEY, {}))
+        if config.get(ONE_STEP_KEY):  # diffusers divides by zero when it stretches a single step
+            shifts.pop("shift_terminal", None)
+        return schedulers.FlowMatchEulerDiscreteScheduler(**shifts)
     if name in DDPM and not denoiser.boundary:
         steps = start_step(denoiser) + 1
         ddpm: dict[str, Any] = {"num_train_timesteps": steps, "prediction_type": name}

@@ -8,7 +8,9 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from itertools import pairwise
+from typing import Any
 
+import diffusers
 import numpy as np
 import torch
 from torch import Tensor
@@ -19,6 +21,7 @@ from lightning_fed.modules.diffusion.denoisers.flux import SIDE, images_of
 from lightning_fed.modules.diffusion.denoisers.gaussian_start import GaussianStart
 from lightning_fed.modules.diffusion.denoisers.noise import karras_sigmas
 from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, BetaSchedule
+from lightning_fed.modules.diffusion.schedulers import SPACINGS
 
 # The noise level of a rectified flow at time 1 is infinite; with this one numbers of 32 bits are those at time 1.
 INFINITE = 1e9
@@ -55,6 +58,11 @@ def flow_sigmas(denoiser: EDMDenoiser, steps: int, shape: Sequence[int]) -> list
         share = (tokens - shifts["base_image_seq_len"]) / (shifts["max_image_seq_len"] - shifts["base_image_seq_len"])
         shift, last = math.exp((1 - share) * shifts["base_shift"] + share * shifts["max_shift"]), 0.001
     times = torch.linspace(1, 1 / steps if denoiser.is_flux else last, steps, dtype=torch.float64)
+    if steps > 1 and shifts.keys() & SPACINGS.keys():
+        schedulers: Any = diffusers
+        scheduler = schedulers.FlowMatchEulerDiscreteScheduler(**shifts)
+        scheduler.set_timesteps(sigmas=times.tolist(), mu=math.log(shift))
+        times, shift = scheduler.sigmas[:-1].double().clamp(max=1), 1.0
     return [*(shift * times / (1 - times)).clamp(max=INFINITE).tolist(), 0.0]
 
 
