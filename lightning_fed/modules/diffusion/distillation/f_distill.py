@@ -52,6 +52,8 @@ from lightning_fed.modules.diffusion.pretrained import DEFAULTS, network_setting
 # About where the linear schedule ends. The cosine schedule reaches 20,000 in its last few steps, and more than half
 # of the training noise levels would fall among them.
 MAX_TRAINING_SIGMA = 160.0
+# Checkpoint entry: whether the student has dropout in its own updates, as in runs that earlier releases began.
+DROPOUT_KEY = "student_dropout"
 
 
 @dataclass
@@ -197,6 +199,7 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
             begin_at(student_sigma, generator)
         super().__init__(generator, ema_decay, student_every, rates.accumulate, rates.gradient_clip)
         self.fake_score = fake
+        self._student_dropout = False
         self.sampling_sigmas = levels_of_student(generator, sampling_steps, sampling_sigmas)
         self.default_steps = 1 + len(self.sampling_sigmas)
         self.match, self._is_match_auto = match or "final", match is None
@@ -357,8 +360,13 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
                 )
         return networks
 
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        super().on_save_checkpoint(checkpoint)
+        checkpoint[DROPOUT_KEY] = self._student_dropout
+
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         super().on_load_checkpoint(checkpoint)
+        self._student_dropout = checkpoint.get(DROPOUT_KEY, True)
         if self._is_match_auto and self.sampling_sigmas:
             self.match = checkpoint.get("hyper_parameters", {}).get("match", "any")  # earlier releases had no other
             self.remember(match=self.match)
@@ -366,6 +374,10 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
     def _modes(self, student: bool) -> None:
         """Whoever is not trained now is in evaluation mode; the fake score is until its own pass begins."""
         self.denoiser.train(student)
+        # The fake score and the discriminator must learn the distribution that the student is updated for.
+        for layer in self.denoiser.modules():
+            if isinstance(layer, (nn.modules.dropout._DropoutNd, nn.MultiheadAttention)):
+                layer.train(student and self._student_dropout)
         self.fake_score.eval()
         self.discriminator.train(not student)
 
