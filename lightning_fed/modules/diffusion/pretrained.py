@@ -100,6 +100,8 @@ def load_denoiser(
             _follow_schedule(network, betas, setting, is_bare=not known)
         levels = _levels_of(betas_of(network))
         defaults = DEFAULTS | levels
+        if "sigma_max" in known and network_config(network).get(ONE_STEP_KEY):
+            known |= levels  # a student's lower start belongs to its run
         given |= _as_scheduled(levels, given)
     for name, value in given.items():
         if value is not None and name in known and value != known[name]:
@@ -277,6 +279,8 @@ def _from_diffusers(source: str, setting: str) -> tuple[nn.Module, dict[str, Any
     network: Any = _pretrained(source, parts[names[0]][1], setting, names[0])
     if SHIFT_KEY in network_config(network):  # the scheduler may be another one by now
         known.setdefault(SHIFT_KEY, {})
+    if network_config(network).get(ONE_STEP_KEY) and known.get(BETAS_KEY, [None])[0] == "table":
+        del known[BETAS_KEY]  # an exported student's scheduler ends at its start; its network has the whole schedule
     network.register_to_config(**{key: known.pop(key) for key in OURS if key in known})
     return network, known
 

@@ -134,7 +134,9 @@ def test_evenly_spaced_steps_are_those_of_the_folder(parametrisation: Any, steps
 
 @pytest.mark.integration
 def test_four_steps_of_stable_diffusion_are_those_of_dmd2() -> None:
-    module = FDistill(small_pipelines.stable_diffusion().unet, parametrisation="epsilon", sampling_steps=4)
+    unet = small_pipelines.stable_diffusion().unet
+    unet.register_to_config(_betas=["scaled_linear", 0.00085, 0.012])
+    module = FDistill(unet, parametrisation="epsilon", sampling_steps=4)
     assert module.pipeline_calls()[4] == {"timesteps": [999, 749, 499, 249]}
 
 
@@ -157,8 +159,9 @@ def test_edms_parametrisation_has_no_pipeline_of_several_steps() -> None:
 
 @pytest.mark.integration
 def test_students_of_ddpm_begin_where_their_pipelines_do() -> None:
-    with pytest.raises(ValueError, match="pipelines of parametrisation='epsilon' always begin at the last step"):
-        FDistill(DiffusionTraining(unet_config(), parametrisation="epsilon"), student_sigma=2.5)
+    module = FDistill(DiffusionTraining(unet_config(), parametrisation="epsilon"), student_sigma=2.5)
+    assert module.denoiser.sigma_max == pytest.approx(2.5, rel=0.01)
+    assert float(module.to_pipeline().scheduler.sigmas.max()) == pytest.approx(module.denoiser.sigma_max, rel=1e-5)
 
 
 @pytest.mark.parametrize("parametrisation", ["consistency", "edm"])

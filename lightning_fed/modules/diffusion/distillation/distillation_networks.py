@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from lightning_fed.modules.diffusion.pretrained import (
     load_denoiser,
     network_setting,
 )
+from lightning_fed.modules.diffusion.schedulers import nearest_step
 
 Source = nn.Module | dict[str, Any] | str
 # What a checkpoint says of a network that it cannot describe.
@@ -146,22 +148,21 @@ def denoiser_from(
 
 
 def begin_at(sigma: float, student: EDMDenoiser) -> None:
-    """Let a student begin at a lower noise level than its teacher.
+    """Let a student begin at a lower noise level than its teacher; on a DDPM schedule, at the nearest step.
 
     Raises:
         ValueError: if it is out of range, or the student always begins with noise alone.
     """
     check_numbers(student_sigma=sigma)
+    if student.parametrisation in DDPM and math.isclose(sigma, student.sigma_max, rel_tol=1e-4):
+        return  # the last digits of a stored level depend on the machine
     if not student.sigma_min < sigma <= student.sigma_max:
         raise ValueError(
             f"student_sigma={sigma} must be more than sigma_min={student.sigma_min} and at most "
             f"sigma_max={student.sigma_max}: it is the noise level at which the student begins."
         )
     if student.parametrisation in DDPM:
-        raise ValueError(
-            f"student_sigma={sigma}: pipelines of parametrisation={student.parametrisation!r} always begin at the last "
-            "step of DDPM's schedule. Leave it out, or take a teacher of another parametrisation."
-        )
+        sigma = float(student.betas.sigmas()[max(1, nearest_step(student, sigma))])
     if student.parametrisation == "flow" and not student.boundary:
         raise ValueError(
             f"student_sigma={sigma}: a student with parametrisation='flow' begins at time 1, with noise alone."

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import torch
 from torch import Tensor, nn
@@ -23,7 +23,7 @@ from lightning_fed.modules.diffusion.denoisers.guidance import Guidance, GuidedD
 from lightning_fed.modules.diffusion.denoisers.noise import NoiseDistribution, Weighting, karras_positions
 from lightning_fed.modules.diffusion.denoisers.parametrisations import NAMES, BetaTable, Parametrisation
 from lightning_fed.modules.diffusion.denoisers.sampling import generator_start, renoised
-from lightning_fed.modules.diffusion.diffusion_module import HoldsFrozen, StepRecord
+from lightning_fed.modules.diffusion.diffusion_module import MEANING_KEY, HoldsFrozen, StepRecord
 from lightning_fed.modules.diffusion.distillation.alternating_training import AlternatingTraining
 from lightning_fed.modules.diffusion.distillation.density_ratio import DensityRatio
 from lightning_fed.modules.diffusion.distillation.discriminator import FeatureDiscriminator, discriminator_losses
@@ -52,6 +52,8 @@ from lightning_fed.modules.diffusion.pretrained import DEFAULTS, network_setting
 # About where the linear schedule ends. The cosine schedule reaches 20,000 in its last few steps, and more than half
 # of the training noise levels would fall among them.
 MAX_TRAINING_SIGMA = 160.0
+# Default start of students that predict noise, whose error grows with sigma. Stable Diffusion's schedule ends here.
+EPSILON_START = 14.6146
 # Checkpoint entry: whether the student has dropout in its own updates, as in runs that earlier releases began.
 DROPOUT_KEY = "student_dropout"
 
@@ -110,7 +112,8 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         sigma_max: largest noise level. None uses the loaded model's value, or 80.
         parametrisation: prediction type of the networks. None uses the loaded model's value, or ``"edm"``.
         student_sigma: the noise level at which the student begins. None uses ``sigma_max``. 2.5 in SiD and
-            Uni-Instruct.
+            Uni-Instruct. For ``"epsilon"`` without ``sampling_sigmas``, None uses at most about 14.6, or what a resumed
+            run began with. It is rounded to the nearest step of a DDPM schedule.
         divergence: one of :class:`~lightning_fed.modules.diffusion.Divergence`. The paper's best are ``"forward_kl"``
             for CIFAR-10 and ``"jensen_shannon"`` for ImageNet-64.
         objective: ``"vsd"`` (f-distill, DMD2), ``"sim"``, ``"sid"``, ``"uni"``, or one of
@@ -195,12 +198,16 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         }
         loaded, generator, fake = networks_of(teacher, student, fake_score, levels)
         described = (generator if isinstance(loaded, ModuleDenoiser) else loaded).settings
+        initial_student = None if student is None else remembered(generator)
         if student_sigma is not None:
             begin_at(student_sigma, generator)
+        elif generator.parametrisation == "epsilon" and not sampling_sigmas:
+            begin_at(min(EPSILON_START, generator.sigma_max), generator)
         super().__init__(generator, ema_decay, student_every, rates.accumulate, rates.gradient_clip)
         self.fake_score = fake
         self._student_dropout = False
         self.sampling_sigmas = levels_of_student(generator, sampling_steps, sampling_sigmas)
+        self._is_start_auto, self._requested_steps = student_sigma is None, (sampling_steps, sampling_sigmas)
         self.default_steps = 1 + len(self.sampling_sigmas)
         self.match, self._is_match_auto = match or "final", match is None
         self.guidance = None if guidance is None else Guidance.of(guidance, "guidance")
@@ -218,6 +225,8 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         self.discriminator = self._discriminator_of(discriminator)
         self._teacher_to_load = remembered_source(teacher)
         self.save_hyperparameters("student_every", "student_sigma", "ema_decay")
+        if generator.schedule is not None:
+            self.remember(student_sigma=generator.sigma_max)
         for name in ("divergence", "objective", "noise", "fake_noise", "fake_weighting", "gan", "guidance"):
             self.remember(**{name: getattr(self, name)})
         self.remember(optimizers=rates, ratio=density, sampling_sigmas=list(self.sampling_sigmas), match=self.match)
@@ -225,7 +234,7 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         self.remember(
             teacher=remembered_teacher(loaded, teacher),
             network=network_setting(generator),
-            student=None if student is None else remembered(generator),
+            student=initial_student,
             fake_score=None if fake_score is None else remembered(fake),
             discriminator=UNNAMED if isinstance(discriminator, nn.Module) else discriminator,
         )
@@ -370,6 +379,15 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
         if self._is_match_auto and self.sampling_sigmas:
             self.match = checkpoint.get("hyper_parameters", {}).get("match", "any")  # earlier releases had no other
             self.remember(match=self.match)
+        if self._is_start_auto and self.denoiser.schedule is not None:
+            self._restore_start(checkpoint.get(MEANING_KEY, {}).get("sigma_max", self.teacher.sigma_max))
+
+    def _restore_start(self, sigma: float) -> None:
+        self.denoiser.sigma_max = sigma
+        if self.average is not None:
+            cast(EDMDenoiser, self.average.module).sigma_max = sigma
+        self.sampling_sigmas = levels_of_student(self.denoiser, *self._requested_steps)
+        self.remember(student_sigma=sigma, sampling_sigmas=list(self.sampling_sigmas))
 
     def _modes(self, student: bool) -> None:
         """Whoever is not trained now is in evaluation mode; the fake score is until its own pass begins."""
