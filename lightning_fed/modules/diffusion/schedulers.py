@@ -8,7 +8,7 @@ import diffusers
 import torch
 
 from lightning_fed.modules.diffusion.denoisers.conditions import network_config
-from lightning_fed.modules.diffusion.denoisers.denoiser import BETAS_KEY, ONE_STEP_KEY, SHIFT_KEY, EDMDenoiser
+from lightning_fed.modules.diffusion.denoisers.denoiser import BETAS_KEY, ONE_STEP_KEY, SHIFT_KEY, SPACINGS, EDMDenoiser
 from lightning_fed.modules.diffusion.denoisers.parametrisations import (
     DDPM,
     Betas,
@@ -27,14 +27,6 @@ SCHEDULERS: dict[str, Parametrisation] = {
     "FlowMatchHeunDiscreteScheduler": "flow",
 }
 SHIFTS = ("shift", "use_dynamic_shifting", "base_shift", "max_shift", "base_image_seq_len", "max_image_seq_len")
-# Further settings of a flow's schedule, with their defaults. They are stored only if they differ.
-SPACINGS = {
-    "time_shift_type": "exponential",
-    "shift_terminal": None,
-    "use_karras_sigmas": False,
-    "use_exponential_sigmas": False,
-    "use_beta_sigmas": False,
-}
 
 # Levels of an exported consistency model: those of improved consistency training at the end of its curriculum, of which
 # neighbours differ by less than 2 %.

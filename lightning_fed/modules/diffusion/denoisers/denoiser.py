@@ -45,6 +45,14 @@ AUGMENTED_KEY = "_augmented_dimensions"  # of PFGM++, whose noise is not normal
 ONE_STEP_KEY = "_one_step_generator"  # whether it makes images in one step, and so cannot teach others
 BETAS_KEY = "_betas"  # DDPM's schedule, if it was another than the default
 SHIFT_KEY = "_shift"  # settings by which a flow's scheduler moves its steps towards noise
+# Further settings of a flow's schedule, with their defaults. They are stored only if they differ.
+SPACINGS = {
+    "time_shift_type": "exponential",
+    "shift_terminal": None,
+    "use_karras_sigmas": False,
+    "use_exponential_sigmas": False,
+    "use_beta_sigmas": False,
+}
 
 
 class EDMDenoiser(nn.Module):

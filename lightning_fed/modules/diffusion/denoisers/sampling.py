@@ -16,12 +16,11 @@ import torch
 from torch import Tensor
 
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition, network_config
-from lightning_fed.modules.diffusion.denoisers.denoiser import SHIFT_KEY, EDMDenoiser, like_images
+from lightning_fed.modules.diffusion.denoisers.denoiser import SHIFT_KEY, SPACINGS, EDMDenoiser, like_images
 from lightning_fed.modules.diffusion.denoisers.flux import SIDE, images_of
 from lightning_fed.modules.diffusion.denoisers.gaussian_start import GaussianStart
 from lightning_fed.modules.diffusion.denoisers.noise import karras_sigmas
 from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, BetaSchedule
-from lightning_fed.modules.diffusion.schedulers import SPACINGS
 
 # The noise level of a rectified flow at time 1 is infinite; with this one numbers of 32 bits are those at time 1.
 INFINITE = 1e9
