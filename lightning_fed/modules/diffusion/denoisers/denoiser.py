@@ -31,6 +31,8 @@ from lightning_fed.modules.diffusion.denoisers.parametrisations import (
     DDPM,
     NAMES,
     Betas,
+    BetaSchedule,
+    BetaTable,
     Parametrisation,
     Scalings,
     scalings,
@@ -43,6 +45,14 @@ AUGMENTED_KEY = "_augmented_dimensions"  # of PFGM++, whose noise is not normal
 ONE_STEP_KEY = "_one_step_generator"  # whether it makes images in one step, and so cannot teach others
 BETAS_KEY = "_betas"  # DDPM's schedule, if it was another than the default
 SHIFT_KEY = "_shift"  # settings by which a flow's scheduler moves its steps towards noise
+# Further settings of a flow's schedule, with their defaults. They are stored only if they differ.
+SPACINGS = {
+    "time_shift_type": "exponential",
+    "shift_terminal": None,
+    "use_karras_sigmas": False,
+    "use_exponential_sigmas": False,
+    "use_beta_sigmas": False,
+}
 
 
 class EDMDenoiser(nn.Module):
@@ -127,12 +137,12 @@ class EDMDenoiser(nn.Module):
         return type(self.network).__name__ == FLUX
 
     @property
-    def betas(self) -> Betas:
+    def betas(self) -> BetaSchedule:
         """DDPM's schedule, in which networks that predict noise, v or the image are told the noise level."""
         return betas_of(self.network)
 
     @property
-    def schedule(self) -> Betas | None:
+    def schedule(self) -> BetaSchedule | None:
         """The same, and None for other networks."""
         return self.betas if self.parametrisation in DDPM else None
 
@@ -343,9 +353,10 @@ def remember_in(network: nn.Module, **training: Any) -> None:
         network.register_to_config(**training)  # type: ignore[operator]
 
 
-def betas_of(network: nn.Module) -> Betas:
+def betas_of(network: nn.Module) -> BetaSchedule:
     """DDPM's schedule of a network, as its configuration remembers it."""
-    return Betas(*network_config(network).get(BETAS_KEY, ()))
+    stored = network_config(network).get(BETAS_KEY, [])
+    return BetaTable("table", tuple(stored[1])) if stored and stored[0] == "table" else Betas(*stored)
 
 
 def like_images(values: Tensor, images: Tensor) -> Tensor:

@@ -8,17 +8,19 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from itertools import pairwise
+from typing import Any
 
+import diffusers
 import numpy as np
 import torch
 from torch import Tensor
 
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition, network_config
-from lightning_fed.modules.diffusion.denoisers.denoiser import SHIFT_KEY, EDMDenoiser, like_images
+from lightning_fed.modules.diffusion.denoisers.denoiser import SHIFT_KEY, SPACINGS, EDMDenoiser, like_images
 from lightning_fed.modules.diffusion.denoisers.flux import SIDE, images_of
 from lightning_fed.modules.diffusion.denoisers.gaussian_start import GaussianStart
 from lightning_fed.modules.diffusion.denoisers.noise import karras_sigmas
-from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Betas
+from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, BetaSchedule
 
 # The noise level of a rectified flow at time 1 is infinite; with this one numbers of 32 bits are those at time 1.
 INFINITE = 1e9
@@ -55,21 +57,27 @@ def flow_sigmas(denoiser: EDMDenoiser, steps: int, shape: Sequence[int]) -> list
         share = (tokens - shifts["base_image_seq_len"]) / (shifts["max_image_seq_len"] - shifts["base_image_seq_len"])
         shift, last = math.exp((1 - share) * shifts["base_shift"] + share * shifts["max_shift"]), 0.001
     times = torch.linspace(1, 1 / steps if denoiser.is_flux else last, steps, dtype=torch.float64)
+    if steps > 1 and shifts.keys() & SPACINGS.keys():
+        schedulers: Any = diffusers
+        scheduler = schedulers.FlowMatchEulerDiscreteScheduler(**shifts)
+        scheduler.set_timesteps(sigmas=times.tolist(), mu=math.log(shift))
+        times, shift = scheduler.sigmas[:-1].double().clamp(max=1), 1.0
     return [*(shift * times / (1 - times)).clamp(max=INFINITE).tolist(), 0.0]
 
 
-def ddpm_sigmas(betas: Betas, steps: int) -> list[float]:
+def ddpm_sigmas(betas: BetaSchedule, steps: int) -> list[float]:
     """The same of DDPM's schedule: equally many of its steps at a time, from the last ("linspace" in diffusers).
 
     Raises:
         ValueError: if the schedule has fewer steps.
     """
-    if steps > 1000:
+    sigmas = betas.sigmas()
+    if steps > len(sigmas):
         raise ValueError(
-            f"steps={steps} exceeds the length of the network's training schedule. Use at most 1,000 steps."
+            f"steps={steps} exceeds the length of the network's training schedule. Use at most {len(sigmas):,} steps."
         )
-    rising = np.linspace(0, 999, steps + 1).round().astype(int)
-    return [*betas.sigmas()[rising[:0:-1].copy()].tolist(), 0.0]
+    rising = np.linspace(0, len(sigmas) - 1, steps + 1).round().astype(int)
+    return [*sigmas[rising[:0:-1].copy()].tolist(), 0.0]
 
 
 def initial_noise_level(denoiser: EDMDenoiser) -> float:
