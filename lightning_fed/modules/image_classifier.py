@@ -14,10 +14,15 @@ from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_fed._lightning import LightningModule, OptimizerLRScheduler
 from lightning_fed.checks import check_choice, check_counts, check_flags, check_kinds, check_numbers, given
-from lightning_fed.modules.networks import MLP, SmallConvNet, fedavg_cnn, lenet, resnet18_cifar
+from lightning_fed.modules.networks import MLP, SmallConvNet, fedavg_cnn, gn_lenet, lenet, resnet18_cifar
 
 Batch = tuple[Tensor, Tensor]
-OF_ONE_SIZE: dict[str, Callable[..., nn.Module]] = {"mlp": MLP, "lenet": lenet, "fedavg_cnn": fedavg_cnn}
+OF_ONE_SIZE: dict[str, Callable[..., nn.Module]] = {
+    "mlp": MLP,
+    "lenet": lenet,
+    "gn_lenet": gn_lenet,
+    "fedavg_cnn": fedavg_cnn,
+}
 OF_ANY_SIZE: dict[str, Callable[..., nn.Module]] = {"small_convnet": SmallConvNet, "resnet18_cifar": resnet18_cifar}
 
 
@@ -28,15 +33,16 @@ class ImageClassifier(LightningModule):
     are mean cross-entropies in nats (in training: ``loss``, or with label smoothing), accuracies lie in [0, 1].
 
     Args:
-        model: ``"small_convnet"``, ``"mlp"``, ``"lenet"``, ``"fedavg_cnn"``, ``"resnet18_cifar"``, the name of any
-            timm model, or a network that maps images to logits.
+        model: ``"small_convnet"``, ``"mlp"``, ``"lenet"``, ``"gn_lenet"``, ``"fedavg_cnn"``, ``"resnet18_cifar"``, the
+            name of any timm model, or a network that maps images to logits.
             A network given as an object is not stored in the checkpoint's hyperparameters, so it must be given again:
             ``ImageClassifier.load_from_checkpoint(path, model=network)``.
         num_classes: number of classes.
         in_channels: channels of the images. 1 fits the digits; photographs have 3. Ignored for a network given as an
             object.
         image_size: side of the square images in pixels, for networks that depend on it. None is the network's own
-            default: 8 for ``"mlp"``, 28 for ``"lenet"`` and ``"fedavg_cnn"``, usually 224 for vision transformers.
+            default: 8 for ``"mlp"``, 28 for ``"lenet"`` and ``"fedavg_cnn"``, 32 for ``"gn_lenet"``, usually 224 for
+            vision transformers.
         pretrained: whether to start from timm's pretrained weights, which timm downloads.
         optimizer: ``"sgd"`` or ``"adamw"``.
         lr: learning rate of every local step.
@@ -100,8 +106,8 @@ class ImageClassifier(LightningModule):
         self.lr_decay_per_epoch = lr_decay_per_epoch
         self.loss = nn.CrossEntropyLoss(label_smoothing=label_smoothing) if loss is None else loss
         self.in_channels = in_channels if isinstance(model, str) else None
-        if model in ("lenet", "fedavg_cnn"):
-            self._side = image_size or 28
+        if model in ("lenet", "gn_lenet", "fedavg_cnn"):
+            self._side = image_size or (32 if model == "gn_lenet" else 28)
         if isinstance(model, str):
             model = create_network(model, num_classes, in_channels, image_size, pretrained)
         self.model = model
@@ -194,8 +200,8 @@ def create_network(
         return OF_ANY_SIZE[name](num_classes, in_channels)
     if not timm.is_model(name):
         raise ValueError(
-            f"model={name!r} is unknown: use 'small_convnet', 'mlp', 'lenet', 'fedavg_cnn', 'resnet18_cifar', or a "
-            "name from timm.list_models()."
+            f"model={name!r} is unknown: use 'small_convnet', 'mlp', 'lenet', 'fedavg_cnn', 'resnet18_cifar', "
+            "'gn_lenet', or a name from timm.list_models()."
         )
     size: dict[str, Any] = {} if image_size is None else {"img_size": image_size}
     try:

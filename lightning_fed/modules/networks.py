@@ -110,6 +110,23 @@ def two_convolutions(channels: tuple[int, int, int], widths: tuple[int, ...], im
     return nn.Sequential(OrderedDict(features=nn.Sequential(*layers), head=nn.Linear(widths[-2], widths[-1])))
 
 
+def gn_lenet(num_classes: int = 10, in_channels: int = 3, image_size: int = 32) -> nn.Module:
+    """GN-LeNet (Hsieh et al., ICML 2020) as in MoDeST's code: 85,354 parameters for CIFAR-10.
+
+    Args:
+        num_classes: size of the output.
+        in_channels: channels of the images.
+        image_size: side of the square images in pixels, at least 16.
+    """
+    check_counts(in_channels=in_channels, num_classes=num_classes)
+    check_counts(16, image_size=image_size)
+    layers = [nn.Conv2d(in_channels, 32, 5, padding=2), nn.MaxPool2d(3, 2), nn.GroupNorm(2, 32), nn.ReLU()]
+    for channels in (32, 64):
+        layers += [nn.Conv2d(32, channels, 5, padding=2), nn.GroupNorm(2, channels), nn.MaxPool2d(3, 2), nn.ReLU()]
+    head = nn.Linear(64 * ((image_size - 7) // 8) ** 2, num_classes)
+    return nn.Sequential(OrderedDict(features=nn.Sequential(*layers, nn.Flatten()), head=head))
+
+
 def resnet18_cifar(num_classes: int = 10, in_channels: int = 3) -> nn.Module:
     """ResNet-18 for 32x32 images, as papers on CIFAR use it: a 3x3 stem without stride or pooling.
 

@@ -197,6 +197,8 @@ CATALOGUE: Catalogue = {
             "lr": NOT_NEGATIVE,
             "weight_decay": NOT_NEGATIVE,
             "decoupled": FLAG,
+            "network": CHOICE,
+            "warmup_steps": COUNT_FROM_ZERO,
             "loss": CHOICE,
         }
     ),

@@ -216,7 +216,13 @@ def test_images_with_other_channels_are_refused():
 
 @pytest.mark.parametrize(
     ("name", "channels", "size", "parameters"),
-    [("lenet", 1, None, 44_426), ("lenet", 3, 32, 62_006), ("fedavg_cnn", 1, None, 582_026)],
+    [
+        ("lenet", 1, None, 44_426),
+        ("lenet", 3, 32, 62_006),
+        ("fedavg_cnn", 1, None, 582_026),
+        ("gn_lenet", 3, 32, 85_354),
+        ("gn_lenet", 1, 28, 80_554),
+    ],
 )
 def test_networks_of_papers_have_their_published_sizes(name, channels, size, parameters):
     module = ImageClassifier(name, in_channels=channels, image_size=size)

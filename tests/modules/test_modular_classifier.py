@@ -48,3 +48,23 @@ def test_it_fits_its_training_pairs(loss: Any) -> None:
 def test_a_loss_that_it_does_not_have() -> None:
     with pytest.raises(ValueError, match="loss='hinge' is not one of"):
         ModularClassifier(loss="hinge")  # type: ignore[arg-type]
+
+
+def test_the_transformer_has_the_published_size() -> None:
+    module = ModularClassifier(97, 128, 512, network="transformer")
+    assert sum(parameter.numel() for parameter in module.parameters()) == 422_784
+    assert module(torch.tensor([[0, 96], [3, 4], [5, 5]])).shape == (3, 99)
+
+
+def test_the_transformer_is_causal_and_skips_only_unused_positions() -> None:
+    layer = ModularClassifier(7, 8, 16, network="transformer").double().layers.first
+    states = torch.randn(4, 3, 8, dtype=torch.float64)
+    torch.testing.assert_close(layer(states[:2]), layer(states)[:2])
+    torch.testing.assert_close(layer(states, start=3), layer(states)[3:])
+
+
+@pytest.mark.parametrize(("steps", "lr"), [(1, 0.005), (6, 0.02)])
+def test_the_learning_rate_warms_up_per_step(steps: int, lr: float) -> None:
+    trainer = silent_trainer("auto", max_epochs=1)
+    trainer.fit(ModularClassifier(7, lr=0.02, warmup_steps=4), ModularArithmeticDataModule(7, steps_per_epoch=steps))
+    assert trainer.optimizers[0].param_groups[0]["lr"] == pytest.approx(lr)
