@@ -1,6 +1,7 @@
 PYTHON ?= python3
 BIN := .venv/bin
 MINUTES := 30
+EXPERIMENTS := econtrol dfedsam grokfast
 WORKERS := 2
 # Some tests take seconds and most milliseconds: a worker that is done takes over from the others.
 PYTEST := $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal --durations 15
@@ -10,7 +11,7 @@ export OMP_NUM_THREADS := 1
 # Where it is set, each of the many processes compiles all packages anew, which takes longer than most tests.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-sites docs test test-all test-gpu test-integration test-ray test-slow chaos lint clean
+.PHONY: demo demo-sites reproduce docs test test-all test-gpu test-integration test-ray test-slow chaos lint clean
 
 .venv: .venv/installed
 
@@ -38,6 +39,10 @@ demo: .venv/runtime
 # Three sites with their own data and checkpoint folders, compared with their simulation.
 demo-sites: .venv/runtime
 	$(BIN)/python examples/sites/demo.py
+
+# The experiments of the headline methods that take minutes. It resumes if interrupted.
+reproduce: .venv/runtime
+	$(BIN)/python -m benchmarks.papers.reproduce $(EXPERIMENTS)
 
 # Every page is read anew, or a warning would be none the second time.
 docs: .venv/documented

@@ -1,0 +1,1 @@
+"""One experiment for the claim of each headline method: docs/benchmarks/headline-methods.md."""
