@@ -1,7 +1,8 @@
 """DFedSAM, EControl and MoDeST beside their controls, on all of Fashion-MNIST with label skew.
 
 An MLP trains on 55,000 images. Every method is tuned on the same learning rates, by the accuracy on the other 5,000
-training images and on a seed of its own. The tables give the test accuracy over the other seeds.
+training images and on a seed of its own; MoDeST takes FedAvg's rate. The tables give the test accuracy over the other
+seeds.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ class Method:
     rounds: int
     momentum: float = 0.0
     rhos: tuple[float, ...] = ()
+    tuned_as: Method | None = None
 
 
 def gossip(steps: int) -> list[Method]:
@@ -102,10 +104,8 @@ def churn(steps: int) -> list[Method]:
     for name, rates in (("no churn", RandomChurn(0.0, 0.1)), ("a third offline", RandomChurn(0.05, 0.1))):
         server = partial(timed, FedAvgStrategy, participation=OnlineSample(rates), weighting="uniform")
         nodes = partial(timed, MoDeSTStrategy, sample_size=COHORT, availability=rates)
-        methods += [
-            Method(f"FedAvg, {name}", server, 50, steps // LOCAL_STEPS),
-            Method(f"MoDeST, {name}", nodes, 50, steps // LOCAL_STEPS),
-        ]
+        control = Method(f"FedAvg, {name}", server, 50, steps // LOCAL_STEPS)
+        methods += [control, Method(f"MoDeST, {name}", nodes, 50, steps // LOCAL_STEPS, tuned_as=control)]
     return methods
 
 
@@ -141,6 +141,7 @@ def train(method: Method, root: str, seed: int, **tuned: float) -> dict[str, flo
     return found
 
 
+@cache
 def tune(method: Method, root: str) -> dict[str, float]:
     @cache
     def accuracy(*point: tuple[str, float]) -> float:
@@ -164,7 +165,7 @@ def main() -> None:
     args = parser.parse_args()
     quieten()
     for method in itertools.chain(*(parts[part](args.steps) for part in args.parts)):
-        best = tune(method, args.root)
+        best = tune(method.tuned_as or method, args.root)
         runs = [train(method, args.root, seed, **best) for seed in range(args.seeds)]
         columns = {name: [run[name] for run in runs if name in run] for name in runs[0] if name != "val"}
         cells = [f"{name} {mean(values):.1f} ± {stdev(values):.1f}" for name, values in columns.items()]
