@@ -95,10 +95,11 @@ def test_a_configuration_for_gpus_is_valid(name: str, in_tmp_path: Path) -> None
 
 @pytest.mark.parametrize("path", sorted(CONFIGS.glob("reproductions/*.yaml")), ids=lambda path: path.stem)
 def test_a_reproduction_trains(path: Path, in_tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    count = 2000 if path.stem.startswith("pfllib") else 400  # whose 20 clients have at least 40 images each
+    count = 2000 if path.stem.startswith(("pfllib", "modest")) else 400  # enough for each of their clients
     samples = torch.randint(256, (count, 1, 28, 28), dtype=torch.uint8), torch.arange(count) % 10
     monkeypatch.setattr("lightning_fed.data.vision.read_published", lambda *_, **__: samples)
-    short = ["--trainer.limit_train_batches", "2", "--trainer.limit_val_batches", "2"] if count > 400 else []
+    short = ["--trainer.limit_train_batches", "2", "--trainer.limit_val_batches", "2"] if "pfllib" in path.stem else []
+    short += ["--trainer.check_val_every_n_epoch", "1"]
     cli = FederatedCLI(["fit", "--config", str(path), "--trainer.max_epochs", "1", *short])
     assert cli.trainer.global_step >= 1 and cli.trainer.callback_metrics["val/loss"].isfinite()
 
