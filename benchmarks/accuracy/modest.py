@@ -1,8 +1,8 @@
-"""MoDeST against FedAvg and D-PSGD: convergence, bytes, a crash of most nodes, and the cost of many virtual nodes.
+"""MoDeST against FedAvg: convergence under label skew, a crash of most nodes, and the cost of many virtual nodes.
 
 50 nodes share the training images with Dirichlet(0.3) label skew; 10 train in a round, 5 minibatches of 16 each. FedAvg
-has cohorts of the same size and uniform weights. Learning rates are tuned for FedAvg (MoDeST takes its rate) and for
-each D-PSGD alone, on a seed of their own, by the first round that validates with 90 %. The virtual clock's speeds,
+has cohorts of the same size and uniform weights. The learning rate is tuned for FedAvg, and MoDeST takes it. It is
+chosen on a seed of their own, by the first round that validates with 90 %. The virtual clock's speeds,
 latencies and bandwidths are log-normal. One process, one thread; results are in docs/benchmarks/.
 """
 
@@ -28,8 +28,7 @@ from lightning_fed.federation.plan.virtual_clock import LogNormal, VirtualClock
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.modules import ImageClassifier
 from lightning_fed.partition import Dirichlet
-from lightning_fed.strategies import FedAvgStrategy, GossipStrategy, MoDeSTStrategy
-from lightning_fed.topology import OnePeerExponential, RandomRegular
+from lightning_fed.strategies import FedAvgStrategy, MoDeSTStrategy
 
 NODES, SAMPLE, ALPHA, LOCAL_STEPS, BATCH = 50, 10, 0.3, 5, 16
 LRS = (0.05, 0.1, 0.2, 0.4, 0.8)
@@ -77,10 +76,7 @@ class Curve(Callback):
     enough: float = float("inf")
     rounds: list[int] = field(default_factory=list)
     accuracy: list[float] = field(default_factory=list)
-    own_accuracy: list[float] = field(default_factory=list)
-    megabytes: list[float] = field(default_factory=list)
     seconds: list[float] = field(default_factory=list)
-    training_seconds: list[float] = field(default_factory=list)
     test_accuracy: float = 0.0
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -88,17 +84,9 @@ class Curve(Callback):
         assert isinstance(strategy, FederatedStrategy)
         self.rounds.append(strategy.round)
         self.accuracy.append(round(float(metrics["val/acc"]), 6))  # 0.9 in float32 is less than 0.9
-        self.own_accuracy.append(round(float(metrics.get("val/acc/clients_mean", metrics["val/acc"])), 6))
-        self.megabytes.append(strategy.exchange.total_bytes / 1e6)
         trainer.should_stop = self.accuracy[-1] >= self.enough
         if strategy.clock is not None:
             self.seconds.append(strategy.clock.elapsed)
-            self.training_seconds.append(strategy.clock.training_seconds)
-
-    def first(self, level: float, own: bool = False) -> int | None:
-        """Number of the first validation at which an accuracy was reached."""
-        curve = self.own_accuracy if own else self.accuracy
-        return next((i for i, accuracy in enumerate(curve) if accuracy >= level), None)
 
     def rounds_to(self, level: float) -> float:
         """Rounds until an accuracy was reached; inf for never."""
@@ -192,54 +180,6 @@ def ratio(mine: list[float], base: list[float]) -> str:
     differences = [x - y for x, y in zip(mine, base)]
     error = np.std(differences, ddof=1) / len(differences) ** 0.5 / mean(base)
     return f"{mean(mine) / mean(base):.2f} ± {error:.2f}"
-
-
-def dpsgd(regular: bool, evaluate: str = "both") -> MakeStrategy:
-    def make(seed: int) -> FederatedStrategy:
-        topology = RandomRegular(10, seed=seed) if regular else OnePeerExponential()
-        settings: dict[str, Any] = {
-            "num_clients": NODES,
-            "local_steps": LOCAL_STEPS,
-            "evaluate": evaluate,
-            "seed": seed,
-        }
-        return GossipStrategy(topology, clock=make_clock(), **settings)
-
-    return make
-
-
-def bytes_to_accuracy(args: argparse.Namespace) -> None:
-    """Bytes, time and training resources to an accuracy, against D-PSGD."""
-    variants: dict[str, tuple[MakeStrategy, MakeStrategy, int]] = {
-        "MoDeST a=1 sf=1.0": (lambda seed: modest(seed), fedavg, ROUNDS["digits"]),
-        "MoDeST a=1 sf=0.8": (lambda seed: modest(seed, 1, 0.8), fedavg, ROUNDS["digits"]),
-        "MoDeST a=2 sf=0.8": (lambda seed: modest(seed, 2, 0.8), fedavg, ROUNDS["digits"]),
-        "D-PSGD, one-peer exponential": (dpsgd(False), dpsgd(False, "consensus"), args.gossip_rounds),
-        "D-PSGD, 10-regular": (dpsgd(True), dpsgd(True, "consensus"), args.gossip_rounds),
-    }
-    lrs: dict[MakeStrategy, float] = {fedavg: args.lr} if args.lr else {}
-    print("| algorithm | lr | model | level | rounds | MB | virtual seconds | training seconds |\n" + "|---" * 8 + "|")
-    for variant, (make, tuned_on, rounds) in variants.items():
-        if tuned_on not in lrs:
-            lrs[tuned_on] = tune("digits", tuned_on, rounds)
-        curves = [run("digits", make, lrs[tuned_on], seed, rounds) for seed in range(args.seeds)]
-        for own in (False, True) if variant.startswith("D-PSGD") else (False,):
-            for level in (0.8, 0.85, 0.9):
-                model = "nodes' own" if own else "aggregated" if variant.startswith("MoDeST") else "consensus"
-                found = [curve.first(level, own) for curve in curves]
-                print(f"| {variant} | {lrs[tuned_on]} | {model} | {level} | {costs(curves, found)} |", flush=True)
-
-
-def costs(curves: list[Curve], found: list[int | None]) -> str:
-    """Cells of what a level has cost."""
-    if None in found:
-        return f"reached by {len(found) - found.count(None)} of {len(found)} seeds | | |"
-    reached = [(curve, index) for curve, index in zip(curves, found) if index is not None]
-    columns = [
-        cell([getattr(curve, quantity)[index] for curve, index in reached], digits)
-        for quantity, digits in (("rounds", 1), ("megabytes", 1), ("seconds", 0), ("training_seconds", 0))
-    ]
-    return " | ".join(columns)
 
 
 def crash(args: argparse.Namespace) -> None:
@@ -343,7 +283,6 @@ def scaling(args: argparse.Namespace) -> None:
 
 COMMANDS: dict[str, tuple[Callable[[argparse.Namespace], None], dict[str, int]]] = {
     "convergence": (convergence, {"--seeds": 5, "--stop": 0}),
-    "bytes": (bytes_to_accuracy, {"--seeds": 3, "--gossip-rounds": 40}),
     "crash": (crash, {"--seeds": 3, "--rounds": 60}),
     "scaling": (scaling, {"--repeats": 5, "--rounds": 45}),
 }
