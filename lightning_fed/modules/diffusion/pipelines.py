@@ -15,6 +15,7 @@ from lightning_fed.modules.diffusion.denoisers.adapters import merged_copy
 from lightning_fed.modules.diffusion.denoisers.conditions import network_config, text_shapes
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser
 from lightning_fed.modules.diffusion.denoisers.noise import karras_positions, karras_sigmas
+from lightning_fed.modules.diffusion.denoisers.fourier import FOURIER_KEY
 from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Parametrisation
 from lightning_fed.modules.diffusion.schedulers import GRID, scheduler_of
 
@@ -59,6 +60,11 @@ def pipeline_of(denoiser: EDMDenoiser, base: Base | None = None, renoisings: int
         raise ValueError(
             f"the network is a {name}: without other parts, pipelines of diffusers take a UNet2DModel only. {way_out}"
             "ample from the module itself."
+        )
+    if network_config(network).get(FOURIER_KEY) is not None:
+        raise ValueError(
+            f"a network with {FOURIER_KEY} cannot be exported, because diffusers would load it with a positional time "
+            "embedding. Sample from the module or its checkpoint."
         )
     scheduler = scheduler_of(denoiser, renoisings)
     if base is not None:

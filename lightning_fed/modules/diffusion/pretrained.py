@@ -34,6 +34,7 @@ from lightning_fed.modules.diffusion.denoisers.denoiser import (
     betas_of,
     remember_in,
 )
+from lightning_fed.modules.diffusion.denoisers.fourier import FOURIER_KEY, add_fourier_features
 from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Betas, BetaSchedule, Parametrisation
 from lightning_fed.modules.diffusion.diffusion_module import CLASS_KEY, MEANING_KEY, DiffusionModule
 from lightning_fed.modules.diffusion.model_parallel import check_single_file
@@ -43,7 +44,7 @@ from lightning_fed.modules.diffusion.schedulers import noise_of
 # Of Karras et al. 2022, where nothing else is said.
 DEFAULTS: dict[str, Any] = {"sigma_data": 0.5, "sigma_min": 0.002, "sigma_max": 80.0, "parametrisation": "edm"}
 # What a configuration holds that is not the network's, but of its training.
-OURS = (NO_CLASS_KEY, ONE_STEP_KEY, BETAS_KEY, SHIFT_KEY, AUGMENTED_KEY)
+OURS = (NO_CLASS_KEY, ONE_STEP_KEY, BETAS_KEY, SHIFT_KEY, AUGMENTED_KEY, FOURIER_KEY)
 # The networks of a pipeline, and of a module's checkpoint: its average before what was trained last.
 NETWORKS = ("unet", "transformer")
 AVERAGE, TRAINED = "average.module.network.", "denoiser.network."
@@ -237,6 +238,7 @@ def _from_config(config: Mapping[str, Any], setting: str) -> nn.Module:
         raise ValueError(f"{setting}: {name} of diffusers {diffusers.__version__} has no setting {unknown!r}.{offer}")
     network = model(**settings)
     network.register_to_config(**{key: config[key] for key in OURS if key in config})
+    add_fourier_features(network)
     add_adapter(network, config.get(ADAPTER_KEY, {}))
     return network
 
@@ -319,6 +321,7 @@ def _pretrained(source: str, class_name: Any, setting: str, part: str | None = N
             f"{setting}={source!r} cannot be loaded, {where} does not hold {len(missing)} of the weights of "
             f"{class_name}, such as {min(missing)!r}."
         )
+    add_fourier_features(network)
     return network
 
 

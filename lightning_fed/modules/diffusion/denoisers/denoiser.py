@@ -314,7 +314,7 @@ class EDMDenoiser(nn.Module):
         if embedding != "positional":
             raise ValueError(
                 f"the network has time_embedding_type={embedding!r}, which cannot embed negative or fractional times. "
-                "Use 'positional'."
+                "Use 'positional'. For Fourier features, add _fourier_scale to the configuration."
             )
         if config and (kind := config.get("class_embed_type")) != self.class_embed_type:
             raise ValueError(
