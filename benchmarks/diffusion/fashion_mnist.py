@@ -1,0 +1,139 @@
+"""A diffusion teacher, its f-distill student and consistency training on Fashion-MNIST, in about an hour on one thread.
+
+    python -m benchmarks.diffusion.fashion_mnist --out runs/fashion
+
+Training resumes from the checkpoints in the folder. Evaluation compares the samples of the models there with training
+images, in the features of a LeNet, and writes results.json and each model's first 100 samples, one class per column.
+Other arguments, such as --trainer.max_epochs=1, override the configs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import mean, stdev
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy, pixel_shuffle, pixel_unshuffle
+
+from benchmarks.quiet import quieten
+from lightning_fed.callbacks.generators.generative_metrics import Comparison
+from lightning_fed.cli import FederatedCLI
+from lightning_fed.cli.sample import load_module, save_grid
+from lightning_fed.data import VisionDataModule
+from lightning_fed.modules.networks import lenet
+
+CONFIGS = Path(__file__).parents[2] / "configs" / "reproductions"
+STAGES = ("teacher", "f_distill", "consistency", "evaluate")
+# Model, solver, steps and network evaluations. Heun's method is poor in few steps, so Euler's is shown too.
+ROWS = (
+    ("teacher", "heun", 18, 35),
+    ("teacher", "heun", 5, 9),
+    ("teacher", "euler", 9, 9),
+    ("teacher", "euler", 1, 1),
+    ("f_distill", None, 1, 1),
+    ("consistency", None, 1, 1),
+    ("consistency", None, 2, 2),
+)
+COLUMNS = ("frechet_distance", "classes", "class_accuracy", "precision", "recall")
+CLASSES, SEEDS, REFERENCE_SIZE, BATCH_SIZE = 10, 3, 5000, 50
+
+
+class UnshuffledImages(VisionDataModule):
+    """Turns each 2 x 2 block of pixels into channels, which loses nothing and makes a U-Net several times cheaper."""
+
+    def on_before_batch_transfer(self, batch: Any, dataloader_idx: int) -> tuple[Tensor, Tensor]:
+        return pixel_unshuffle(batch[0], 2), batch[1]
+
+
+def train(stage: str, out: Path, root: str, overrides: Sequence[str]) -> None:
+    arguments = [f"--config={CONFIGS}/fashion_{stage}.yaml", f"--data.root={root}"]
+    arguments += [f"--trainer.logger.save_dir={out}", f"--trainer.callbacks.dirpath={out}"]
+    arguments += ["--trainer.enable_progress_bar=false", "--trainer.enable_model_summary=false"]
+    if stage == "f_distill":
+        arguments.append(f"--model.teacher={out}/teacher.ckpt")
+    cli, checkpoint = FederatedCLI([*arguments, *overrides], run=False), out / f"{stage}.ckpt"
+    cli.trainer.fit(cli.model, datamodule=cli.datamodule, ckpt_path=checkpoint if checkpoint.exists() else None)
+
+
+def trained_classifier(images: Tensor, labels: Tensor, epochs: int = 4) -> nn.Module:
+    torch.manual_seed(0)
+    network = lenet()
+    batches = [batch for _ in range(epochs) for batch in torch.randperm(len(images)).split(128)]
+    optimizer = torch.optim.Adam(network.parameters())
+    schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 5e-3, total_steps=len(batches))
+    for batch in batches:
+        optimizer.zero_grad()
+        cross_entropy(network((images[batch] + 1) / 2), labels[batch]).backward()
+        optimizer.step()
+        schedule.step()
+    return network
+
+
+def interleaved(images: Tensor, labels: Tensor) -> Tensor:
+    """A balanced dataset in the order of generated samples: classes 0, 1, ..., 9, 0, 1, ..."""
+    return torch.stack([images[labels == label] for label in range(CLASSES)], dim=1).flatten(0, 1)
+
+
+def sample_sets(out: Path, test_images: Tensor, num: int) -> Iterator[tuple[str, int, Sequence[Tensor]]]:
+    """Each row's name, network evaluations and independent sets of images; expensive rows have one set."""
+    yield "real", 0, test_images.split(num)[:SEEDS]
+    for stage, solver, steps, evaluations in ROWS:
+        if not (checkpoint := out / f"{stage}.ckpt").exists():
+            continue
+        module, sets = load_module(checkpoint), []
+        if solver:
+            module.sampler = solver
+        for seed in range(SEEDS if evaluations <= 2 else 1):
+            sizes = {start: min(BATCH_SIZE, num - start) for start in range(0, num, BATCH_SIZE)}
+            batches = [module.sample(size, steps=steps, seed=seed * num + start) for start, size in sizes.items()]
+            sets.append(pixel_shuffle(torch.cat(batches), 2))
+        yield f"{stage}_{solver}" if solver else stage, evaluations, sets
+
+
+def evaluate(out: Path, root: str, num: int) -> None:
+    data = VisionDataModule("fashion-mnist", root, num_clients=1, val_fraction=0.0, pixels="symmetric").splits()
+    classifier = trained_classifier(*data.train[:])
+    measures = "frechet_distance", "precision_recall", "mode_coverage"
+    comparison = Comparison(measures, classifier.features, classifier, lambda: False)
+    comparison.add(interleaved(*data.train[:])[:REFERENCE_SIZE], None, real=True)
+    print(f"| model | evaluations | {' | '.join(COLUMNS)} |\n{'|---' * (len(COLUMNS) + 2)}|")
+    rows = []
+    for name, evaluations, sets in sample_sets(out, interleaved(*data.test[:]), num):
+        save_grid(sets[0][: CLASSES**2], out / f"{name}_{evaluations}.png")
+        results = []
+        for images in sets:
+            comparison.add(images, torch.arange(len(images)) % CLASSES, real=False)
+            result = comparison.compute()
+            results.append(result | {"classes": round(CLASSES * result["mode_coverage"])})
+        columns = {column: [result[column] for result in results] for column in COLUMNS}
+        cells = [f"{mean(each):.3g}" + (f" ± {stdev(each):.2g}" if each[1:] else "") for each in columns.values()]
+        print(f"| {name} | {evaluations} | {' | '.join(cells)} |", flush=True)
+        rows.append({"model": name, "evaluations": evaluations, "samples": num, **columns})
+        (out / "results.json").write_text(json.dumps(rows, indent=1))
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--stages", nargs="+", choices=STAGES, default=STAGES)
+    parser.add_argument("--out", type=Path, default=Path("runs/fashion"))
+    parser.add_argument("--root", default="/usr/share/datasets/fashion-mnist")
+    parser.add_argument("--per-class", type=int, default=200, help="samples of each class in a set")
+    options, overrides = parser.parse_known_args(arguments)
+    for stage in options.stages:
+        start = time.process_time()
+        if stage == "evaluate":
+            evaluate(options.out, options.root, CLASSES * options.per_class)
+        else:
+            train(stage, options.out, options.root, overrides)
+        print(f"{stage}: {time.process_time() - start:.0f} CPU seconds", flush=True)
+
+
+if __name__ == "__main__":
+    quieten()
+    main()
