@@ -385,6 +385,7 @@ CATALOGUE: Catalogue = {
             "bandwidth": (0.0, -1.0, nan, "much", True),
             "devices_csv": optional(PATH),
             "latency_csv": optional(PATH),
+            "latency_matrix_ms": optional(PATH),
         }
     ),
 }

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from lightning_fed.checks import check_numbers, check_paths, content_of, given
+from lightning_fed.federation.plan.latency_matrix import read_latency_matrix
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.federation.plan.tables import check_table_ids, read_table
 from lightning_fed.topology.mixing_matrix import Matrix, entries_of
@@ -104,7 +105,7 @@ class VirtualClock:
     A message from i to j takes ``latency[i, j] + bytes / min(upload[i], download[j])``. A client's k concurrent uploads
     each run at ``upload[i] / k``, and later ones queue. Sending does not block the client, and concurrent downloads do
     not share bandwidth. The server has unlimited bandwidth. Its latency to and from a client is sampled like any other
-    or, with ``latency_csv``, is the mean of that client's latencies.
+    or, with latencies from a file, is the mean of that client's latencies.
 
     Args:
         seconds_per_step: duration of one local optimizer step; by default 0.1.
@@ -115,6 +116,9 @@ class VirtualClock:
             of ``seconds_per_step`` and ``bandwidth``.
         latency_csv: a file with the columns ``from,to,seconds``, instead of ``latency``; one direction of a pair
             stands for both, if the other has no line.
+        latency_matrix_ms: a CSV file with a square matrix of one-way delays in milliseconds between M locations, from
+            row to column, instead of ``latency``. Client i is at the location of row ``i % M``, whatever its label.
+            Negative entries count as missing and take the opposite direction's value, or else the median.
 
     Attributes:
         now: float64 ``[N]``, each client's own time.
@@ -132,26 +136,32 @@ class VirtualClock:
         bandwidth: Distribution | float | None = None,
         devices_csv: str | None = None,
         latency_csv: str | None = None,
+        *,
+        latency_matrix_ms: str | None = None,
     ) -> None:
         for name, value, file_name, path in (
             ("seconds_per_step", seconds_per_step, "devices_csv", devices_csv),
             ("bandwidth", bandwidth, "devices_csv", devices_csv),
             ("latency", latency, "latency_csv", latency_csv),
+            ("latency", latency, "latency_matrix_ms", latency_matrix_ms),
+            ("latency_csv", latency_csv, "latency_matrix_ms", latency_matrix_ms),
         ):
             if value is not None and path is not None:
                 raise ValueError(f"{name} and {file_name}={path!r} set the same quantity. Pass only one of them.")
-        check_paths(**given(devices_csv=devices_csv, latency_csv=latency_csv))
+        check_paths(**given(devices_csv=devices_csv, latency_csv=latency_csv, latency_matrix_ms=latency_matrix_ms))
         self.seconds_per_step = as_distribution("seconds_per_step", seconds_per_step, SECONDS_PER_STEP, "[0, inf)")
         self.latency = as_distribution("latency", latency, LATENCY, "[0, inf)")
         self.bandwidth = as_distribution("bandwidth", bandwidth, BANDWIDTH, "(0, inf]")
         self.devices_csv = devices_csv
         self.latency_csv = latency_csv
+        self.latency_matrix_ms = latency_matrix_ms
         self._bound: tuple[int, int] | None = None
 
     def __repr__(self) -> str:
         """Tells files by what they hold, wherever they are and whatever they are called."""
         drawn = f"{self.seconds_per_step}, {self.latency}, {self.bandwidth}"
-        files = [content_of(path) if path else None for path in (self.devices_csv, self.latency_csv)]
+        paths = self.devices_csv, self.latency_csv or self.latency_matrix_ms
+        files = [content_of(path) if path else None for path in paths]
         return f"VirtualClock({drawn}, devices={files[0]}, latencies={files[1]})"
 
     # ------------------------------------------------------------------------------------------------------- set-up
@@ -198,6 +208,8 @@ class VirtualClock:
         """Seconds from row to column ``[N + 1, N + 1]``; the last row and column are the server's."""
         if self.latency_csv is not None:
             return read_latencies(self.latency_csv, num_clients)
+        if self.latency_matrix_ms is not None:
+            return with_server(read_latency_matrix(self.latency_matrix_ms, num_clients))
         shape = num_clients + 1, num_clients + 1
         if isinstance(self.latency, Constant):
             latency = np.broadcast_to(np.float64(self.latency.value), shape)
@@ -395,6 +407,13 @@ def read_latencies(path: str, num_clients: int) -> np.ndarray:
             f"latency_csv={path!r} has no line between clients {missing[0][0]} and {missing[0][1]}: add one direction "
             f"of every pair, or lower num_clients={num_clients}."
         )
+    return with_server(latency)
+
+
+def with_server(latency: np.ndarray) -> np.ndarray:
+    """Zero the diagonal of latencies ``[N, N]``, and append each client's mean as the server's row and column."""
+    np.fill_diagonal(latency, 0.0)
+    num_clients = len(latency)
     others = max(num_clients - 1, 1)
     complete = np.zeros((num_clients + 1, num_clients + 1))
     complete[:-1, :-1] = latency
