@@ -10,6 +10,10 @@ Sample from an exported pipeline::
 
 Both give the same images for the same seed, if diffusers implements the module's sampler.
 
+Also report the FID of 50,000 samples against a training set::
+
+    lightning-fed sample --checkpoint run.ckpt --out grid.png --fid cifar10
+
 A latent model uses the autoencoder and text encoders of a base pipeline::
 
     lightning-fed sample --checkpoint run.ckpt --base stable-diffusion-v1-5/stable-diffusion-v1-5 \\
@@ -20,16 +24,20 @@ from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import diffusers
 import torch
 from torch import Tensor
+from tqdm import tqdm
 
 from lightning_fed.callbacks.generators.sample_grid import write_grid
 from lightning_fed.checks import first_line
+from lightning_fed.cli.fid import frechet_distance, reference_images
+from lightning_fed.metrics import InceptionFeatures
 from lightning_fed.modules.diffusion.denoisers.denoiser import NO_CLASS_KEY
 from lightning_fed.modules.diffusion.diffusion_module import CLASS_KEY, DiffusionModule
 from lightning_fed.modules.diffusion.pipelines import PipelineCalls, saved_calls
@@ -40,6 +48,8 @@ EULER_STEPS = 18
 # Schedulers that modules are exported with in a DDPMPipeline.
 FOR_DDPM = "FlowMatchEulerDiscreteScheduler", "DPMSolverMultistepScheduler", "LCMScheduler"
 Choice = TypeVar("Choice")
+# From the indices of images, which select their labels and prompts, and a seed to images [B, C, H, W] in [-1, 1].
+Sampler = Callable[[range, int], Tensor]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -51,28 +61,50 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = _parser()
     options = parser.parse_args(arguments)
     diffusers.utils.logging.disable_progress_bar()
-    drawn: dict[str, Any] = {name: getattr(options, name) for name in ("num", "steps", "seed")}
     try:
         _check(options)
-        labels = None if options.labels is None else _turns(options.labels, options.num)
         device = _device(options.device)
-        if Path(options.checkpoint).is_dir():
-            images = from_folder(options.checkpoint, class_labels=labels, device=device, **drawn)
-        else:
-            module = load_module(options.checkpoint).to(device)
-            if options.export is not None:
-                module.save_pretrained(options.export, base=options.base)
-            if options.base is None:
-                images = module.sample(class_labels=labels, **drawn)
-            else:
-                images = with_base(module, options.base, options.prompts, class_labels=labels, **drawn)
+        draw = _sampler(options, device)
+        images = draw(range(options.num), options.seed)
         save_grid(images, options.out)
-    except (ValueError, OSError) as error:
+        print(f"{'images:':<13}{options.out}")
+        if options.export is not None:
+            print(f"{'pipeline:':<13}{options.export}")
+        if options.fid is not None:
+            _report_fid(options, draw, images.shape[1:], device)
+    except (ValueError, OSError, ModuleNotFoundError) as error:
         parser.error(str(error))
-    print(f"{'images:':<13}{options.out}")
-    if options.export is not None:
-        print(f"{'pipeline:':<13}{options.export}")
     return 0
+
+
+def _sampler(options: argparse.Namespace, device: torch.device) -> Sampler:
+    """Load the generator, and export it if requested."""
+    if Path(options.checkpoint).is_dir():
+        pipeline, calls = _pipeline(options.checkpoint, device), saved_calls(options.checkpoint)
+        return partial(_from_pipeline, pipeline, calls, options.labels, options.steps)
+    module = load_module(options.checkpoint).to(device)
+    if options.export is not None:
+        module.save_pretrained(options.export, base=options.base)
+    if options.base is not None:
+        pipeline = module.to_pipeline(base=options.base).to(device)
+        return partial(_from_latents, module, pipeline, options.prompts, options.labels, options.steps)
+    labels = options.labels or range(module.generator.num_classes or 0)
+
+    def draw(indices: range, seed: int) -> Tensor:
+        return module.sample(len(indices), _turns(labels, indices) if labels else None, options.steps, seed)
+
+    return draw
+
+
+def _report_fid(options: argparse.Namespace, draw: Sampler, shape: torch.Size, device: torch.device) -> None:
+    num, size = options.fid_num, options.fid_batch_size
+    reference = reference_images(options.fid, options.fid_root, shape)
+    extractor = InceptionFeatures(options.inception_weights)
+    starts = tqdm(range(0, num, size), "Samples", disable=None)
+    # Runs with different seeds share no batch.
+    samples = (draw(range(num)[start : start + size], (options.seed * num + start) % 2**63) for start in starts)
+    distance = frechet_distance(samples, reference, extractor, size, device)
+    print(f"{'FID:':<13}{distance:.4f} ({num:,} samples, {len(reference):,} real images)")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -91,6 +123,12 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--device", help="cpu, cuda or cuda:1 (default: cuda if there is one)")
     parser.add_argument("--export", help="also export the checkpoint as a diffusers pipeline to this folder")
+    fid = parser.add_argument_group("FID (needs torch-fidelity)")
+    fid.add_argument("--fid", metavar="DATASET", help="a dataset's name, such as cifar10, or a folder of images")
+    fid.add_argument("--fid-num", type=int, default=50_000, help="samples to compare with it (default: 50000)")
+    fid.add_argument("--fid-root", default="data", help="folder of a named dataset (default: data)")
+    fid.add_argument("--fid-batch-size", type=int, default=64, help="images per batch (default: 64)")
+    fid.add_argument("--inception-weights", metavar="FILE", help="use this file instead of downloading the weights")
     return parser
 
 
@@ -100,6 +138,12 @@ def _check(options: argparse.Namespace) -> None:
         raise ValueError(f"--num {options.num}: it must be at least 1.")
     if options.steps is not None and options.steps < 1:
         raise ValueError(f"--steps {options.steps}: it must be at least 1.")
+    if options.fid_num < 2:
+        raise ValueError(f"--fid-num {options.fid_num}: it must be at least 2.")
+    if options.fid_batch_size < 1:
+        raise ValueError(f"--fid-batch-size {options.fid_batch_size}: it must be at least 1.")
+    if options.inception_weights is not None and options.fid is None:
+        raise ValueError("--inception-weights needs a dataset to compare with: name it by --fid.")
     if Path(options.out).suffix.lower() != ".png":
         raise ValueError(f"--out {options.out}: its name must end in .png.")
     if Path(options.out).is_dir():
@@ -116,8 +160,8 @@ def _check(options: argparse.Namespace) -> None:
         raise ValueError(f"--out {options.out}: nothing can be written in {folder}.")
 
 
-def _turns(choices: Sequence[Choice], num: int) -> list[Choice]:
-    return [choices[image % len(choices)] for image in range(num)]
+def _turns(choices: Sequence[Choice], indices: range) -> list[Choice]:
+    return [choices[image % len(choices)] for image in indices]
 
 
 def _device(name: str | None) -> torch.device:
@@ -196,8 +240,20 @@ def from_folder(
     Raises:
         ValueError: if the folder is incomplete, or its pipeline is not such a one.
     """
-    pipeline = _pipeline(folder, device)
-    calls = saved_calls(folder)
+    if class_labels is not None and len(class_labels) != num:
+        raise ValueError(f"class_labels={list(class_labels)} must be {num} integers.")
+    return _from_pipeline(_pipeline(folder, device), saved_calls(folder), class_labels, steps, range(num), seed)
+
+
+def _from_pipeline(
+    pipeline: Any,
+    calls: PipelineCalls,
+    class_labels: Sequence[int] | None,
+    steps: int | None,
+    indices: range,
+    seed: int,
+) -> Tensor:
+    num = len(indices)
     if steps is None:
         is_consistency = type(pipeline.scheduler).__name__ == "CMStochasticIterativeScheduler"
         steps = next(iter(calls), 1 if is_consistency else EULER_STEPS)
@@ -207,41 +263,24 @@ def from_folder(
         raise ValueError("class_labels were given, but the network is not class-conditional. Remove them.")
     if classes is not None:
         told = pipeline.unet.config.get(NO_CLASS_KEY, classes)  # the last label may mean no class
-        labels = _turns(range(told), num) if class_labels is None else list(class_labels)
-        if len(labels) != num or not 0 <= min(labels) <= max(labels) < classes:
+        labels = _turns(range(told) if class_labels is None else class_labels, indices)
+        if not 0 <= min(labels) <= max(labels) < classes:
             raise ValueError(f"class_labels={labels} must be {num} integers in 0 .. {classes - 1}.")
         call["class_labels"] = torch.tensor(labels)
     source = torch.Generator().manual_seed(seed)
     return pipeline_images(pipeline, batch_size=num, generator=source, **call).float().cpu() * 2 - 1
 
 
-def with_base(
+def _from_latents(
     module: DiffusionModule,
-    base: str | Path,
-    prompts: Sequence[str] | None = None,
-    num: int = 1,
-    class_labels: Sequence[int] | None = None,
-    steps: int | None = None,
-    seed: int = 0,
+    pipeline: Any,
+    prompts: Sequence[str] | None,
+    class_labels: Sequence[int] | None,
+    steps: int | None,
+    indices: range,
+    seed: int,
 ) -> Tensor:
-    """Draw images with the pipeline that a module of latents is exported as.
-
-    Args:
-        module: to draw from.
-        base: see :meth:`~lightning_fed.modules.diffusion.DiffusionModule.to_pipeline`.
-        prompts: for a network that reads text; they take turns.
-        num: images, B.
-        class_labels: ``[B]`` for a network that knows classes; by default they take turns.
-        steps: of its scheduler; None for those that the module was made for.
-        seed: random seed for the noise, which is drawn on the CPU.
-
-    Returns:
-        ``[B, C, H, W]`` in [-1, 1], on the CPU.
-
-    Raises:
-        ValueError: if the base does not fit, or the network reads text and there is none.
-    """
-    pipeline: Any = module.to_pipeline(base=base).to(module.device)
+    """Draw images with the pipeline that a latent model is exported as, cycling through the prompts or labels."""
     pipeline.set_progress_bar_config(disable=True)
     calls, denoiser = module.pipeline_calls(), module.generator
     steps = next(iter(calls)) if steps is None else steps
@@ -250,9 +289,9 @@ def with_base(
     if denoiser.text_shapes:
         if not prompts:
             raise ValueError("the network is text-conditional. Pass --prompts.")
-        call["prompt"] = _turns(prompts, num)
+        call["prompt"] = _turns(prompts, indices)
     else:
-        call["class_labels"] = class_labels or _turns(range(denoiser.num_classes or 1), num)
+        call["class_labels"] = _turns(class_labels or range(denoiser.num_classes or 1), indices)
     # Some pipelines draw the noise of further steps from the default generator, whichever they are given.
     with torch.random.fork_rng([module.device] if module.device.type == "cuda" else []):
         return pipeline_images(pipeline, generator=torch.manual_seed(seed), **call).float().cpu() * 2 - 1

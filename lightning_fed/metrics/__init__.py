@@ -3,7 +3,7 @@
 from lightning_fed.metrics.class_moments import ClassMoments, Moments
 from lightning_fed.metrics.fairness import FairnessDecomposition
 from lightning_fed.metrics.group_accuracy import GroupAccuracy
-from lightning_fed.metrics.image_features import DigitsFeatures, PixelFeatures, TimmFeatures
+from lightning_fed.metrics.image_features import DigitsFeatures, InceptionFeatures, PixelFeatures, TimmFeatures
 from lightning_fed.metrics.kernel_distance import KernelDistance
 from lightning_fed.metrics.maximum_mean_discrepancy import MaximumMeanDiscrepancy
 from lightning_fed.metrics.memorization import Memorization
@@ -24,6 +24,7 @@ __all__ = [
     "DigitsFeatures",
     "FairnessDecomposition",
     "GroupAccuracy",
+    "InceptionFeatures",
     "KernelDistance",
     "MaximumMeanDiscrepancy",
     "Memorization",

@@ -1,4 +1,4 @@
-"""What metrics of generators look at: the pixels themselves, or the features of a small classifier.
+"""What metrics of generators look at: the pixels themselves, or the features of a classifier.
 
 Any module from images to features ``[B, d]`` with an attribute ``num_features`` (d) will do, for
 ``torchmetrics.image.fid.FrechetInceptionDistance(feature=...)`` too.
@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import copy
 from functools import cache
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 
-from lightning_fed.checks import check_counts, check_flags, check_names
+from lightning_fed.checks import check_counts, check_flags, check_names, check_paths, first_line, given
 
 if TYPE_CHECKING:
     from lightning_fed.modules import SmallConvNet
@@ -39,12 +40,61 @@ class PixelFeatures(nn.Module):
         return images.flatten(1)
 
 
+class InceptionFeatures(nn.Module):
+    """The 2,048 Inception-v3 features of the standard FID. Needs torch-fidelity (the ``fid`` extra).
+
+    Images are rounded to 8 bits and resized as in the original TensorFlow code, which is torchmetrics'
+    ``antialias=False``.
+
+    Args:
+        weights: path of torch-fidelity's ``weights-inception-2015-12-05-6726825d.pth``. None downloads it once.
+
+    Shapes:
+        images float ``[B, C, H, W]`` in [0, 1], of one channel or three; features ``[B, 2048]``.
+
+    Raises:
+        ValueError: if the weights cannot be downloaded or loaded.
+    """
+
+    num_features = 2048
+
+    def __init__(self, weights: str | Path | None = None) -> None:
+        super().__init__()
+        check_paths(**given(weights=weights))
+        try:
+            from torch_fidelity import feature_extractor_inceptionv3 as inception  # type: ignore[import-untyped]
+        except ModuleNotFoundError as error:
+            raise ModuleNotFoundError("Inception features need torch-fidelity: pip install torch-fidelity.") from error
+        path = None if weights is None else str(Path(weights).expanduser())
+        try:
+            if path is not None:  # torch-fidelity unpickles without restrictions, so reject files with code first
+                torch.load(path, map_location="cpu", weights_only=True)
+            with torch.random.fork_rng(devices=[]):
+                self.network = inception.FeatureExtractorInceptionV3("inception-v3-compat", ["2048"], path)
+        except Exception as error:
+            problem = "weights cannot be downloaded" if path is None else f"weights={path!r} cannot be loaded"
+            raise ValueError(
+                f"Inception {problem} ({first_line(error)}). Copy {inception.URL_INCEPTION_V3} to this machine and "
+                "pass it as InceptionFeatures(weights=...), or as --inception-weights to lightning-fed sample."
+            ) from error
+
+    def forward(self, images: Tensor) -> Tensor:
+        if images.ndim != 4 or images.shape[1] not in (1, 3) or not images.is_floating_point():
+            raise ValueError(
+                f"images are {images.dtype} {list(images.shape)}, but Inception needs floats in [0, 1] of shape "
+                "[batch, 1 or 3, height, width]. Convert them, or use another extractor."
+            )
+        pixels = (images.float() * 255).round().clamp(0, 255).byte().expand(-1, 3, -1, -1)
+        with torch.autocast(images.device.type, enabled=False):
+            features: Tensor = self.network.eval()(pixels)[0]
+        return features
+
+
 class TimmFeatures(nn.Module):
     """Penultimate-layer features of a timm model. Pretrained weights are downloaded once.
 
     Distances are comparable only for the same extractor. ``"vit_large_patch14_dinov2.lvd142m"`` agrees best with human
-    judgement (Stein et al. 2023, arXiv 2306.04675). Published FID values use the weights of torch-fidelity's
-    Inception-v3: ``FrechetInceptionDistance(feature=2048)`` of torchmetrics.
+    judgement (Stein et al. 2023, arXiv 2306.04675). Published FID values use :class:`InceptionFeatures`.
 
     Args:
         name: model name, one of ``timm.list_models(pretrained=True)``.

@@ -25,6 +25,7 @@ from lightning_fed.metrics import (
     DigitsFeatures,
     FairnessDecomposition,
     GroupAccuracy,
+    InceptionFeatures,
     KernelDistance,
     MaximumMeanDiscrepancy,
     Memorization,
@@ -57,6 +58,7 @@ CATALOGUE: Catalogue = {
     WassersteinUniformity: Case({"num_features": COUNT, "settings": SETTINGS}, valid=lambda: {"num_features": 2}),
     PixelFeatures: Case({"num_features": COUNT}, valid=lambda: {"num_features": 4}),
     DigitsFeatures: Case(),
+    InceptionFeatures: Case({"weights": ("nowhere.pth", 3, "")}),
     TimmFeatures: Case(
         {"name": ("resnet8", 3, None, ""), "pretrained": FLAG}, valid=lambda: {"name": "resnet10t", "pretrained": False}
     ),

@@ -90,7 +90,8 @@ def sampled_in_batches(
         stop = min(start + batch_size, num)
         labels = labels_in_turn(module, start, stop)
         with trainer.precision_plugin.forward_context():
-            yield module.sample(stop - start, labels, steps, seed + number), labels
+            images = module.sample(stop - start, labels, steps, seed + number)
+        yield images, labels  # outside the context, which would otherwise apply to the caller too
     if samples_together(trainer) and 0 < num_batches % share[1] <= share[0]:  # others have one batch more
         with trainer.precision_plugin.forward_context():
             module.sample(1, None, steps, seed)

@@ -41,6 +41,7 @@ from lightning_fed.checks import (
 from lightning_fed.data import GaussianMixtureDataModule
 from lightning_fed.metrics import (
     DigitsFeatures,
+    InceptionFeatures,
     KernelDistance,
     MaximumMeanDiscrepancy,
     Memorization,
@@ -105,8 +106,9 @@ class GenerativeMetrics(Callback):
         measures: metrics to compute, from ``"frechet_distance"``, ``"kid"``, ``"sliced_wasserstein"``, ``"mmd"``,
             ``"precision_recall"``, ``"vendi"``, ``"memorized"`` and ``"mode_coverage"``; None for all available ones.
         extractor: feature extractor. ``"pixels"``: samples as they are, in [-1, 1], not clamped. ``"digits"``:
-            :class:`~lightning_fed.metrics.DigitsFeatures`. Or a module from images in [0, 1] (clamped) to features
-            ``[B, d]``, such as :class:`~lightning_fed.metrics.TimmFeatures` for photographs.
+            :class:`~lightning_fed.metrics.DigitsFeatures`. ``"inception"``:
+            :class:`~lightning_fed.metrics.InceptionFeatures`, for the standard FID. Or a module from images in [0, 1]
+            (clamped) to features ``[B, d]``, such as :class:`~lightning_fed.metrics.TimmFeatures`.
         classifier: for mode coverage, a module from images in [0, 1] to logits ``[B, classes]``. None uses that of
             ``"digits"`` features, or the modes of a mixture, if there is one of these.
         scales: classifier-free guidance scales to compare, such as ``(1, 1.5, 2, 4)``. ``fronts.png`` shows their
@@ -132,7 +134,8 @@ class GenerativeMetrics(Callback):
         max_batches: int | None = None,
         batch_size: int = 250,
         measures: Sequence[Measure] | None = None,
-        extractor: Literal["pixels", "digits"] | nn.Module = "pixels",  # names first: the CLI tries types in order
+        # Names first: the CLI tries types in order.
+        extractor: Literal["pixels", "digits", "inception"] | nn.Module = "pixels",
         classifier: nn.Module | None = None,
         scales: Sequence[float] = (),
         prefix: str = "gen",
@@ -143,8 +146,8 @@ class GenerativeMetrics(Callback):
         check_counts(**given(steps=steps, max_batches=max_batches))
         check_counts(0, seed=seed)
         check_choice("data", data, "train", "val")
-        if not isinstance(extractor, nn.Module) and extractor not in ("pixels", "digits"):
-            raise ValueError(f"extractor={extractor!r} is unknown: use 'pixels', 'digits' or a module.")
+        if not isinstance(extractor, nn.Module) and extractor not in ("pixels", "digits", "inception"):
+            raise ValueError(f"extractor={extractor!r} is unknown: use 'pixels', 'digits', 'inception' or a module.")
         check_kinds(nn.Module, **given(classifier=classifier))
         check_names(prefix=prefix)
         check_paths(**given(directory=directory))
@@ -199,6 +202,8 @@ class GenerativeMetrics(Callback):
                 "measures has 'mode_coverage', but samples cannot be assigned to modes: pass classifier=, or train "
                 "on a GaussianMixtureDataModule."
             )
+        if self.extractor == "inception":  # now, so that a failed download costs no training
+            self.extractor = InceptionFeatures()
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         done = trainer.current_epoch
