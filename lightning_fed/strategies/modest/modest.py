@@ -370,6 +370,8 @@ class MoDeSTStrategy(FederatedStrategy):
 class HashSample(Participation):
     """Who trains in a round, as MoDeST's protocol decides it."""
 
+    plans_local_work = True
+
     def __init__(self, strategy: MoDeSTStrategy) -> None:
         self.strategy = strategy
 
