@@ -24,6 +24,8 @@ CONFIGS = Path(__file__).parents[1] / "configs"
 SMALL = ("DigitsDataModule", "ModularArithmeticDataModule", "TextDataModule")
 ON_A_CPU = sorted(path.name for path in CONFIGS.glob("*.yaml") if any(data in path.read_text() for data in SMALL))
 OTHERS = sorted({path.name for path in CONFIGS.glob("*.yaml")} - set(ON_A_CPU))
+# Those of generators are trained in test_fashion_generators.py.
+REPRODUCTIONS = sorted(path for path in CONFIGS.glob("reproductions/*.yaml") if "Unshuffled" not in path.read_text())
 
 STRATEGIES = [getattr(lightning_fed, name) for name in lightning_fed.__all__ if name.endswith("Strategy")]
 CONFIGURED = "".join(path.read_text() for path in CONFIGS.glob("**/*.yaml"))
@@ -93,7 +95,7 @@ def test_a_configuration_for_gpus_is_valid(name: str, in_tmp_path: Path) -> None
     assert cli.trainer.strategy.num_clients == cli.datamodule.num_clients >= 100
 
 
-@pytest.mark.parametrize("path", sorted(CONFIGS.glob("reproductions/*.yaml")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", REPRODUCTIONS, ids=lambda path: path.stem)
 def test_a_reproduction_trains(path: Path, in_tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     count = 2000 if path.stem.startswith("pfllib") else 400  # whose 20 clients have at least 40 images each
     samples = torch.randint(256, (count, 1, 28, 28), dtype=torch.uint8), torch.arange(count) % 10

@@ -14,8 +14,8 @@ import torch
 from lightning_fed.modules.diffusion.denoisers.adapters import merged_copy
 from lightning_fed.modules.diffusion.denoisers.conditions import network_config, text_shapes
 from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser
-from lightning_fed.modules.diffusion.denoisers.noise import karras_positions, karras_sigmas
 from lightning_fed.modules.diffusion.denoisers.fourier import FOURIER_KEY
+from lightning_fed.modules.diffusion.denoisers.noise import karras_positions, karras_sigmas
 from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Parametrisation
 from lightning_fed.modules.diffusion.schedulers import GRID, scheduler_of
 
