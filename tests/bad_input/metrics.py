@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Any
+from unittest.mock import patch
+
 import torch
 from bad_input.bad_values import (
     COUNT,
@@ -41,6 +44,12 @@ from lightning_fed.metrics import (
     WassersteinUniformity,
 )
 
+
+def inception_without_download(**settings: Any) -> InceptionFeatures:
+    with patch("torch_fidelity.feature_extractor_inceptionv3.FeatureExtractorInceptionV3"):
+        return InceptionFeatures(**settings)
+
+
 SETTINGS = Fine("those of torchmetrics, which names others")
 CATALOGUE: Catalogue = {
     ClassMoments: Case(
@@ -58,7 +67,7 @@ CATALOGUE: Catalogue = {
     WassersteinUniformity: Case({"num_features": COUNT, "settings": SETTINGS}, valid=lambda: {"num_features": 2}),
     PixelFeatures: Case({"num_features": COUNT}, valid=lambda: {"num_features": 4}),
     DigitsFeatures: Case(),
-    InceptionFeatures: Case({"weights": ("nowhere.pth", 3, "")}),
+    InceptionFeatures: Case({"weights": ("nowhere.pth", 3, "")}, make=inception_without_download),
     TimmFeatures: Case(
         {"name": ("resnet8", 3, None, ""), "pretrained": FLAG}, valid=lambda: {"name": "resnet10t", "pretrained": False}
     ),
