@@ -31,7 +31,7 @@ def milliseconds(clock: VirtualClock) -> list[list[float]]:
         "# pings\n5e-1  20\n\n30 1",
         "Oslo,Lima\n0.5,20\n30,1\n",
         ",0,1\n0,0.5,20\n1,30,1\n",
-        "Ping times\ncity\tOslo\tLima\nOslo\t0.5\t20\nLima\t30\t1\n",
+        "Ping times\ncity\tOSLO\tLima\nOslo\t0.5\t20\nLima\t30\t1\n",
     ],
 )
 def test_clients_cycle_through_the_locations(text: str) -> None:

@@ -49,7 +49,7 @@ def _without_labels(rows: list[Row], where: str) -> list[Row]:
         raise ValueError(f"{where} is a list of pairs, not a matrix: pass it as latency_csv.")
     if not body or len(body[0].fields) != len(body) + 1:
         return body
-    if [row.fields[0] for row in body] != header.fields[-len(body) :]:
+    if [row.fields[0].casefold() for row in body] != [label.casefold() for label in header.fields[-len(body) :]]:
         raise ValueError(
             f"{where}, line {header.line}: {header.fields[0]!r} is not a number, so this line is read as a header, but "
             "the first column has other labels. Label rows and columns in the same order, or write only numbers."
