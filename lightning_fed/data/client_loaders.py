@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from torch.utils.data import DataLoader, Dataset
 
-from lightning_fed._lightning import CombinedLoader
+from lightning_fed._lightning import CombinedLoader, sized_len
 from lightning_fed.checks import check_num_clients
 from lightning_fed.files.client_ids import id_order
 
@@ -21,7 +21,7 @@ class ClientLoaders:
     Args:
         clients: one loader per client, as a list, a dict by client id, or a function ``client -> loader`` that is
             called on the rank that hosts the client. With ``loader_options`` these are datasets instead. Ids are
-            sorted, as in graph files and traces.
+            sorted, as in graph files and traces. Evaluation data is matched to clients by id, and may be None.
         num_clients: number of clients of a function; by default that of the strategy.
         sizes: each client's number of samples, for weighting, in the order of ``clients``; by default
             taken from the loaders.
@@ -48,7 +48,9 @@ class ClientLoaders:
                 sizes = [*map(dict(zip(clients, sizes)).__getitem__, self.client_ids)]
             clients = [clients[key] for key in self.client_ids]
         if not callable(clients) and not (isinstance(clients, (list, tuple)) and clients):
-            raise ValueError(f"clients={clients!r} must be a list with one loader per client, or a function.")
+            shown = f"<{type(clients).__name__}>" if isinstance(clients, Collection) and len(clients) else repr(clients)
+            shown = repr(clients) if isinstance(clients, str) else shown
+            raise ValueError(f"clients={shown} must be a list with one loader per client, or a function.")
         if sizes is not None and (np.ndim(sizes) != 1 or np.asarray(sizes).dtype.kind not in "iu" or min(sizes) < 1):
             raise ValueError(f"sizes={sizes!r} must list a positive number of samples for each client.")
         self.clients: Sequence[Any] | Callable[[int], Any] = clients
@@ -70,18 +72,21 @@ class ClientLoaders:
         if self.sizes is not None and len(self.sizes) != count:
             raise ValueError(f"sizes={self.sizes!r} must have one entry for each of the {count} clients.")
 
-    def loader(self, client: int) -> Any:
-        """The loader of one client.
+    def loader(self, client: int, *, optional: bool = False) -> Any:
+        """The loader of one client; with ``optional``, an empty list if it has no data.
 
         Raises:
             ValueError: if the client has an empty dataset, or a dataset where a loader is expected or vice versa.
         """
         data = self.clients(client) if callable(self.clients) else self.clients[client]
+        is_empty = hasattr(data, "__getitem__") and sized_len(data) == 0
+        if optional and (data is None or is_empty):
+            return []
         kind = type(data).__name__
         if self.loader_options:
             if isinstance(data, (DataLoader, CombinedLoader)):
                 raise ValueError(f"client {client} already has a {kind}: set {list(self.loader_options)} there.")
-            if hasattr(data, "__getitem__") and hasattr(data, "__len__") and len(data) == 0:
+            if is_empty:
                 raise ValueError(f"client {client} has an empty dataset. Give it data, or remove the client.")
             return DataLoader(data, **self.loader_options)
         if isinstance(data, (list, tuple, dict)):

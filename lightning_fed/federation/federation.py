@@ -78,7 +78,7 @@ class Federation:
     sampler = Required[ClientBatchSampler]("Rounds are planned from the first training loader on.")
     shards: list[np.ndarray] = field(default_factory=list)  # each client's sample indices; ranges without a dataset
     sources: ClientSources | None = None  # of the minibatches, if the training data is iterated instead of indexed
-    client_ids: list[str] | None = None  # of natural clients, unless they equal the clients' numbers
+    training_ids: list[str] | None = None  # of the clients, if the training data has any
     legacy_data_order: bool = False  # as in checkpoint format 1: the IID split is unsorted, idle clients count a turn
     numbers_by_size: bool = False  # the run began when natural clients were numbered by size, and keeps that order
 
@@ -147,6 +147,12 @@ class Federation:
     def num_clients(self) -> int:
         """N."""
         return self.layout.num_clients
+
+    @property
+    def client_ids(self) -> list[str] | None:
+        """The ids of natural clients, unless they equal the clients' numbers."""
+        ids = self.training_ids
+        return None if ids is None or ids == [*map(str, range(len(ids)))] else ids
 
     @property
     def num_trained(self) -> int:

@@ -13,6 +13,7 @@ from lightning_fed.federation.callbacks.between_steps import BetweenSteps
 from lightning_fed.federation.checkpoints.folders import OwnFolders
 from lightning_fed.federation.checkpoints.running_values import RunningValues
 from lightning_fed.federation.checks.settings import check_training
+from lightning_fed.federation.data.client_evaluation import ClientEvaluationData
 from lightning_fed.federation.data.epoch_limit import EpochLimit
 from lightning_fed.federation.data.full_batch import client_copy
 from lightning_fed.federation.federation import Federation
@@ -36,11 +37,13 @@ class Fit:
         folders: into which this run saves.
         patches: those that last until the current Trainer call ends.
         clients_of: the module and the Trainer for which the clients were created.
+        client_metrics: the latest results of evaluation, by logged name and client id.
     """
 
     joint_step = Required[JointStep]("Local steps are taken during a fit.")
     running = Required[RunningValues]("Training is logged during a fit.")
     between_steps = Required[BetweenSteps]("Local steps are taken during a fit.")
+    evaluation_data = Required[ClientEvaluationData]("Evaluation data is read after the Trainer's setup.")
     evaluation = Required[Evaluation]("Models are evaluated after the Trainer's setup.")
 
     def __init__(self, federation: Federation, begin_algorithm: Callable[[], None]) -> None:
@@ -49,6 +52,7 @@ class Fit:
         self.folders = OwnFolders()
         self.patches = Patches()
         self.clients_of: tuple[LightningModule, Trainer] | None = None
+        self.client_metrics: dict[str, dict[str, Any]] = {}
 
     def has_clients_of(self, module: LightningModule) -> bool:
         """Whether there are clients of this module and its Trainer, which a further call continues."""

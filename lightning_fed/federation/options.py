@@ -28,6 +28,7 @@ class Policy:
     save_client_models: bool = True
     data: Literal["shared", "own"] = "shared"
     shard_client: bool = False
+    cross_evaluate: bool = False
 
     def __post_init__(self) -> None:
         check_counts(local_epochs=self.local_epochs, **given(local_steps=self.local_steps))
@@ -46,5 +47,10 @@ class Policy:
         check_choice("data", self.data, "shared", "own")
         check_choice("float_buffers", self.float_buffers, "mix", "local")
         check_choice("evaluate", self.evaluate, "consensus", "clients", "both", "personal")
+        check_flags(cross_evaluate=self.cross_evaluate)
+        if self.cross_evaluate and self.evaluate == "consensus":
+            raise ValueError("cross_evaluate=True needs the clients' own models. Set evaluate='both' or 'clients'.")
+        if self.cross_evaluate and self.data == "own":
+            raise ValueError("cross_evaluate=True needs all clients' data on every rank. Remove it with data='own'.")
         check_choice("rows_device", self.rows_device, "device", "cpu")
         check_choice("on_nonfinite", self.on_nonfinite, "raise", "drop")

@@ -76,7 +76,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         float_buffers: ``"mix"`` BatchNorm statistics like parameters, or leave them ``"local"``.
         evaluate: what ``validate`` and ``test`` measure: the ``"consensus"`` model, every one of the ``"clients"``'
             own models (logged as mean, minimum and maximum), or ``"both"``; ``"personal"`` measures each client's model
-            on that client's own data (docs/strategies/personalization.md).
+            on that client's own data (docs/guides/evaluation.md).
         ranks_per_client: number of ranks that train one client with data parallelism.
         shard_client: whether FSDP2 shards each client's parameters, gradients and optimizer state over these ranks
             (docs/guides/sharded-clients.md).
@@ -113,6 +113,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         schedule_by: what advances a per-step scheduler: ``"trainer_steps"``, in which all clients step together, or
             the ``"client_steps"`` of all clients, for a schedule of ``epochs * len(loader)`` steps.
         sample_privacy: sample-level differential privacy: every local step is one of DP-SGD (docs/guides/privacy.md).
+        cross_evaluate: whether to also evaluate each client's model on each client's data (docs/guides/evaluation.md).
         accelerator: as in ``DDPStrategy``; an alternative to the Trainer's ``accelerator``.
         parallel_devices: as in ``DDPStrategy``; an alternative to the Trainer's ``devices``.
         cluster_environment: as in ``DDPStrategy``; an alternative to the Trainer's ``plugins``.
@@ -129,6 +130,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
     free_settings: ClassVar[Sequence[str]] = (
         "num_clients",  # compared by itself: its default depends on the ranks
         "evaluate",
+        "cross_evaluate",
         "clients_per_step",
         "ranks_per_client",
         "shard_client",
@@ -183,6 +185,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         min_sites: int | None = None,
         start_timeout: float | None = None,
         sample_privacy: SampleLevelPrivacy | None = None,
+        cross_evaluate: bool = False,
         accelerator: Accelerator | None = None,
         parallel_devices: list[torch.device] | None = None,
         cluster_environment: ClusterEnvironment | None = None,
@@ -209,6 +212,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
             save_client_models=save_client_models,
             data=data,
             shard_client=shard_client,
+            cross_evaluate=cross_evaluate,
         )
         check_counts(0, **given(seed=seed))
         if shard_client:
@@ -363,10 +367,12 @@ class FederatedStrategy(Algorithm, StrategyHooks):
 
     def _worker_results(self) -> dict[str, Any]:
         """What a forked or spawned rank returns to the process that started it."""
-        return {} if self._dp_sgd is None else {"accountants": self._dp_sgd.accountants}
+        results = {"client_metrics": self.fit.client_metrics}
+        return results if self._dp_sgd is None else {**results, "accountants": self._dp_sgd.accountants}
 
     def _take_worker_results(self, trainer: Trainer, results: dict[str, Any]) -> None:
         self._note_use(trainer)
+        self.fit.client_metrics = results["client_metrics"]
         if trainer.state.fn == TrainerFn.FITTING:
             self._checkpointing.was_fitted_in_workers = True
             if self._dp_sgd is not None:

@@ -156,6 +156,7 @@ CATALOGUE: Catalogue = {
             "clients_per_step": (*COUNT, "all"),
             "log_clients": FLAG,
             "save_client_models": FLAG,
+            "cross_evaluate": FLAG,
             "on_missing_state": CHOICE,
             "shard_client": FLAG,
             "rows_device": CHOICE,

@@ -23,6 +23,7 @@ from lightning_fed.callbacks.federation.federation_plots import (
     Points,
     draw_bytes,
     draw_labels,
+    draw_matrices,
     draw_participation,
     draw_progress,
     draw_timeline,
@@ -70,7 +71,8 @@ class FederationMonitor(Callback):
     begin with "train"; where clients' own models are evaluated, their range is a band. Weights & Biases and TensorBoard
     also receive the plots. A resumed run draws its curves from the first round on. ``federation.json`` holds the data
     that ``lightning-fed report`` needs (see
-    :class:`~lightning_fed.callbacks.federation.federation_summary.FederationSummary`).
+    :class:`~lightning_fed.callbacks.federation.federation_summary.FederationSummary`). With ``cross_evaluate``,
+    ``matrix.png`` shows each client's model on each client's data after ``fit``, ``validate`` and ``test``.
 
     Args:
         directory: output directory for the plots; by default ``federation`` in the logger's directory, or in the
@@ -152,6 +154,8 @@ class FederationMonitor(Callback):
             logger.log_metrics({"epoch": trainer.current_epoch, **metrics}, step=step)
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if trainer.state.fn == TrainerFn.VALIDATING:
+            self._draw_matrices(trainer)
         if trainer.state.fn != TrainerFn.FITTING or trainer.sanity_checking:
             return
         strategy = federation_of(trainer, self)
@@ -162,9 +166,19 @@ class FederationMonitor(Callback):
         self._model = torch.empty(0)
         if self._summary is not None and self._images is not None and trainer.is_global_zero:
             self._draw_outcome(trainer, federation_of(trainer, self), self._summary)
+            self._draw_matrices(trainer)
             self._summary.write(self._images)
             rank_zero_info(f"Plots of the federation: {self._images}")
         self._images = self._summary = None
+
+    def on_test_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._draw_matrices(trainer)
+
+    def _draw_matrices(self, trainer: Trainer) -> None:
+        if self.plots and (matrices := matrices_of(federation_of(trainer, self))):
+            directory = self._images or figure_directory(trainer, "federation", self.directory)
+            if trainer.is_global_zero:
+                save_figure(trainer, directory, "fed/matrix", draw_matrices(matrices))
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -234,10 +248,14 @@ class FederationMonitor(Callback):
         if arrivals := [arrival for round in rounds for arrival in self.arrivals[round]]:
             summary.staleness = np.bincount([arrival.staleness for arrival in arrivals]).tolist()
             self._save(trainer, "timeline", draw_timeline(arrivals))
-        of_clients = strategy.fit.evaluation.of_clients
-        summary.client_metrics = {
-            name: {str(client): value for client, value in values.items()} for name, values in of_clients.items()
-        }
+        evaluation = strategy.fit.evaluation
+        for name, values in evaluation.of_clients.items():
+            for client, value in values.items():
+                if client < strategy.num_clients:
+                    summary.client_metrics.setdefault(name, {})[str(client)] = value
+                else:
+                    summary.held_out_metrics.setdefault(name, {})[evaluation.id_of(client)] = value
+        summary.matrices = matrices_of(strategy)
         summary.rounds, summary.seconds = strategy.round, time.monotonic() - self._began
 
     def _save(self, trainer: Trainer, name: str, figure: Figure) -> None:
@@ -261,6 +279,12 @@ def federation_of(trainer: Trainer, callback: Callback) -> FederatedStrategy:
             "or remove the callback."
         )
     return trainer.strategy
+
+
+def matrices_of(strategy: FederatedStrategy) -> dict[str, dict[str, dict[str, float]]]:
+    """The results of ``cross_evaluate``, by metric."""
+    results = strategy.fit.client_metrics if strategy.federation.policy.cross_evaluate else {}
+    return {name.removesuffix("/matrix"): rows for name, rows in results.items() if name.endswith("/matrix")}
 
 
 def accuracies_in(trainer: Trainer) -> dict[str, float]:

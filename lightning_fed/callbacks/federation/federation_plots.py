@@ -190,6 +190,30 @@ def draw_timeline(arrivals: Sequence[Arrival]) -> Figure:
     return figure
 
 
+@or_placeholder
+def draw_matrices(matrices: dict[str, dict[str, dict[str, float]]]) -> Figure:
+    """A heat map per metric of each client's model on each client's data."""
+    width = min(len(matrices), 3)
+    height = -(-len(matrices) // width)
+    figure = new_figure(width=5.5 * width, height=4.5 * height)
+    for place, (name, rows) in enumerate(matrices.items(), 1):
+        axes = figure.add_subplot(height, width, place)
+        columns = [*dict.fromkeys(column for row in rows.values() for column in row)]
+        values = np.array([[row.get(column, np.nan) for column in columns] for row in rows.values()])
+        image = axes.imshow(values, aspect="auto", cmap="Blues", interpolation="nearest")
+        for axis, ids in ((axes.xaxis, columns), (axes.yaxis, [*rows])):
+            step = 1 + len(ids) // 20
+            axis.set_ticks(range(0, len(ids), step), ids[::step], parse_math=False)
+        axes.tick_params("x", labelrotation=90 * (sum(map(len, columns)) > 30))
+        for (y, x), value in np.ndenumerate(values) if max(values.shape) <= 8 else ():
+            color = "white" if image.norm(value) > 0.6 else "black"
+            axes.text(x, y, f"{value:.3g}", ha="center", va="center", color=color, fontsize=8)
+        axes.set(xlabel="data of client", ylabel="model of client")
+        axes.set_title(name, parse_math=False)
+        figure.colorbar(image, ax=axes)
+    return figure
+
+
 def label_clients(figure: Figure, ids: Sequence[str]) -> None:
     """Show ids in place of the clients' numbers, on every axis named ``client`` and on the nodes of a graph."""
     names: dict[float, str] = {number: name.replace("$", r"\$") for number, name in enumerate(ids)}

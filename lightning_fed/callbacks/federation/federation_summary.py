@@ -40,10 +40,12 @@ class FederationSummary:
             all have trained in all rounds, or if there are too many clients to record.
         staleness: how many arrivals at a server that does not wait were 0, 1, ... versions old.
         sent_bytes: of each client ``[N]``; ``server_bytes`` are the server's.
-        client_metrics: by metric and client the value at the last validation, if clients' own models are evaluated.
+        client_metrics: by metric and client the value at the last validation; see ``Evaluation.of_clients``.
         seconds: that this fit took.
         client_ids: the ids of natural clients, ``[N]``; None if clients only have numbers.
         new_clients: how many clients, the last ones, are only evaluated and never train.
+        held_out_metrics: like ``client_metrics``, by the ids that only the validation data has.
+        matrices: with ``cross_evaluate``, the values by metric, id of the model and id of the data.
     """
 
     title: str
@@ -61,6 +63,8 @@ class FederationSummary:
     seconds: float = 0.0
     client_ids: list[str] | None = None
     new_clients: int = 0
+    held_out_metrics: dict[str, dict[str, float]] = field(default_factory=dict)
+    matrices: dict[str, dict[str, dict[str, float]]] = field(default_factory=dict)
 
     def write(self, folder: Path) -> None:
         try:

@@ -292,6 +292,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -
         "turns": federation.turns.tolist(),
         "legacy_data_order": federation.legacy_data_order,
         "numbers_by_size": federation.numbers_by_size,
+        "client_ids": None if federation.algorithm.hides_clients else federation.training_ids,
         "sources": None if federation.sources is None else federation.sources.description,
         "participation": federation.participation.state(),
         "cohorts": list(map(np.ndarray.tolist, federation.cohorts_of(federation.round))) if is_chosen else None,

@@ -120,6 +120,8 @@ class ClientLogs:
             them until there are newer ones, also in joint steps in which this rank has nothing to do.
         resumed_step: likewise, of the run that this one resumes, until they are published.
         of_wave: a step runs for several clients at once.
+        batch_size: the last one that the current step has passed to ``self.log``.
+        also_into: receives the epoch's numbers too.
     """
 
     module: LightningModule
@@ -131,6 +133,8 @@ class ClientLogs:
     last_step: Logs = field(default_factory=dict)
     resumed_step: Logs = field(default_factory=dict)
     of_wave: bool = False
+    batch_size: int | None = None
+    also_into: Logs | None = None
     _step_values: StepValues = field(default_factory=dict)
     _earlier_values: StepValues = field(default_factory=dict)
     _batch: Any = None
@@ -155,7 +159,7 @@ class ClientLogs:
             suffix: the data loader's.
             clients: whose step it is, if that of clients.
         """
-        self._batch, self._suffix, self._clients = batch, suffix, clients
+        self._batch, self._suffix, self._clients, self.batch_size = batch, suffix, clients, None
         return self
 
     def __enter__(self) -> None:
@@ -202,6 +206,7 @@ class ClientLogs:
             raise ValueError(
                 f"self.log({name!r}): the dataloader index is appended automatically. Remove it from the name."
             )
+        self.batch_size = batch_size or self.batch_size
         value = whole_of(value)  # such as the norm of a sharded gradient
         name += self._suffix if add_dataloader_idx else ""
         entry = self._entry_of(name, LogEntry(reduction, prog_bar, logger is not False, on_step and on_epoch))
@@ -218,6 +223,8 @@ class ClientLogs:
             else:
                 weight = 1 if reduction != "mean" else batch_size or extract_batch_size(self._batch)
                 value = torch.as_tensor(value, device=self.module.device).detach().to(torch.float64, copy=True)
+                if self.also_into is not None:
+                    self.also_into.setdefault(name, LogEntry(*entry.settings)).add(value, weight)
                 if self.per_client:
                     self._take_apart(name, value, weight, entry)
                 if len(self._clients) > 1:
@@ -273,7 +280,8 @@ class ClientLogs:
             if entry.metric_attribute is not None:
                 value = value_of(attrgetter(entry.metric_attribute)(self.module))
                 if isinstance(value, Tensor):
-                    entry.metric_attribute, entry.value, entry.weight = None, value.double() * weight, weight
+                    entry.metric_attribute, entry.value, entry.weight = None, None, 0.0
+                    entry.add(value.double(), weight)
 
     def publish_step(self) -> None:
         """Log this joint step's values: means over the clients of this rank."""

@@ -27,13 +27,15 @@ def apply_numbering(loader: Any, by_size: bool) -> None:
                 )
 
 
+def ids_of(data: Any) -> list[str] | None:
+    """The client ids of a dataset or of ``ClientLoaders``, as text; None if there are none."""
+    ids = data.client_ids if isinstance(data, (ClientLoaders, FederatedDataset)) else None
+    return None if ids is None else [*map(str, ids)]
+
+
 def client_ids_of(loader: Any) -> list[str] | None:
-    """The ids of a training loader's natural clients as text; None if they have none, or those are their numbers."""
-    for holder in (getattr(member, "dataset", member) for member in members_of(loader)):
-        if isinstance(holder, (ClientLoaders, FederatedDataset)) and holder.client_ids is not None:
-            ids = [*map(str, holder.client_ids)]
-            return None if ids == [*map(str, range(len(ids)))] else ids
-    return None
+    """The same for a training loader."""
+    return next(filter(None, (ids_of(getattr(member, "dataset", member)) for member in members_of(loader))), None)
 
 
 def check_files(strategy: Any, ids: list[str] | None) -> None:

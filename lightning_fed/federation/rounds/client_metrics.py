@@ -12,7 +12,7 @@ class ClientValues(NamedTuple):
     """One logged name: each client's value and number of samples, and the ``reduce_fx`` of ``self.log``."""
 
     values: dict[int, float]
-    samples: dict[int, int]
+    samples: dict[int, float]
     reduction: str
 
 
@@ -32,8 +32,7 @@ def personal_summary(logged: ClientValues, first_new: int) -> dict[str, float]:
 
     trained, new = [each for each in values if each < first_new], [each for each in values if each >= first_new]
     summary = {"/new_clients": reduced(new)} if new else {}
-    if not trained:
-        return summary
+    trained = trained or new  # so that the user's name can be monitored
     ordered, tenth = np.sort([values[client] for client in trained]), math.ceil(len(trained) / 10)
     return summary | {
         "": reduced(trained),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain
@@ -14,10 +14,11 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, Sampler
-from torchmetrics import Metric
 
-from lightning_fed._lightning import LightningModule, rank_zero_warn
+from lightning_fed._lightning import LightningModule, is_param_in_hook_signature, isolate_rng, rank_zero_warn
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.clients.models import Model
@@ -27,8 +28,9 @@ from lightning_fed.federation.plan.sources.loaders import batch_size_of
 from lightning_fed.federation.rounds.client_metrics import ClientValues, personal_summary
 from lightning_fed.federation.rounds.collected_outputs import CollectedOutputs
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, has_plain_order
+from lightning_fed.federation.rounds.global_model_values import GlobalModelValues
 from lightning_fed.federation.rounds.lockstep import Lockstep
-from lightning_fed.federation.rounds.metric_states import MetricStates
+from lightning_fed.federation.rounds.metric_states import MetricStates, value_here
 from lightning_fed.federation.rounds.site_logs import SiteLogs
 from lightning_fed.second_pass import isolated, unlogged
 
@@ -80,25 +82,39 @@ class Evaluation:
         federation: whose models.
         module: the user's module.
         to_device: transfers a batch, as Lightning does.
+        ids: of the clients in the evaluation data, by number.
+        results: receives each client's values, by name and id.
 
     Attributes:
         of_clients: each client's value, by the name under which their mean was logged last.
+        client: the client whose data the current step reads; on common data, the one whose model it evaluates.
         sites: combines the values of sites with their own data.
     """
 
-    def __init__(self, federation: Federation, module: LightningModule, to_device: Callable[[Any], Any]) -> None:
+    def __init__(
+        self,
+        federation: Federation,
+        module: LightningModule,
+        to_device: Callable[..., Any],
+        ids: Mapping[int, str],
+        results: dict[str, dict[str, Any]],
+    ) -> None:
+        self._ids, self._by_id = ids, results
+        self.client: int | None = None
         self.federation = federation
         self.module = module
         self._to_device = to_device
         self.logs = ClientLogs(module, on_step=False, on_epoch=True)
         self._metrics = MetricStates(module, pools=federation.policy.evaluate in ("personal", "clients"))
+        self._global_values = GlobalModelValues(module, self.logs)
+        is_private = federation.ranks.are_sites or federation.algorithm.hides_clients
+        self._splits_global_values = federation.policy.evaluate == "consensus" and not is_private
         self._collected = CollectedOutputs(module)
         self.of_clients: dict[str, dict[int, float]] = {}
         self.sites = SiteLogs(federation.ranks, module, "evaluation")
         self._samples = self._earlier_samples = 0  # that a site has evaluated, of this loader and of the others
         self._client_logs: dict[int, ClientLogs] = {}
-        self._client_samples: Counter[tuple[int, str]] = Counter()  # by client and loader
-        self._step: Callable[..., Any] | None = None
+        self._client_samples: Counter[int] = Counter()  # of the current loader, by client
         self._suffix = ""  # of the present loader's names
         self._models: Tensor | None = None  # of clients, where an algorithm has others than the rows
         self._lockstep = None if federation.sharding is None else Lockstep(federation.sharding, module)
@@ -106,7 +122,7 @@ class Evaluation:
 
     def step(self, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         """One evaluation batch; returns the consensus model's output, or None where it is not asked for."""
-        evaluate, output, self._step = self.federation.policy.evaluate, None, step
+        evaluate, output = self.federation.policy.evaluate, None
         suffix = self._dataloader_suffix(args)
         self.federation.align_parameters()
         if self._lockstep is not None:
@@ -114,17 +130,19 @@ class Evaluation:
         if suffix != self._suffix:
             self._end_loader()
             self._suffix = suffix
-        owner = None if evaluate == "consensus" else self._owner(args)
+        owner = self.client = self._owner(args)
         if evaluate in ("consensus", "both") and (owner is not None or self._is_my_turn(args)):
             # A single client goes on from what evaluation leaves, as without a federation; one that was not fitted here
             # has no bank.
             is_noticed = not self.federation.has_bank or self.federation.num_clients == 1
+            is_split = self._splits_global_values
             with (
                 nullcontext() if is_noticed else self.federation.bank.own.unnoticed(),
+                self._global_values.step(owner, suffix) if is_split and owner is not None else nullcontext(),
                 self.logs.capture(batch, suffix),
             ):
                 output = step(batch, *args, **kwargs)
-            self._samples += batch_size_of(batch) if self.federation.ranks.are_sites else 0
+            self._samples += int(self.logs.batch_size or batch_size_of(batch)) if self.federation.ranks.are_sites else 0
             self.logs.publish_step()
         elif evaluate == "both" and self._has_idle_ranks(args):  # empty lists can be neither joined nor synchronized
             with self.federation.bank.own.unnoticed(), unlogged(self.module), self._metrics.only_samples():
@@ -134,16 +152,31 @@ class Evaluation:
                 step(batch, *args, **kwargs)
         if evaluate != "consensus":
             with self._collected.unchanged() if evaluate == "both" else nullcontext():  # hooks see the consensus model
-                for client in (client for client in self.federation.exchange.clients if owner in (None, client)):
+                for client in self.federation.exchange.clients if owner is None else [owner]:
+                    self.client = client
                     of_client = self._client_step(client, partial(step, batch, *args, **kwargs), batch, suffix)
                     output = of_client if evaluate == "personal" else output
+        self.client = None
         return output
 
+    def id_of(self, client: int) -> str:
+        """A client's id in the training data, or else in the evaluation data, or else its number."""
+        known = self.federation.training_ids or ()
+        return known[client] if client < len(known) else self._ids.get(client, str(client))
+
     def _client_step(self, client: int, step: Callable[[], Any], batch: Any, suffix: str = "") -> Any:
-        if self.federation.policy.evaluate == "personal":
-            self._client_samples[client, suffix] += batch_size_of(batch)
-        with self._as_client(client), self._logs_of(client).capture(batch, suffix):
-            return self.federation.algorithm.run_evaluation_step(step, batch, client)
+        logs = self._logs_of(client)
+        with self._as_client(client), logs.capture(batch, suffix):
+            output = self._run(step, batch, client)
+        self._client_samples[client] += int(logs.batch_size or batch_size_of(batch))
+        return output
+
+    def _has_model(self, client: int) -> bool:
+        """False for a held-out client, and for all before a fit: the module is evaluated as it is."""
+        return self.federation.has_bank and client < self.federation.num_clients
+
+    def _run(self, step: Callable[[], Any], batch: Any, client: int) -> Any:
+        return self.federation.algorithm.run_evaluation_step(step, batch, client) if self._has_model(client) else step()
 
     def publish(self) -> None:
         """Log the epoch; a collective call."""
@@ -151,18 +184,22 @@ class Evaluation:
             self._lockstep.finish()
         if self.federation.shard_checks is not None:
             self.federation.shard_checks.check()
-        evaluate, self._models, self._suffix = self.federation.policy.evaluate, None, ""
+        evaluate, self._suffix = self.federation.policy.evaluate, ""
         if evaluate == "personal":
             self._publish_personal()
-        elif evaluate != "consensus":
+        elif evaluate == "consensus":
+            self._publish_global_model()
+        else:
             self._publish_clients("" if evaluate == "clients" else "/clients_mean", "/clients_min", "/clients_max")
             own = getattr(self._training_dataset(), "client_eval_indices", None)
-            if own is not None and self._step is not None:
-                pools, self._metrics.pools = self._metrics.pools, False  # hooks see the loader's data alone
-                with self._collected.unchanged():
+            if own is not None:
+                with self._extra_steps():
                     self._evaluate_own_splits(own)
-                self._metrics.pools = pools
                 self._publish_clients("/own_split_mean", "/own_split_min", "/own_split_max")
+        if self.federation.policy.cross_evaluate and not self.module.trainer.sanity_checking:
+            with self._extra_steps(), isolate_rng(include_cuda=self.module.on_gpu):
+                self._cross_evaluate()
+        self._models = None
         if self.federation.ranks.are_sites:
             self.sites.publish(self.logs, self._samples, self._samples + self._earlier_samples)
             self._samples = self._earlier_samples = 0
@@ -184,9 +221,11 @@ class Evaluation:
             if not args[0]:
                 rank_zero_warn(f"{problem}, so the global model predicts. {fix}")
             return step(batch, *args, **kwargs)
-        client = hosted.start if owner is None else owner
+        client = self.client = hosted.start if owner is None else owner
         with self._bound(client):
-            return federation.algorithm.run_evaluation_step(partial(step, batch, *args, **kwargs), batch, client)
+            output = self._run(partial(step, batch, *args, **kwargs), batch, client)
+        self.client = None
+        return output
 
     def end(self) -> None:
         """After the epoch's hooks. Lightning adds what is logged last to all loaders' results, so that is undone."""
@@ -198,24 +237,31 @@ class Evaluation:
 
     def _end_loader(self) -> None:
         """Another one follows, for which the same torchmetrics objects may be logged; a collective call."""
+        self._global_values.end_client()
         # Else some ranks may have had no batch of it.
         if self.federation.policy.evaluate == "consensus" or self.federation.ranks.site.world_size == 1:
             self.logs.settle_metrics(methodcaller("compute"), self._samples or 1)
         self._samples, self._earlier_samples = 0, self._earlier_samples + self._samples
-        for client, logs in self._client_logs.items():
-            with self._as_client(client):
-                logs.settle_metrics(value_here)
+        self._settle_client_metrics()
 
     def _logs_of(self, client: int) -> ClientLogs:
         return self._client_logs.setdefault(client, ClientLogs(self.module, on_step=False, on_epoch=True))
+
+    def _loaders(self) -> list[tuple[Any, tuple[int, ...]]]:
+        """Each loader of this evaluation, and its ``dataloader_idx`` argument if steps get one."""
+        combined = self.module.trainer._evaluation_loop._combined_loader
+        loaders = [] if combined is None else combined.flattened
+        return [(loader, (index,) if len(loaders) > 1 else ()) for index, loader in enumerate(loaders)]
 
     def _owner(self, args: tuple[Any, ...]) -> int | None:
         """The client whose own loader the current batch comes from; None for common data."""
         trainer = self.module.trainer
         combined = (trainer.predict_loop if trainer.predicting else trainer._evaluation_loop)._combined_loader
-        assert combined is not None
-        loader = combined.flattened[args[-1] if args and len(combined.flattened) > 1 else 0]
-        return loader.owners.popleft() if isinstance(loader, HostedLoaders) else None
+        if combined is None or (combined._mode != "sequential" and self.federation.policy.evaluate == "consensus"):
+            return None
+        is_indexed = args and len(combined.flattened) > 1 and combined._mode == "sequential"
+        loader = combined.flattened[args[-1] if is_indexed else 0]
+        return loader.owners.popleft() if isinstance(loader, HostedLoaders) and loader.owners else None
 
     def _is_my_turn(self, args: tuple[Any, ...]) -> bool:
         """Whether this rank evaluates the consensus model on this batch: of whole loaders, ranks take turns."""
@@ -251,6 +297,10 @@ class Evaluation:
 
         With ``evaluate="personal"`` each sample is evaluated once, so steps may collect outputs in attributes as usual.
         """
+        if not self._has_model(client):
+            with self.federation.bank.own.unnoticed() if self.federation.has_bank else nullcontext():
+                yield
+            return
         bank = self.federation.bank
         collects = self.federation.policy.evaluate == "personal" and not bank.own.frozen()
         with bank.own.unnoticed() if collects else bank.without_traces():
@@ -272,15 +322,39 @@ class Evaluation:
 
     def _publish_clients(self, mean: str, minimum: str, maximum: str) -> None:
         """Log mean, minimum and maximum over clients under the user's names with these endings."""
-        for name, (of_clients, *_) in self._gather_clients().items():
-            self.of_clients[name + mean], values = of_clients, np.array([*of_clients.values()])
-            self._log(name, {mean: values.mean(), minimum: values.min(), maximum: values.max()})
+        for name, logged in self._gather_clients().items():
+            self._record(name + mean, logged.values)
+            summary = personal_summary(logged, self.federation.num_clients)
+            endings = {mean: "/clients_mean", minimum: "/clients_min", maximum: "/clients_max"}
+            endings["/new_clients"] = "/new_clients"
+            self._log(name, {ending: summary[key] for ending, key in endings.items() if key in summary})
 
     def _publish_personal(self) -> None:
         """Log the clients' values on their own data."""
+        federation = self.federation
         for name, logged in self._gather_clients().items():
-            self.of_clients[f"{name}/clients_mean"] = logged.values
-            self._log(name, personal_summary(logged, self.federation.num_trained))
+            self._record(f"{name}/clients_mean", logged.values)
+            first_new = federation.num_trained if federation.has_bank else max(logged.values) + 1
+            self._log(name, personal_summary(logged, first_new))
+
+    def _publish_global_model(self) -> None:
+        """Record the global model's values on each client's data; the logged values pool them."""
+        hosted = [(loader, index) for loader, index in self._loaders() if isinstance(loader, HostedLoaders)]
+        if hosted and self._splits_global_values:
+            by_name: dict[str, dict[int, float]] = {}
+            for client, name, value in sorted(chain(*self.federation.ranks.gather_plain(self._global_values.take()))):
+                by_name.setdefault(name, {})[client] = value
+            for name, values in by_name.items():
+                self._record(f"{name}/global_model", values)
+        repeated = {self._dataloader_suffix((0, *index)) for loader, index in hosted if loader.is_repeated}
+        for name, entry in list(self.logs.entries.items()):
+            if entry.reduction == "sum" and suffix_of(name) in repeated:
+                del self.logs.entries[name]
+
+    def _record(self, name: str, values: dict[int, float]) -> None:
+        if not self.module.trainer.sanity_checking:
+            self.of_clients[name] = values
+            self._by_id[metric_name(name)] = {self.id_of(client): value for client, value in values.items()}
 
     def _log(self, name: str, by_ending: dict[str, float]) -> None:
         for ending, value in by_ending.items():
@@ -288,27 +362,32 @@ class Evaluation:
 
     def _gather_clients(self) -> dict[str, ClientValues]:
         """By name, the value and the number of samples of each client of any rank; a collective call."""
-        mine = [
-            (client, name, value, self._client_samples[client, suffix_of(name)] or 1, logs.entries[name].reduction)
-            for client, logs in self._client_logs.items()
-            for name, value in self._client_values(client).items()
-        ]
+        mine = self._take_client_values()
         ranks = self.federation.ranks
         gathered = ranks.gather_sites("clients", mine).values() if ranks.are_sites else ranks.gather_plain(mine)
         by_name: dict[str, ClientValues] = {}
         for client, name, value, count, reduction in sorted(chain.from_iterable(gathered), key=itemgetter(0)):
             values, samples, _ = by_name.setdefault(name, ClientValues({}, {}, reduction))
             values[client], samples[client] = value, count
-        self._client_logs, self._client_samples = {}, Counter()
-        self._metrics.clear()
         return by_name
 
-    def _client_values(self, client: int) -> dict[str, float]:
-        logs = self._client_logs[client]
-        with self._as_client(client):
-            logs.settle_metrics(value_here)
-        results = {name: entry.result() for name, entry in logs.entries.items() if entry.metric_attribute is None}
-        return {name: float(result) for name, result in results.items() if result.numel() == 1}
+    def _take_client_values(self) -> list[tuple[int, str, float, float, str]]:
+        """The client, name, value, weight and reduction of what this rank's clients have logged since the last call."""
+        self._settle_client_metrics()
+        values = [
+            (client, name, float(entry.result()), float(entry.weight), entry.reduction)
+            for client, logs in self._client_logs.items()
+            for name, entry in logs.entries.items()
+            if entry.metric_attribute is None and entry.result().numel() == 1
+        ]
+        self._client_logs = {}
+        self._metrics.clear()
+        return values
+
+    def _settle_client_metrics(self) -> None:
+        for client, logs in self._client_logs.items():
+            with self._as_client(client):
+                logs.settle_metrics(value_here, self._client_samples.pop(client, 1))
 
     def _training_dataset(self) -> Any:
         joint = getattr(self.module.trainer.train_dataloader, "dataset", None)
@@ -318,24 +397,54 @@ class Evaluation:
         """Every client's model on the part of its own shard that it does not train on."""
         joint = self.module.trainer.train_dataloader.dataset  # type: ignore[union-attr]
         batch_size = self.federation.sampler.work.batch_size
-        assert self._step is not None
         for client in self.federation.exchange.clients:
             samples = torch.as_tensor(np.asarray(indices[client]), dtype=torch.int64)
             for number, chunk in enumerate(samples.split(batch_size) if len(samples) else ()):
                 batch = self._to_device(joint.collated(chunk))
-                self._client_step(client, partial(self._step, batch, number), batch)
+                self.client = client
+                self._client_step(client, partial(self._user_step, batch, number), batch)
+
+    def _cross_evaluate(self) -> None:
+        """Evaluate each client's model on each client's data; a collective call."""
+        module, mine = self.module, []
+        for loader, index in self._loaders():
+            suffix = self._dataloader_suffix((0, *index))
+            for owner in sorted(loader.lengths):
+                self.client = owner
+                for number, batch in enumerate(loader.minibatches_of(owner)):
+                    batch = module.trainer.precision_plugin.convert_input(batch)
+                    batch = self._to_device(module._on_before_batch_transfer(batch, *index), None, *index)
+                    for client in self.federation.exchange.clients:
+                        own = tree_map_only(Tensor, torch.clone, batch)  # steps may change it
+                        self._client_step(client, partial(self._user_step, own, number, *index), own, suffix)
+                mine += [(client, owner, name, value) for client, name, value, *_ in self._take_client_values()]
+        matrices: dict[str, dict[str, Any]] = {}
+        for client, owner, name, value in sorted(chain(*self.federation.ranks.gather_plain(mine))):
+            matrices.setdefault(f"{name}/matrix", {}).setdefault(self.id_of(client), {})[self.id_of(owner)] = value
+        self._by_id.update(matrices)
+
+    @contextmanager
+    def _extra_steps(self) -> Iterator[None]:
+        """Inside, steps leave nothing for the epoch's hooks, which see only the loader's data."""
+        with Patch(self._metrics, "pools", False), self._collected.unchanged():
+            yield
+        self.client = None
+
+    def _user_step(self, batch: Any, batch_idx: int, *index: int) -> Any:
+        """Call the module's step outside Lightning's loop."""
+        module, trainer, sharding = self.module, self.module.trainer, self.federation.sharding
+        hook, plugin = module.test_step if trainer.testing else module.validation_step, trainer.precision_plugin
+        step = partial(hook, batch, *[batch_idx] * is_param_in_hook_signature(hook, "batch_idx", min_args=2), *index)
+        with plugin.test_step_context() if trainer.testing else plugin.val_step_context():
+            return step() if sharding is None else sharding.run(step)
+
+
+def metric_name(name: str) -> str:
+    """The user's name for an entry of ``Evaluation.of_clients``."""
+    return re.sub(r"/(clients_mean|global_model)$", "", name).replace("/own_split_mean", "/own_split")
 
 
 def suffix_of(name: str) -> str:
     """The part of a logged name that tells its loader."""
     found = re.search(r"/dataloader_idx_\d+", name)
     return found[0] if found else ""
-
-
-def value_here(metric: Metric) -> Any:
-    """One client's value: without the merging over ranks that torchmetrics does by default."""
-    with metric.sync_context(should_sync=False):
-        metric._to_sync, to_sync = False, metric._to_sync
-        result = metric.compute()
-        metric._to_sync, metric._computed = to_sync, None
-    return result

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
 
@@ -13,8 +13,15 @@ from lightning_fed._lightning import isolate_rng, rank_zero_warn
 from lightning_fed.data.client_loaders import ClientLoaders, minibatches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import iterates_like_torch
+from lightning_fed.federation.plan.participation import FullParticipation
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
-from lightning_fed.federation.plan.sources.loaders import Strided, independent, length_of
+from lightning_fed.federation.plan.sources.loaders import (
+    Strided,
+    end_persistent_workers,
+    independent,
+    length_of,
+    replaced,
+)
 from lightning_fed.federation.plan.sources.source import CPU
 from lightning_fed.federation.plan.sources.state import digest
 
@@ -22,36 +29,78 @@ from lightning_fed.federation.plan.sources.state import digest
 class HostedLoaders:
     """The evaluation minibatches of a rank's clients, one client after another.
 
+    Args:
+        data: of all clients.
+        clients: the client of each of its loaders; held-out clients have numbers from N on.
+        federation: whose clients.
+        whole: the loader that ``data`` was split from, if any.
+
     Attributes:
         owners: the client of each minibatch that was yielded and awaits its step.
+        lengths: the minibatches of each client of any rank that has some; None if unknown.
+        is_repeated: this rank reads what rank 0 does, because there are fewer clients than ranks.
+
+    Raises:
+        ValueError: if no client has data.
     """
 
-    def __init__(self, data: ClientLoaders, federation: Federation, *, allows_empty: bool = False) -> None:
-        data.check_count(federation.num_clients)
-        ranks = federation.ranks
-        self.loaders = {}
-        with isolate_rng(include_cuda=False):
-            validates_alone = ranks.is_elastic and not ranks.are_sites  # as the leader
-            for client in range(federation.num_clients) if validates_alone else federation.exchange.clients:
-                seed_generators(derive_seed(Stream.SPLIT, federation.seed, client, 0), CPU)  # as for training
-                self.loaders[client] = data.loader(client)
+    def __init__(self, data: ClientLoaders, clients: Sequence[int], federation: Federation, whole: Any = None) -> None:
+        self.data, self._whole, self._seed = data, whole, federation.seed
+        self.dataset = getattr(whole, "dataset", None)
+        self._places = {client: place for place, client in enumerate(clients)}
+        self._keeps_workers = isinstance(federation.participation, FullParticipation)
         self.owners: deque[int] = deque()
-        mine = [(client, length_of(loader)) for client, loader in self.loaders.items()]
-        self.lengths = {client: length for of_rank in ranks.gather_plain(mine) for client, length in of_rank}
-        if empty := [client for client, length in self.lengths.items() if length == 0 and not allows_empty]:
-            raise ValueError(f"client {empty[0]} has an empty evaluation loader. Add data, or use one common loader.")
+        self.is_repeated = False
+        ranks, exchange = federation.ranks, federation.exchange
+        validates_alone = ranks.is_elastic and not ranks.are_sites  # as the leader
+        held_out = [client for client in clients if client >= federation.num_clients]
+        hosted = {*exchange.clients, *held_out[exchange.host :: federation.layout.num_hosts]}
+        opened = {client: self.open(client) for client in sorted(clients) if validates_alone or client in hosted}
+        mine = [(client, length) for client, loader in opened.items() if (length := length_of(loader)) != 0]
+        of_ranks = ranks.gather_plain(mine)
+        self.lengths = {client: length for of_rank in of_ranks for client, length in of_rank}
+        if not self.lengths:
+            raise ValueError("No client has evaluation samples. Add data, or increase client_eval_split.")
+        share = [client for client, _ in mine]
+        is_movable = federation.policy.evaluate == "consensus" and not (ranks.are_sites or callable(data.clients))
+        if is_movable and len(of_ranks) > 1 and (whole is not None or not all(of_ranks)):
+            # Every rank has the global model, and needs samples to synchronize metrics that keep them in lists.
+            has_enough, everyone = len(self.lengths) >= ranks.world_size, sorted(self.lengths)
+            share = everyone[ranks.global_rank :: ranks.world_size] if has_enough else everyone
+            self.is_repeated = not has_enough and ranks.global_rank > 0
+        self.loaders = {client: opened[client] if client in opened else self.open(client) for client in share}
+
+    def open(self, client: int) -> Any:
+        """The loader of a client of any rank."""
+        with isolate_rng(include_cuda=False):
+            seed_generators(derive_seed(Stream.SPLIT, self._seed, client, 0), CPU)  # as for training
+            return self.data.loader(self._places[client], optional=True)
+
+    def minibatches_of(self, client: int) -> Iterator[Any]:
+        """One pass over the data of a client of any rank."""
+        loader = self.loaders[client] if client in self.loaders else self.open(client)
+        try:
+            yield from islice(minibatches(loader), self.lengths[client])
+        finally:
+            if not self._keeps_workers:
+                end_persistent_workers(loader)
 
     def __iter__(self) -> Iterator[Any]:
         self.owners.clear()
-        for client, loader in self.loaders.items():
-            for batch in islice(minibatches(loader), self.lengths[client]):
+        joined, parts = None, [*self.loaders.values()]
+        if parts and self._whole is not None and self._whole.num_workers and self._whole.batch_size:
+            batches = [batch for part in parts for batch in part.batch_sampler]
+            joined = iter(replaced(parts[0], batch_sampler=batches))  # starts workers once
+        for client in self.loaders:
+            for batch in self.minibatches_of(client) if joined is None else islice(joined, self.lengths[client]):
                 self.owners.append(client)
                 yield batch
 
     def __len__(self) -> int:
         if None in self.lengths.values():  # Lightning needs a length on all ranks or on none
             raise TypeError("a client's loader has no length")
-        return sum(self.lengths[client] for client in self.loaders)
+        # With a length of 0, a rank would skip the epoch's collective calls. Its loader ends early instead.
+        return sum(self.lengths[client] for client in self.loaders or self.lengths)
 
 
 def has_plain_order(loader: Any) -> bool:
@@ -71,7 +120,7 @@ def divide_minibatches(loader: Any, federation: Federation) -> Any:
     ranks = federation.ranks.site
     if ranks.world_size == 1:
         return loader
-    if isinstance(loader, (Iterator, Strided, HostedLoaders)):  # a CombinedLoader keeps divided members
+    if isinstance(loader, (Iterator, Strided)):  # a CombinedLoader keeps divided members
         return loader
     needs_whole = federation.policy.evaluate != "consensus"
     with isolate_rng(include_cuda=False):

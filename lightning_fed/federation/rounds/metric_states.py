@@ -102,3 +102,12 @@ def fresh_state(metric: Metric) -> dict[str, Any]:
     for name, default in metric._defaults.items():
         state[name] = [] if isinstance(default, list) else default.detach().clone().to(metric.device)
     return state
+
+
+def value_here(metric: Metric) -> Any:
+    """One client's value: without the merging over ranks that torchmetrics does by default."""
+    with metric.sync_context(should_sync=False):
+        metric._to_sync, to_sync = False, metric._to_sync
+        result = metric.compute()
+        metric._to_sync, metric._computed = to_sync, None
+    return result

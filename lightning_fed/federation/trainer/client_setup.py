@@ -16,6 +16,7 @@ from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.rows import trainable_parameters
 from lightning_fed.federation.clients.shared_memory import tie_identical_buffers
 from lightning_fed.federation.clients.state import declared
+from lightning_fed.federation.data.client_evaluation import ClientEvaluationData
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.launch.agreement import (
@@ -76,13 +77,20 @@ class ClientSetup:
             self._setup_training(strategy, module)
         else:
             strategy.setup_precision_plugin()
-        self.fit.evaluation = Evaluation(federation, module, strategy.batch_to_device)
+        data = self.fit.evaluation_data = ClientEvaluationData(federation, trainer)
+        results = self.fit.client_metrics = {} if fitting else self.fit.client_metrics
+        self.fit.evaluation = Evaluation(federation, module, strategy.batch_to_device, data.ids, results)
         federation.align_parameters()
 
     def _setup_clients(self, strategy: Any, module: LightningModule, fitting: bool) -> None:
         """Create the clients, keep those of an earlier fit that this one continues, or read them from a checkpoint."""
         federation, resume = self.federation, self._checkpointing.resume
         federation.is_set_aside, self._checkpointing.resume = False, None
+        has_fitted = self.fit.has_clients_of(module) or self._checkpointing.was_fitted_in_workers
+        if not fitting:
+            saved_ids = None if resume is None else resume.header.get("client_ids")
+            ids = saved_ids or (federation.training_ids if has_fitted else None)
+            federation.training_ids = ids if len(ids or ()) == federation.num_clients else None
         if resume is not None and (fitting or federation.policy.evaluate != "consensus"):
             if (
                 strategy._is_optimizer_state_auto
@@ -102,6 +110,12 @@ class ClientSetup:
             strategy._begin(module)
         elif federation.policy.evaluate == "consensus":
             federation.is_set_aside = True
+        elif federation.policy.evaluate == "personal" and not (has_fitted or federation.policy.cross_evaluate):
+            federation.is_set_aside = True
+            rank_zero_warn(
+                "There are no trained client models, so the module's weights are evaluated for every client. For "
+                "personal models, pass the `ckpt_path` of a federated run, saved without save_weights_only."
+            )
         else:
             has_forked = self._checkpointing.was_fitted_in_workers
             why = "they ended with the ranks of `fit`" if has_forked else "call `fit` with this Trainer first"

@@ -17,7 +17,6 @@ from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
 from lightning_fed.federation.data.data_checks import require_common_dataset, require_same_classes, require_same_plan
 from lightning_fed.federation.data.full_batch import share_full_batch
-from lightning_fed.federation.data.own_splits import own_split_loaders
 from lightning_fed.federation.data.training_data import SourceSetup, unwrap, uses_indices
 from lightning_fed.federation.extensions.sites.data import site_loaders
 from lightning_fed.federation.fit import Fit
@@ -28,7 +27,7 @@ from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 from lightning_fed.federation.plan.sources.loaders import batch_size_of, nominal_size
 from lightning_fed.federation.plan.sources.split import is_partitioned
 from lightning_fed.federation.rounds.evaluation import shard_for_evaluation
-from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, divide_minibatches, has_plain_order
+from lightning_fed.federation.rounds.evaluation_data import divide_minibatches, has_plain_order
 
 
 class DataLoading:
@@ -60,10 +59,8 @@ class DataLoading:
             for extension in federation.extensions:
                 plan_rounds = partial(extension.training_loader, data, plan_rounds)
             return plan_rounds()
-        if isinstance(dataloader, ClientLoaders):
-            return HostedLoaders(dataloader, federation)
-        if evaluate == "personal" and not has_own_data:
-            return own_split_loaders(dataloader, self.dataset, trainer, federation)
+        if (of_clients := self.fit.evaluation_data.loaders(dataloader, self.dataset)) is not None:
+            return of_clients
         if isinstance(dataloader, DataLoader) and has_plain_order(dataloader):
             if len({*site.gather_plain(len(dataloader.dataset))}) > 1:  # type: ignore[arg-type]
                 return dataloader  # the user has divided the samples
@@ -75,7 +72,7 @@ class DataLoading:
         federation = self.federation
         strategy: Any = trainer.strategy
         apply_numbering(dataloader, federation.numbers_by_size)
-        federation.client_ids = None if federation.ranks.are_sites else client_ids_of(dataloader)
+        federation.training_ids = None if federation.ranks.are_sites else client_ids_of(dataloader)
         check_files(strategy, federation.client_ids)
         indexed = uses_indices(dataloader, self.resumed)
         batch_size, shuffle, drop_last = (

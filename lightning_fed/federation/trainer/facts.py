@@ -5,6 +5,7 @@ Shapes: C = clients on this rank that have rows, P = numbers in a row that algor
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Literal
@@ -84,6 +85,13 @@ class FederationFacts(FederationProcesses):
     clients_per_step: int | Literal["auto"] = of_policy("clients_per_step")
     rows_device: str = of_policy("rows_device")
     on_nonfinite: str = of_policy("on_nonfinite")
+
+    def client_metrics(self) -> dict[str, dict[str, Any]]:
+        """The latest validation and test results by logged name and client id, equal on all ranks.
+
+        With ``cross_evaluate``, ``<name>/matrix`` holds the values by the id of the model and then of the data.
+        """
+        return copy.deepcopy(self.fit.client_metrics)
 
     def cohort_in(self, phase: str) -> np.ndarray:
         """The clients that train in a phase of the present round, sorted, int64."""

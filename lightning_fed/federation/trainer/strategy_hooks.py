@@ -52,6 +52,7 @@ class StrategyHooks(FederationFacts):
     def on_train_start(self) -> None:
         module = self._connected_module
         assign_roles(self.fit, module)
+        self.fit.evaluation_data.announce_test_clients()
         finish_epoch(self.fit.running)
         warn_of_summed_buffers(self.federation, module)
         warn_of_schedule_length(self.federation, module.trainer)

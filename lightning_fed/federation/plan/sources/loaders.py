@@ -102,6 +102,9 @@ def batch_size_of(batch: Any) -> int:
     if isinstance(batch, Mapping):
         return batch_size_of(next(iter(batch.values()), None))
     if isinstance(batch, (list, tuple)) and batch:
+        is_unstacked = len(batch) > 1 and all(isinstance(part, (list, tuple)) and part for part in batch[:2])
+        if is_unstacked and len(batch[0]) == len(batch[1]) and all(isinstance(each, Mapping) for each in batch[1]):
+            return len(batch[0])  # the images and targets of object detection
         return len(batch) if isinstance(batch[0], (str, bytes, int, float)) else batch_size_of(batch[0])
     return max(1, int(next(iter(getattr(batch, "shape", ())), getattr(batch, "num_graphs", 1))))
 
@@ -111,6 +114,13 @@ def replaced(loader: DataLoader[Any], **attributes: Any) -> DataLoader[Any]:
     made = copy.copy(loader)
     vars(made).update(attributes, _iterator=None)
     return made
+
+
+def end_persistent_workers(loader: Any) -> None:
+    """End the workers that a loader keeps between passes, as Lightning does after a fit."""
+    for member in members_of(loader):
+        if isinstance(member, DataLoader) and member.persistent_workers:
+            member._iterator = None
 
 
 def copy_sampler(sampler: Any, dataset: Any) -> Any:
