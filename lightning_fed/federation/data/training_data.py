@@ -21,6 +21,7 @@ from lightning_fed.federation.extensions.sites.data import sizes_of_sites
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import JointDataset, is_indexed
 from lightning_fed.federation.plan.local_work import LocalWork
+from lightning_fed.federation.plan.participation import FullParticipation
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sources.client_sources import ClientSources
 from lightning_fed.federation.plan.sources.feed import Feed
@@ -178,11 +179,12 @@ class SourceSetup:
         ranks = federation.ranks
         clients = range(federation.num_clients) if ranks.is_elastic and not ranks.are_sites else hosted
         feeds: list[Feed] = []
+        is_sampled = not isinstance(federation.participation, FullParticipation)
 
         def measure_all() -> list[Size]:
             for client in clients:
                 key = federation.seed, 0 if shares_seed else client
-                source = Source(loader_of(client), f"the loader of client {client}", key)
+                source = Source(loader_of(client), f"the loader of client {client}", key, pauses=is_sampled)
                 feeds.append(Feed(self._followed(source, client), range(client, client + 1), self.work))
             return [self._measure(feed, feed.clients.start, len(feeds)) for feed in feeds]
 
@@ -232,13 +234,16 @@ class SourceSetup:
         """Let a reloaded loader continue after its predecessor."""
         if self.saved is None and client in self.positions:
             source.follow(self.positions[client], continues=not self.horizon.needs_length)
+            source.pause()
         return source
 
     def _measure(self, feed: Feed, number: int, num_feeds: int) -> Size:
         if self.saved is not None and length_of(feed.source.loader) is None:
             size: Size = self.saved["sizes"][number]
             return size
-        return measure(feed, self.horizon, READ_AHEAD_BYTES // num_feeds)
+        size = measure(feed, self.horizon, READ_AHEAD_BYTES // num_feeds)
+        feed.source.pause()
+        return size
 
     def _check_kind(self, kind: str, count: int) -> None:
         if self.saved is not None and (self.saved["kind"], len(self.saved["sizes"])) != (kind, count):

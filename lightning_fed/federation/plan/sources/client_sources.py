@@ -51,10 +51,17 @@ class ClientSources:
         self._phase: tuple[tuple[int, int], int, np.ndarray] | None = None
         self._loaded: tuple[int, int] | None = None  # round and index of the last joint step
         self._before: dict[int, Position] = {}  # of the feeds that it read
+        self._active: set[int] = set()  # clients whose loaders may have workers
 
     def load(self, joint: JointBatch, sampler: ClientBatchSampler) -> None:
         """Read the minibatches of a joint step that is about to run."""
         self._loaded, self._before = (joint.round, joint.index), {}
+        if self.kind == "own" and joint.index == 0:
+            cohort = {*np.concatenate(sampler.cohorts_of(joint.round)).tolist()} if self._active else set()
+            for client in self._active - cohort:
+                self.feeds[client].source.pause()
+            self._active &= cohort
+        self._active.update(part.client for part in joint.parts)
         shares = {}
         for feed, step, active, cohort in self._readers(joint, sampler):
             self._before[feed.clients.start] = feed.position

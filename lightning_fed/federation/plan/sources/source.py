@@ -18,7 +18,14 @@ from torch.utils.data import DataLoader
 from lightning_fed.data.client_loaders import minibatches
 from lightning_fed.federation.plan.data_generators import DataGenerators, seeded
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
-from lightning_fed.federation.plan.sources.loaders import batch_size_of, is_map_style, length_of, members_of
+from lightning_fed.federation.plan.sources.loaders import (
+    batch_size_of,
+    end_persistent_workers,
+    is_map_style,
+    length_of,
+    members_of,
+)
+from lightning_fed.federation.plan.sources.pausable_pass import PausablePass, can_pause
 from lightning_fed.federation.plan.sources.state import (
     digest,
     has_opaque_state,
@@ -31,6 +38,7 @@ from lightning_fed.module_state.tensor_subclasses import clone
 END: Any = object()  # of a pass
 READ_AHEAD_BYTES = 256 << 20  # per rank, for minibatches that were read to count them
 OBJECT_BYTES = 1 << 16  # assumed for an object of unknown size
+MAX_REPLAYED = 256  # minibatches that a stream may read again so that its workers can end between turns
 CPU = torch.device("cpu")
 
 
@@ -41,6 +49,7 @@ class Source:
         loader: any iterable of minibatches.
         name: for messages, such as ``"the loader of client 3"``.
         key: the seed of the federation and the number of the source.
+        pauses: whether :meth:`pause` ends the loader's workers.
 
     Attributes:
         number: of the current pass.
@@ -48,7 +57,10 @@ class Source:
         expected: minibatches per pass that the rounds were planned for; a different count causes a warning.
     """
 
-    def __init__(self, loader: Any, name: str, key: tuple[int, int]) -> None:
+    def __init__(self, loader: Any, name: str, key: tuple[int, int], *, pauses: bool = False) -> None:
+        self._has_workers = any(getattr(member, "num_workers", 0) for member in members_of(loader))
+        self._pauses = pauses and self._has_workers
+        self._running: Iterator[Any] | None = None  # the loader's own iterator, until its pass ends
         self.loader, self.name, self.key = loader, name, key
         self.number = self.index = 0
         self.expected: int | None = None
@@ -104,8 +116,20 @@ class Source:
 
     def close(self) -> None:
         """Drop the iterator, which ends its workers."""
-        self._iterator = None
+        self._iterator = self._running = None
         self._ahead.clear()
+
+    def pause(self) -> None:
+        """End the workers until the next read, if the same minibatches follow."""
+        if isinstance(self._running, PausablePass):
+            self._running.pause()
+        elif self._pauses and not self.has_memory:
+            if self._running is not None and self.index == self.expected and not self._ahead:
+                self._ahead.append(self._fetch())  # the end of the pass
+            if self._running is None:
+                end_persistent_workers(self.loader)
+            elif self.index <= MAX_REPLAYED:
+                self.load_state_dict(self.state_dict(self.number, self.index, may_ask_loader=False))
 
     def first_digest(self) -> str | None:
         """The digest of the first minibatch of this pass, which stays unread; None if the pass is empty."""
@@ -117,12 +141,11 @@ class Source:
         """The sizes of the first ``limit`` minibatches of this pass, which are kept if they fit in ``budget`` bytes."""
         sizes: list[int] = []
         kept: list[Any] = []
-        has_workers = any(getattr(member, "num_workers", 0) for member in members_of(self.loader))
         while len(sizes) < limit and (batch := self._next()) is not END:
             sizes.append(batch_size_of(batch))
             if budget >= 0:
                 budget -= sum(map(bytes_of, tree_leaves(batch)))
-                kept.append(detached_copy(batch, has_workers))
+                kept.append(detached_copy(batch, self._has_workers))
         if budget >= 0 and (len(sizes) < limit or self.has_memory):
             self._ahead.extend(kept)
         elif isinstance(self.loader, Iterator) and len(sizes) < limit:
@@ -163,14 +186,17 @@ class Source:
         self._epoch = epoch if isinstance(epoch, int) and hasattr(self._dataset, "set_epoch") else None
         self._reads[self.number], self._length = start, length_of(self.loader)
         seed_generators(derive_seed(Stream.SHUFFLE, *self.key, self.number), CPU)
+        is_pausable = self._pauses and can_pause(self.loader) and state_owner(self.loader) is None
+        self._running = PausablePass(self.loader) if is_pausable else minibatches(self.loader)
         # Like Lightning, stop at the declared length.
-        return islice(minibatches(self.loader), None if self._length is None else max(0, self._length - start))
+        return islice(self._running, None if self._length is None else max(0, self._length - start))
 
     def _fetch(self) -> Any:
         generators = self._generators.current(self.number)
         if not generators:
             return self._fetch_next()
-        index = 0 if self._iterator is None else self._reads[self.number]
+        # Workers copy the generators when they start, also after a pause.
+        index = 0 if self._iterator is None or isinstance(self._running, PausablePass) else self._reads[self.number]
         with seeded(generators, derive_seed(Stream.DATA, *self.key, self.number, index)):
             return self._fetch_next()
 
@@ -189,8 +215,8 @@ class Source:
         self._seeds = [(draw + index) % 2**32 for draw in draws]
         if batch is not END and (index == 0 or (index > 4 and index.bit_count() == 1)):
             self._digests[index] = digest(batch)
-        if index + 1 == self._length:
-            self._iterator = iter(())  # an idle client needs no workers
+        if batch is END or index + 1 == self._length:
+            self._iterator, self._running = iter(()), None  # an idle client needs no workers
         return batch
 
     # ------------------------------------------------------------------------------------------------------- resuming
@@ -214,9 +240,7 @@ class Source:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Go to a saved position; the loader is advanced when the next minibatch is needed."""
         self.close()
-        for member in members_of(self.loader):
-            if isinstance(member, DataLoader) and member.persistent_workers:
-                member._iterator = None  # ends them, as Lightning does after a fit
+        end_persistent_workers(self.loader)
         self._saved, self.number, self.index = state, state["number"], state["index"]
 
     def follow(self, state: dict[str, Any], continues: bool) -> None:
