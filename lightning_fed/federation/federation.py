@@ -29,6 +29,7 @@ from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.options import Policy
+from lightning_fed.federation.plan.client_options import ClientOptions
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.local_privacy import LocalPrivacy
@@ -56,6 +57,7 @@ class Federation:
     given_seed: int | None = None
     rules: list[Any] = field(default_factory=list)  # local rules
     local_privacy: LocalPrivacy | None = None
+    client_options: ClientOptions = field(default_factory=ClientOptions)
 
     # Set at the start of each Trainer call.
     extensions: list[Extension] = field(default_factory=list)
@@ -165,31 +167,39 @@ class Federation:
         return [*map(as_phase, self.algorithm.phases)]
 
     @property
+    def _has_unequal_work(self) -> bool:
+        """Whether clients may do different numbers of local epochs or steps; a turn is then one of them."""
+        return self.participation.has_partial_work or self.client_options.changes_work
+
+    @property
     def epochs_per_turn(self) -> int:
         """The unit in which phases count their passes over a client's data."""
-        is_whole = all(phase.epochs is None for phase in self.phases) and not self.participation.has_partial_work
+        is_whole = all(phase.epochs is None for phase in self.phases) and not self._has_unequal_work
         return self.policy.local_epochs if is_whole else 1
 
     @property
     def steps_per_turn(self) -> int | None:
         """The unit in which phases count their local steps; None without ``local_steps``."""
-        return 1 if self.policy.local_steps and self.participation.has_partial_work else self.policy.local_steps
+        return 1 if self.policy.local_steps and self._has_unequal_work else self.policy.local_steps
 
     @property
     def whole_turns(self) -> int:
-        """The turns of a phase that a client completes, if the participation lets clients stop early; else 1."""
-        turns = [self._turns_of(phase) for phase in self.phases if not phase.after_mix]
-        return max(turns) if self.participation.has_partial_work else 1
+        """The most turns that a client takes in a phase, if clients do unequal work; else 1."""
+        amounts = {None, *self.client_options.work.values()}
+        turns = [self._turns_of(phase, work) for phase in self.phases if not phase.after_mix for work in amounts]
+        return max(turns) if self._has_unequal_work else 1
 
     @property
     def has_even_turns(self) -> bool:
         """Whether every phase of every round takes one turn of each of its clients."""
         turns = [self._turns_of(phase) for phase in self.phases if not phase.after_mix]
-        return self.participation.is_even and turns == [1] * len(self.phases)
+        return self.participation.is_even and not self._has_unequal_work and turns == [1] * len(self.phases)
 
-    def _turns_of(self, phase: Phase) -> int:
-        steps = (self.policy.local_steps or 1) // (self.steps_per_turn or 1)
-        return steps * (phase.epochs or self.policy.local_epochs // self.epochs_per_turn)
+    def _turns_of(self, phase: Phase, work: int | None = None) -> int:
+        """``work`` replaces the strategy's local epochs or steps."""
+        if self.policy.local_steps:
+            return (work or self.policy.local_steps) // (self.steps_per_turn or 1) * (phase.epochs or 1)
+        return phase.epochs or (work or self.policy.local_epochs) // self.epochs_per_turn
 
     @property
     def cohort(self) -> np.ndarray:
@@ -254,9 +264,14 @@ class Federation:
     def _turns(self, round: int, cohorts: list[np.ndarray], counts: Sequence[Sequence[int]]) -> np.ndarray:
         turns = np.zeros((len(cohorts), self.num_clients), dtype=np.int64)
         for row, phase, cohort, count in zip(turns, self.phases, cohorts, counts):
-            done: Sequence[int] = [self._turns_of(phase)]
+            whole = np.full(len(cohort), self._turns_of(phase))
+            if work := self.client_options.work:
+                whole[:] = [self._turns_of(phase, work.get(client)) for client in cohort.tolist()]
+            done = whole
             if self.participation.has_partial_work and not phase.after_mix:
-                done = self.participation.completed(round, cohort, self.seed, *done)
+                for amount in np.unique(whole).tolist():
+                    completed = self.participation.completed(round, cohort, self.seed, amount)
+                    done = np.where(whole == amount, completed, done)
             row[cohort] = np.asarray(count) * done
         return turns
 

@@ -22,6 +22,7 @@ from lightning_fed.federation.required import Required
 from lightning_fed.federation.rounds.ends import start_phase, start_round
 from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.rounds.written import take_over_written
+from lightning_fed.federation.steps.client_rates import scale_rates
 from lightning_fed.federation.steps.deferred_steps import joint_step_for
 from lightning_fed.federation.steps.joint_step import JointStep
 
@@ -66,6 +67,7 @@ class Fit:
         federation.bank.training.use(
             trainer.optimizers, getattr(trainer.precision_plugin, "scaler", None), keep_gradients
         )
+        scale_rates(federation, trainer.optimizers, self.patches)
         self.joint_step = joint_step_for(federation, module)
         self.running = RunningValues(module, self.joint_step.local.logs)
         self.between_steps = BetweenSteps(federation, module)
@@ -116,6 +118,7 @@ class Fit:
             check_training(self.federation, module)
             bank.put_away()
             bank.training.use(module.trainer.optimizers, bank.training.scaler, bank.training.keep_gradients)
+            scale_rates(self.federation, module.trainer.optimizers, self.patches)
 
     @property
     def has_joint_step(self) -> bool:

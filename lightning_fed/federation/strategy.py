@@ -48,6 +48,7 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.launch.ddp_arguments import COMPONENTS, reject_wrapper_arguments
 from lightning_fed.federation.options import Policy
+from lightning_fed.federation.plan.client_options import ClientOptions
 from lightning_fed.federation.plan.pacing import PacedSampler, Pacing
 from lightning_fed.federation.plan.participation import FullParticipation, Participation
 from lightning_fed.federation.plan.phases import check_phases
@@ -113,6 +114,8 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         schedule_by: what advances a per-step scheduler: ``"trainer_steps"``, in which all clients step together, or
             the ``"client_steps"`` of all clients, for a schedule of ``epochs * len(loader)`` steps.
         sample_privacy: sample-level differential privacy: every local step is one of DP-SGD (docs/guides/privacy.md).
+        per_client: options of single clients by id: ``local_epochs`` or ``local_steps``, and ``lr_scale``, a factor of
+            all learning rates; for example ``{"a": {"local_epochs": 3, "lr_scale": 0.5}}``.
         cross_evaluate: whether to also evaluate each client's model on each client's data (docs/guides/evaluation.md).
         accelerator: as in ``DDPStrategy``; an alternative to the Trainer's ``accelerator``.
         parallel_devices: as in ``DDPStrategy``; an alternative to the Trainer's ``devices``.
@@ -185,6 +188,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         min_sites: int | None = None,
         start_timeout: float | None = None,
         sample_privacy: SampleLevelPrivacy | None = None,
+        per_client: dict[Any, dict[str, Any]] | None = None,
         cross_evaluate: bool = False,
         accelerator: Accelerator | None = None,
         parallel_devices: list[torch.device] | None = None,
@@ -233,6 +237,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         federation = Federation(
             self, policy, participation or FullParticipation(), clock, seed, listed_rules(local_rule)
         )
+        federation.client_options = ClientOptions(per_client, "local_steps" if local_steps else "local_epochs")
         super().__init__(
             federation,
             num_clients,
@@ -290,6 +295,19 @@ class FederatedStrategy(Algorithm, StrategyHooks):
     def _check_constraints(self) -> None:
         check_constraints(self.option_constraints())
 
+    def _check_client_options(self) -> None:
+        options, name = self.federation.client_options, type(self).__name__
+        if options.changes_work and (self.gathers_gradients or self.participation.plans_local_work):
+            raise ValueError(
+                f"per_client sets {options.unit}, but {name} or its participation plans the local work of all clients. "
+                f"Remove {options.unit} from per_client."
+            )
+        parts = self, getattr(self, "client_weights", None)
+        uses_rate = self.gathers_gradients or any(getattr(part, "needs_plain_steps", False) for part in parts)
+        if options.changes_rates and (uses_rate or self.clients_per_step not in (1, "auto")):
+            cause = f"{name} or its weighting" if uses_rate else f"clients_per_step={self.clients_per_step}"
+            raise ValueError(f"per_client sets lr_scale, but {cause} needs a common learning rate. Remove lr_scale.")
+
     def client_epsilons(self) -> np.ndarray:
         """The sample-level epsilon that each client has spent, ``[N]``; infinite without ``sample_privacy``."""
         return np.full(self.num_clients, np.inf) if self._dp_sgd is None else self._dp_sgd.accountants.epsilons()
@@ -329,6 +347,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
                 f"new_clients={self.new_clients} leaves none of the {self.num_clients} clients to train. Lower it."
             )
         self.participation.validate(self.num_clients - self.new_clients)
+        self._check_client_options()
         if self.is_elastic and not self.supports_fault_tolerance:
             raise ValueError(
                 f"{type(self).__name__} does not declare fault tolerance (supports_fault_tolerance), which "

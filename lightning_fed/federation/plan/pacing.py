@@ -26,6 +26,8 @@ class Pacing(Participation):
         ValueError: if ``clients`` is neither, or a rule that also changes the clients' local work.
     """
 
+    plans_local_work = True
+
     def __init__(self, clients: int | Participation | None) -> None:
         self.clients = clients
         if not isinstance(clients, Participation):

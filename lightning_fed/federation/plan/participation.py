@@ -50,9 +50,10 @@ class Participation(ABC):
     Attributes:
         has_partial_work: clients may stop early, see :meth:`completed`. A turn is then one local epoch or step.
         may_be_empty: whether a round may have no clients. All rounds then last as long as that of the largest client.
+        plans_local_work: it times or selects the local work itself, which therefore cannot be set per client.
     """
 
-    has_partial_work = may_be_empty = False
+    has_partial_work = may_be_empty = plans_local_work = False
 
     def choose(self, course: Course) -> np.ndarray:
         """The clients of the round that begins, int64 ``[cohort_size]``; called once a round, on every rank."""

@@ -74,6 +74,7 @@ class DataLoading:
         apply_numbering(dataloader, federation.numbers_by_size)
         federation.training_ids = None if federation.ranks.are_sites else client_ids_of(dataloader)
         check_files(strategy, federation.client_ids)
+        federation.client_options.assign(federation.training_ids, federation.num_clients)
         indexed = uses_indices(dataloader, self.resumed)
         batch_size, shuffle, drop_last = (
             batching_of(dataloader) if indexed else (nominal_size(dataloader), False, False)

@@ -32,6 +32,7 @@ from lightning_fed.federation.rounds.consensus import consensus_distance, refres
 from lightning_fed.federation.rounds.ends import hold_rows
 from lightning_fed.federation.steps.replicas import MeanOverReplicas
 from lightning_fed.federation.steps.rules import LocalRule
+from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.processes import FederationProcesses
 
@@ -85,6 +86,19 @@ class FederationFacts(FederationProcesses):
     clients_per_step: int | Literal["auto"] = of_policy("clients_per_step")
     rows_device: str = of_policy("rows_device")
     on_nonfinite: str = of_policy("on_nonfinite")
+
+    @property
+    def client_id(self) -> str | None:
+        """The id of the client whose step is running, or its number as text if it has none; None between steps."""
+        fit = self.fit
+        if "evaluation" not in vars(fit):
+            return None
+        client = fit.evaluation.client
+        if fit.is_within_joint_step and client is None:
+            if (local := fit.joint_step.local).logs.of_wave:
+                raise CannotVectorize("the step reads strategy.client_id, which differs between vectorized clients")
+            client = None if local.part is None else local.part.client
+        return None if client is None else fit.evaluation.id_of(client)
 
     def client_metrics(self) -> dict[str, dict[str, Any]]:
         """The latest validation and test results by logged name and client id, equal on all ranks.

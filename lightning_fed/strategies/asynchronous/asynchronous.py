@@ -227,6 +227,8 @@ class HasTimeline(Protocol):
 class ByArrival(Participation):
     """The cohort of a round are the clients that arrive in it."""
 
+    plans_local_work = True
+
     def __init__(self, strategy: HasTimeline) -> None:
         self._strategy = strategy
 
