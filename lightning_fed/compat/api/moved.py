@@ -120,6 +120,7 @@ MOVED = {
     "federation.trainer.memory_format": "federation.module.memory_format",
     "federation.trainer.optimization_warnings": "federation.checks.optimization_warnings",
     "federation.trainer.out_of_memory": "federation.checks.error_hints",
+    "federation.data.own_splits": "federation.data.client_evaluation",
     "federation.trainer.own_splits": "federation.data.own_splits",
     "federation.trainer.parent_script": "federation.launch.parent_script",
     "federation.trainer.probes": "federation.callbacks.probes",

@@ -133,13 +133,13 @@ class ClientLogs:
     last_step: Logs = field(default_factory=dict)
     resumed_step: Logs = field(default_factory=dict)
     of_wave: bool = False
-    batch_size: int | None = None
-    also_into: Logs | None = None
     _step_values: StepValues = field(default_factory=dict)
     _earlier_values: StepValues = field(default_factory=dict)
     _batch: Any = None
     _clients: Sequence[int] = ()
     _suffix: str = ""
+    batch_size: int | None = field(default=None, init=False)
+    also_into: Logs | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
         # Dynamo would trace into the bookkeeping, and compile the user's step anew whenever a sum has changed.

@@ -57,10 +57,10 @@ class ClientSources:
         """Read the minibatches of a joint step that is about to run."""
         self._loaded, self._before = (joint.round, joint.index), {}
         if self.kind == "own" and joint.index == 0:
-            cohort = {*np.concatenate(sampler.cohorts_of(joint.round)).tolist()} if self._active else set()
-            for client in self._active - cohort:
+            sampled = {*np.concatenate(sampler.cohorts_of(joint.round)).tolist()} if self._active else set()
+            for client in self._active - sampled:
                 self.feeds[client].source.pause()
-            self._active &= cohort
+            self._active &= sampled
         self._active.update(part.client for part in joint.parts)
         shares = {}
         for feed, step, active, cohort in self._readers(joint, sampler):
