@@ -13,6 +13,7 @@ from lightning_fed.federation.callbacks.between_steps import BetweenSteps
 from lightning_fed.federation.checkpoints.folders import OwnFolders
 from lightning_fed.federation.checkpoints.running_values import RunningValues
 from lightning_fed.federation.checks.settings import check_training
+from lightning_fed.federation.data.client_evaluation import ClientEvaluationData
 from lightning_fed.federation.data.epoch_limit import EpochLimit
 from lightning_fed.federation.data.full_batch import client_copy
 from lightning_fed.federation.federation import Federation
@@ -21,6 +22,7 @@ from lightning_fed.federation.required import Required
 from lightning_fed.federation.rounds.ends import start_phase, start_round
 from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.rounds.written import take_over_written
+from lightning_fed.federation.steps.client_rates import scale_rates
 from lightning_fed.federation.steps.deferred_steps import joint_step_for
 from lightning_fed.federation.steps.joint_step import JointStep
 
@@ -36,11 +38,13 @@ class Fit:
         folders: into which this run saves.
         patches: those that last until the current Trainer call ends.
         clients_of: the module and the Trainer for which the clients were created.
+        client_metrics: the latest results of evaluation, by logged name and client id.
     """
 
     joint_step = Required[JointStep]("Local steps are taken during a fit.")
     running = Required[RunningValues]("Training is logged during a fit.")
     between_steps = Required[BetweenSteps]("Local steps are taken during a fit.")
+    evaluation_data = Required[ClientEvaluationData]("Evaluation data is read after the Trainer's setup.")
     evaluation = Required[Evaluation]("Models are evaluated after the Trainer's setup.")
 
     def __init__(self, federation: Federation, begin_algorithm: Callable[[], None]) -> None:
@@ -49,6 +53,7 @@ class Fit:
         self.folders = OwnFolders()
         self.patches = Patches()
         self.clients_of: tuple[LightningModule, Trainer] | None = None
+        self.client_metrics: dict[str, dict[str, Any]] = {}
 
     def has_clients_of(self, module: LightningModule) -> bool:
         """Whether there are clients of this module and its Trainer, which a further call continues."""
@@ -62,6 +67,7 @@ class Fit:
         federation.bank.training.use(
             trainer.optimizers, getattr(trainer.precision_plugin, "scaler", None), keep_gradients
         )
+        scale_rates(federation, trainer.optimizers, self.patches)
         self.joint_step = joint_step_for(federation, module)
         self.running = RunningValues(module, self.joint_step.local.logs)
         self.between_steps = BetweenSteps(federation, module)
@@ -112,6 +118,7 @@ class Fit:
             check_training(self.federation, module)
             bank.put_away()
             bank.training.use(module.trainer.optimizers, bank.training.scaler, bank.training.keep_gradients)
+            scale_rates(self.federation, module.trainer.optimizers, self.patches)
 
     @property
     def has_joint_step(self) -> bool:

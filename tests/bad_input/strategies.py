@@ -156,6 +156,8 @@ CATALOGUE: Catalogue = {
             "clients_per_step": (*COUNT, "all"),
             "log_clients": FLAG,
             "save_client_models": FLAG,
+            "cross_evaluate": FLAG,
+            "per_client": (3, "a", [1], {"a": 2}),
             "on_missing_state": CHOICE,
             "shard_client": FLAG,
             "rows_device": CHOICE,
