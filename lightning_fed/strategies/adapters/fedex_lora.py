@@ -21,6 +21,7 @@ class FedExLoRAStrategy(LoraStrategy):
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
+    supports_sample_privacy = True
     shared = ("pending",)
     pending: Tensor  # the rank of the residuals that each client has yet to download, in multiples of r
 

@@ -14,6 +14,7 @@ class FedITStrategy(LoraStrategy, FedAvgStrategy):
     """
 
     needs_plain_lora, is_plain_average = False, True
+    supports_sample_privacy = True
 
 
 class FFALoRAStrategy(LoraStrategy, FedAvgStrategy):
@@ -23,6 +24,7 @@ class FFALoRAStrategy(LoraStrategy, FedAvgStrategy):
     """
 
     is_plain_average = True
+    supports_sample_privacy = True
 
     def prepare(self, module: nn.Module) -> None:
         super().prepare(module)

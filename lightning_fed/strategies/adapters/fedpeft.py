@@ -24,6 +24,7 @@ class FedPEFTStrategy(FedAvgStrategy):
     """
 
     is_plain_average = True
+    supports_sample_privacy = True
 
     def __init__(self, *, trains: str | list[str] | None = None, **fedavg: Any) -> None:
         trains = ["biases", "head"] if trains is None else trains

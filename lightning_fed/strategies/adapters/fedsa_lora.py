@@ -17,6 +17,8 @@ class FedSALoRAStrategy(LoraStrategy, PersonalizedStrategy):
     Its arguments are those of :class:`~lightning_fed.strategies.personalized.personalized.PersonalizedStrategy`.
     """
 
+    supports_sample_privacy = True
+
     def prepare(self, module: nn.Module) -> None:
         trainable, shared = trainable_names(module), {lora.a for lora in lora_layers(module)}
         self._personal = [glob.escape(name) for name in trainable if name not in shared]

@@ -23,6 +23,8 @@ class FlexLoRAStrategy(LoraStrategy):
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
+    supports_sample_privacy = True
+
     def __init__(self, *, client_ranks: list[int] | None = None, **server: Any) -> None:
         check_ranks(client_ranks)
         super().__init__(**server)
