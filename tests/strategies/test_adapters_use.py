@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2LMHeadModel
 
 import lightning_fed as fed
+from lightning_fed.data import ClientLoaders
 from lightning_fed.modules import LoraClassifier
 
 pytestmark = pytest.mark.filterwarnings("ignore:FedExLoRAStrategy changes the base weights", "ignore:Found .* eval")
@@ -199,3 +200,50 @@ def test_the_lora_classifier_loads_from_a_checkpoint(tmp_path):
     images = torch.rand(12, 1, 8, 8)
     fit(fed.FedExLoRAStrategy, module, [*zip(images, range(10))]).save_checkpoint(tmp_path / "last.ckpt")
     assert torch.equal(LoraClassifier.load_from_checkpoint(tmp_path / "last.ckpt")(images), module(images))
+
+
+UNEQUAL = partial(fed.FlexLoRAStrategy, client_ranks=[2, 1, 1])
+
+
+def initialized(init="pissa"):
+    return Tuned(convnet(), ["3"], init_lora_weights=init)
+
+
+@pytest.mark.parametrize("init", ["pissa", "olora", False])
+@pytest.mark.parametrize("kind", [UNEQUAL, fed.FedITStrategy, *PLAIN_ONLY])
+def test_without_learning_a_nonzero_adapter_keeps_the_model(kind, init, tmp_path):
+    module = initialized(init)
+    module.configure_optimizers = lambda: torch.optim.SGD(module.parameters(), lr=0.0)
+    before = module.model(IMAGES)
+    fit(kind, module).save_checkpoint(tmp_path / "run.ckpt")
+    torch.testing.assert_close(module.model(IMAGES), before)
+    module.load_state_dict(fed.client_models(tmp_path / "run.ckpt")[2])
+    torch.testing.assert_close(module.model(IMAGES), before)
+
+
+@pytest.mark.parametrize("clients_per_step", [1, 3])
+def test_small_clients_train_their_components_of_a_nonzero_adapter(clients_per_step):
+    def factors(module):
+        return [each for each in module.parameters() if each.requires_grad]
+
+    shards, mean = IMAGES.chunk(3), 0
+    for rank, shard in zip([2, 1, 1], shards):
+        a, b = factors(alone := initialized())
+        for batch in shard.split(2):
+            of_a, of_b = torch.autograd.grad(alone.training_step(batch, 0), [a, b])
+            a.data[:rank] -= 0.3 * of_a[:rank]
+            b.data[:, :rank] -= 0.3 * of_b[:, :rank]
+        mean = mean + b @ a / 3
+    u, s, vt = torch.linalg.svd(mean)
+    trainer = silent_trainer(UNEQUAL(num_clients=3, clients_per_step=clients_per_step), max_epochs=1)
+    trainer.fit(module := initialized(), ClientLoaders(shards, batch_size=2))
+    a, b = factors(module)
+    torch.testing.assert_close(b @ a, u[:, :2] * s[:2] @ vt[:2])
+
+
+@pytest.mark.parametrize("init", ["pissa", True])
+def test_flexlora_resumes_with_the_rule_of_its_initial_adapter(init, tmp_path):
+    fit(UNEQUAL, initialized(init), epochs=1).save_checkpoint(path := tmp_path / "run.ckpt")
+    resumed = silent_trainer(UNEQUAL(num_clients=3), max_epochs=2)
+    resumed.fit(initialized(init), DataLoader(IMAGES, 2), ckpt_path=path)
+    assert torch.equal(resumed.strategy.x, fit(UNEQUAL, initialized(init)).strategy.x)

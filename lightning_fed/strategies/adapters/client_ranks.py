@@ -21,6 +21,12 @@ def check_ranks(client_ranks: list[int] | None) -> None:
         check_counts(client_ranks=rank)
 
 
+def would_lose_weights(client_ranks: list[int] | None, strategy: LoraStrategy) -> bool:
+    """Whether truncating the module's adapters to the smallest rank would change the model."""
+    factors = (lora.layer.lora_B[lora.adapter].weight for lora in strategy.loras if not lora.variant)
+    return client_ranks is not None and any(b[:, min(client_ranks) :].any() for b in factors)
+
+
 class ClientRanks:
     """Which elements of a row each client has; all tensors are on the host.
 
