@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed.strategies.personalized.head import Head
+from lightning_fed.strategies.personalized.head import Head, HeadReached
 from lightning_fed.strategies.server.server import ServerStrategy
 
 
@@ -52,3 +52,41 @@ def measured_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _Bat
     for client, buffers in zip(mine, strategy.each_client(of_batch, strategy.x, mine, before.clone())):
         total += sizes[client] * buffers
     return (exchange.sum(total) / sum(sizes.values())).to(before)
+
+
+def pooled_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _BatchNorm]) -> Tensor:
+    """The server's buffers ``[F]`` with the mean and variance of each layer's inputs over all clients' data.
+
+    A layer's inputs depend on the statistics before it, so each pass ends at the first layer that has none yet.
+    """
+    buffers, pending = strategy.server_buffers.clone(), dict(norms)
+    sums = buffers.new_zeros(3, len(buffers), dtype=torch.float64, device=strategy.root_device)  # of 1, x and x^2
+
+    def measure(into: list[Tensor], layer: Any, args: tuple[Tensor, ...]) -> None:
+        x = args[0].transpose(0, 1).flatten(1).double()
+        for total, value in zip(into, (x.shape[1], x.sum(dim=1), x.square().sum(dim=1))):
+            total.add_(value)
+        raise HeadReached
+
+    def of_batch(module: LightningModule, batch: Any) -> float:
+        head.read(module, batch)
+        return 0.0
+
+    def entries(matrix: Tensor) -> dict[str, list[Tensor]]:
+        rows = [*map(strategy.buffers_in, matrix)]
+        return {name: [row[f"{name}.running_mean"] for row in rows] for name in pending}
+
+    while pending:
+        with ExitStack() as hooks:
+            for name, into in entries(sums.zero_()).items():
+                hooks.enter_context(pending[name].register_forward_pre_hook(partial(measure, into)))
+            strategy.each_client(of_batch, strategy.x, buffers=buffers.clone())
+        totals, named = strategy.exchange.sum(sums.to(buffers.device)), strategy.buffers_in(buffers)
+        if not totals[0].any():  # the others do not run
+            break
+        for name, (n, first, second) in entries(totals).items():
+            if n.any():
+                named[f"{name}.running_mean"].copy_(first / n)
+                named[f"{name}.running_var"].copy_((second - first.square() / n).clamp(min=0) / (n - 1).clamp(min=1))
+                del pending[name]
+    return buffers

@@ -18,7 +18,7 @@ from lightning_fed.second_pass import on_gpu
 from lightning_fed.strategies.personalized.head import Head, Patterns
 from lightning_fed.strategies.submodels.partial_narrowing import narrowings
 from lightning_fed.strategies.submodels.sizes import fractions_of
-from lightning_fed.strategies.submodels.static_norm import measured_buffers, tracking_norms
+from lightning_fed.strategies.submodels.static_norm import measured_buffers, pooled_buffers, tracking_norms
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy, Part
 
 
@@ -28,8 +28,10 @@ class WidthStrategy(MaskedStrategy):
     Args:
         widths: the fractions of each hidden layer's channels that clients can have; one of them must be 1.
         scaler: whether a narrowed layer's output is divided by the width in training.
-        head: the layers that keep all their outputs; by default the last linear layer.
+        head: the layers that keep all their outputs; by default the output layer.
         allow_inexact: accept LayerNorm, RMSNorm and GroupNorm, whose statistics count removed channels as zeros.
+        pool_statistics: whether BatchNorm gets the statistics of all clients' data together, at one partial forward
+            pass per layer and round, instead of the mean statistics of the contributors' minibatches.
         **submodel: see :class:`~lightning_fed.strategies.submodels.submodel.SubModelStrategy`.
     """
 
@@ -40,15 +42,21 @@ class WidthStrategy(MaskedStrategy):
         scaler: bool = True,
         head: Patterns = None,
         allow_inexact: bool = False,
+        pool_statistics: bool = False,
         **submodel: Any,
     ) -> None:
-        check_flags(scaler=scaler, allow_inexact=allow_inexact)
+        check_flags(scaler=scaler, allow_inexact=allow_inexact, pool_statistics=pool_statistics)
         self.widths = fractions_of("widths", widths)
         if 1 not in self.widths:
             raise ValueError(f"widths={widths!r} leaves some channels untrained. Add 1.0, or make the network smaller.")
         super().__init__(**submodel)
         self.require_global_evaluation()
         self.scaler, self.head, self.allow_inexact = scaler, Head(head), allow_inexact
+        self.pool_statistics = pool_statistics
+
+    @property
+    def keeps_rows(self) -> bool:
+        return self.pool_statistics or super().keeps_rows
 
     @abstractmethod
     def width_of(self, client: int) -> float:
@@ -90,4 +98,5 @@ class WidthStrategy(MaskedStrategy):
         """Like an evaluation, measuring the global model's statistics is not counted as communication."""
         super().mix_buffers(buffers, exchange)
         if self._norms:
-            self.server_buffers = measured_buffers(self, self.head, self._norms)
+            measure = pooled_buffers if self.pool_statistics else measured_buffers
+            self.server_buffers = measure(self, self.head, self._norms)
