@@ -6,16 +6,19 @@ Shapes: ... = samples, or samples and tokens; C = classes, d = numbers of a feat
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from lightning_fed._lightning import LightningModule, Trainer
-from lightning_fed.callbacks.geometry.feature_pass import is_classifier, layer_named
+from lightning_fed.callbacks.geometry.feature_pass import layer_named
 from lightning_fed.callbacks.geometry.loss_monitor import LossMonitor
 from lightning_fed.checks import check_names, given
 from lightning_fed.curvature import Loss
+from lightning_fed.layer_trace import LayerTrace
 
 
 class ClassifierMonitor(LossMonitor):
@@ -69,26 +72,27 @@ def pulled_by(loss: Loss, module: nn.Module, head: str | None, parameters: Seque
     Args:
         loss: of the module.
         module: whose classifier.
-        head: its dotted name; None: the last layer with a weight matrix that runs in the loss.
+        head: its dotted name; None: the output layer, or of several equal ones the last that runs.
         parameters: to differentiate the loss with respect to, beside the logits.
 
     Raises:
         ValueError: if there is no such layer, or the loss does not depend on it.
     """
-    seen: list[tuple[nn.Module, Tensor, Tensor]] = []
+    seen: dict[str, tuple[nn.Module, Tensor, Tensor]] = {}
 
-    def keep(layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
-        if isinstance(output, Tensor) and output.requires_grad:  # not a teacher's
-            seen[:] = [(layer, inputs[0].detach(), output)]  # the last one stays
+    def keep(name: str, layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
+        if inputs and isinstance(output, Tensor) and output.requires_grad:  # not a teacher's
+            seen.pop(name, None)
+            seen[name] = layer, inputs[0].detach(), output
 
-    layers = list(filter(is_classifier, module.modules())) if head is None else [layer_named(module, head, "head")]
-    hooks = [layer.register_forward_hook(keep) for layer in layers]
-    try:
+    with LayerTrace(module).recording() as trace, ExitStack() as hooks:
+        layers = trace.layers if head is None else {head: layer_named(module, head, "head")}
+        for name, layer in layers.items():
+            hooks.enter_context(layer.register_forward_hook(partial(keep, name)))
         value = loss()
-    finally:
-        for hook in hooks:
-            hook.remove()
-    for layer, features, logits in seen:
+    heads = trace.heads(value) if head is None else [head]
+    for name in ([name for name in seen if name in heads] or [*seen])[-1:]:
+        layer, features, logits = seen[name]
         pull, *gradients = torch.autograd.grad(value, [logits, *parameters], allow_unused=True)
         if pull is not None:
             zeros = (torch.zeros_like(parameter) for parameter in parameters)

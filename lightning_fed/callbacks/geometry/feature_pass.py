@@ -14,12 +14,15 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_fed._lightning import DistributedSamplerWrapper, LightningModule, Trainer
+from lightning_fed.class_labels import class_indices, per_class
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.layer_trace import LayerTrace
 from lightning_fed.second_pass import isolated, restored_modes
 
 DEFAULT_BATCH_SIZE = 128
@@ -264,7 +267,7 @@ class FeatureTap:
         taken = {name: self._feature(shown, seen[name], labels) for name, shown in names.items()}
         if self.layer is None:
             taken[""] = self._feature("input of the head", seen.get("input of the head"), labels)
-        return Seen(taken, logits, labels)
+        return Seen(taken, per_class(logits), class_indices(labels))
 
     def features(self, trainer: Trainer, samples: Samples) -> Generator[dict[str, Tensor], None, None]:
         """As :meth:`batches`, but only the named layers' features, which need neither labels nor a head.
@@ -306,31 +309,32 @@ class FeatureTap:
         return feature
 
     def _find_head(self, inputs: Any) -> nn.Module:
-        """The layer with a weight matrix whose output is what ``forward`` returns."""
-        outputs: dict[str, Any] = {}
-        candidates = {name: layer for name, layer in self.module.named_modules() if is_classifier(layer)}
-        with ExitStack() as stack:
-            for name, layer in candidates.items():
-                stack.enter_context(hooked(layer, outputs, output=name, keep=True))
-            result = self.module(inputs)
-        found = [name for name, output in outputs.items() if output is result]
-        if not found:
+        """The last layer before what ``forward`` returns, which must have the shape of its output."""
+        try:
+            with torch.enable_grad(), LayerTrace(self.module).recording() as trace:
+                result = self.module(inputs)
+        except RuntimeError:  # it may convert to NumPy in evaluation mode, or lack the memory for a graph
+            with LayerTrace(self.module).recording() as trace:
+                result = self.module(inputs)
+        sizes = {leaf.numel() for leaf in tree_leaves(result) if isinstance(leaf, Tensor)}
+        found = [name for name in trace.heads(result) if name in trace.shapes and trace.shapes[name].numel() in sizes]
+        if len(found) != 1:
             raise ValueError(
                 f"`{type(self.module).__name__}.forward` does not return the output of a linear layer, so the "
-                f"classifier must be named: head=..., perhaps one of {list(candidates)[-5:]}."
+                f"classifier must be named: head=..., perhaps one of {found or [*trace.layers][-5:]}."
             )
-        return candidates[found[-1]]
+        return trace.layers[found[0]]
 
 
 @contextmanager
-def hooked(layer: nn.Module, into: dict[str, Any], output: str, input: str | None = None, keep: bool = False) -> Any:
-    """Put copies of a layer's output, and of its first input, into a dictionary; ``keep``: the very same output."""
+def hooked(layer: nn.Module, into: dict[str, Any], output: str, input: str | None = None) -> Any:
+    """Put copies of a layer's output, and of its first input, into a dictionary."""
 
     def copy(value: Any) -> Any:  # an in-place operation may follow
         return value.detach().clone() if isinstance(value, Tensor) else value
 
     def after(layer: nn.Module, inputs: tuple[Any, ...], result: Any) -> None:
-        into[output] = result if keep else copy(result)
+        into[output] = copy(result)
 
     def before(layer: nn.Module, inputs: tuple[Any, ...]) -> None:
         if input is not None and inputs:
@@ -377,12 +381,6 @@ def layer_named(module: nn.Module, name: str, argument: str) -> nn.Module:
         names = list(near) or list(layers)
         raise ValueError(f"{argument}: {type(module).__name__} has no layer {name!r}. The nearest names: {names}.")
     return layers[name]
-
-
-def is_classifier(layer: nn.Module) -> bool:
-    """Whether a layer has a weight matrix, ``[C, d]``, as a linear layer does."""
-    weight = getattr(layer, "weight", None)
-    return isinstance(weight, Tensor) and weight.ndim == 2
 
 
 def described(value: Any) -> str:

@@ -50,6 +50,7 @@ from lightning_fed.checks import (
     check_paths,
     given,
 )
+from lightning_fed.class_labels import per_class
 from lightning_fed.metrics import (
     ClassMoments,
     Moments,
@@ -317,6 +318,7 @@ def sums_over_ranks(trainer: Trainer, samples: Samples) -> bool:
 def classifier_of(head: nn.Module, num_classes: int, num_features: int) -> tuple[Tensor | None, Tensor | None]:
     """Weight ``[C, d]`` and bias ``[C]`` of a head; None where it has none that reads these features."""
     weight, bias = getattr(head, "weight", None), getattr(head, "bias", None)
+    weight, bias = (per_class(x, 0) if isinstance(x, Tensor) and x.dim() else x for x in (weight, bias))
     if not isinstance(weight, Tensor) or weight.shape != (num_classes, num_features):
         return None, None
     return weight, bias if isinstance(bias, Tensor) and bias.shape == (num_classes,) else None

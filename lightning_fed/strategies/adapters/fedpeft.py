@@ -9,6 +9,7 @@ from torch import nn
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_names
 from lightning_fed.strategies.adapters.freezing import trainable_names, training_only
+from lightning_fed.strategies.layer_search import find_head
 from lightning_fed.strategies.server.fedavg import FedAvgStrategy
 
 ADAPTERS = ("lora_", "ia3_", "adapter", "prompt")
@@ -53,9 +54,10 @@ def selected(module: nn.Module, pattern: str) -> list[str]:
         found = [name for name in trainable_names(module) if any(word in name.lower() for word in ADAPTERS)]
     elif pattern == "head":
         linear = [name for name, each in module.named_modules() if isinstance(each, nn.Linear) and "lora_" not in name]
-        found = [name for name in names if name.rpartition(".")[0] in linear[-1:]]
-        if linear and f"{linear[-1]}.weight" not in found:
-            raise ValueError(f"trains='head' found {linear[-1]!r}, which has no weight of its own. Name the layer.")
+        head = find_head(module, linear[-1] if linear else None)
+        found = [n for n in names if f"{n}.".startswith(f"{head}.") and "lora_" not in n.removeprefix(str(head))]
+        if head and all(name.endswith("bias") for name in found):
+            raise ValueError(f"trains='head' found {head!r}, which has no weight of its own. Name the layer.")
     else:
         found = [name for name in names if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")]
     if not found:

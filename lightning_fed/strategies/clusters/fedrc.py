@@ -24,7 +24,7 @@ class FedRCStrategy(MixtureStrategy):
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         if name == "label_shares":
-            classes = self.head.linear.out_features
+            classes = self.head.num_classes
             return zeros.new_full((self.num_clusters, classes), 1 / classes, dtype=torch.float64)
         return super().initial_state(name, zeros)
 

@@ -28,7 +28,7 @@ class MixtureStrategy(ClusteredStrategy):
     """Base class of mixtures of classifiers. Responsibilities always come from the models that a client received.
 
     Args:
-        head: the linear classifier; by default the last linear layer.
+        head: the linear classifier; by default the output layer.
         label_key: the position or key of the labels in a minibatch, if it has several integer vectors.
         predict_with: evaluate each client's ``"mixture"``, or only its heaviest ``"cluster"``, which is exported.
         **clustered: see :class:`~lightning_fed.strategies.clusters.clustered.ClusteredStrategy`.
@@ -117,7 +117,7 @@ class MixtureStrategy(ClusteredStrategy):
 
     def prepare(self, module: nn.Module) -> None:
         self.head.find(module, needs_body=False)
-        self.head.check_classifier()
+        self.head.check_classifier(allows_binary=True)
         super().prepare(module)
 
     def training(self) -> list[Phase]:
@@ -169,7 +169,7 @@ class MixtureStrategy(ClusteredStrategy):
                     "The evaluation step calls the network on several inputs, but a mixture is computed for one. Call "
                     "it once, or set predict_with='cluster'."
                 )
-            return mixture.to(logits.dtype)
+            return (mixture.diff(dim=-1) if self.head.is_binary else mixture).to(logits.dtype)
 
         with self.head.tapped(mixed):
             return step()

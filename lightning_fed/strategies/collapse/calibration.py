@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy, linear
 
+from lightning_fed.class_labels import per_class
 from lightning_fed.strategies.collapse.moments import ClassSums
 
 BATCH_SIZE = 128
@@ -24,7 +25,7 @@ def calibrate(
     parameters = [part.to("cpu", torch.float64, copy=True).requires_grad_() for part in head]
     for _ in range(epochs):
         for batch in torch.from_numpy(random.permutation(len(labels))).split(BATCH_SIZE):
-            loss = cross_entropy(linear(features[batch], *parameters), labels[batch])
+            loss = cross_entropy(per_class(linear(features[batch], *parameters)), labels[batch])
             for parameter, gradient in zip(parameters, torch.autograd.grad(loss, parameters)):
                 parameter.detach().sub_(gradient, alpha=lr)
     return [parameter.detach() for parameter in parameters]

@@ -69,9 +69,9 @@ class GGEURStrategy(MomentStrategy):
         with self.head.tapped() as tap:
             output = step()
         y, h = self.head.labels(batch, tap), tap.features.detach()
-        log_p = self.head.linear(h.unsqueeze(1) + context["offsets"][y].to(h)).log_softmax(dim=2).mean(dim=1)
+        log_p = self.head.classify(h.unsqueeze(1) + context["offsets"][y].to(h)).log_softmax(dim=2).mean(dim=1)
         term = -self.lam * (context["balance"][y] * log_p.gather(1, y.unsqueeze(1))[:, 0]).mean()
         if self.cross_domain:
-            log_p = self.head.linear((context["means"] + context["offsets"]).to(h)).log_softmax(dim=2).mean(dim=1)
+            log_p = self.head.classify((context["means"] + context["offsets"]).to(h)).log_softmax(dim=2).mean(dim=1)
             term = term - self.cross_domain * (context["shares"] * log_p.diagonal()).sum()
         return with_term(output, term)

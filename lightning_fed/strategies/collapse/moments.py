@@ -54,6 +54,8 @@ class ClassSums(NamedTuple):
 class MomentStrategy(ClassAwareStrategy):
     """The base of methods that ask all clients, sampled or not, for the moments of their classes."""
 
+    allows_binary = True
+
     @property
     def keeps_rows(self) -> bool:
         return True

@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from lightning_fed.checks import check_counts, check_numbers
+from lightning_fed.class_labels import per_class
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.distillation.feature_generator import BATCH_SIZE, FeatureGenerator
 from lightning_fed.strategies.distillation.generator import initial_generator
@@ -62,7 +63,7 @@ class FedGenStrategy(TeacherStrategy):
         with self.head.tapped() as tap:
             output = step()
         y, K = self.head.labels(batch, tap), self.num_classes
-        logits = self.head.linear(context["features"].to(tap.features))
+        logits = self.head.classify(context["features"].to(tap.features))
         log_q = logits[:K].detach().log_softmax(dim=1)[y]
         kl = (context["is_known"][y] * (log_q.exp() * (log_q - tap.logits.log_softmax(dim=1))).sum(dim=1)).mean()
         generated = cross_entropy(logits[K:], context["labels"][K:])
@@ -70,6 +71,6 @@ class FedGenStrategy(TeacherStrategy):
 
     def after_averaging(self) -> None:
         n = self.upload_label_counts()
-        W, b = (self.collect(part).to(n) for part in self.head_in(self.federation.rows))
+        W, b = (per_class(self.collect(part).to(n), 1) for part in self.head_in(self.federation.rows))
         held = self.generator.learn(W, b, n, self.generator_steps, self.server_random(self.round))
         self.known = sorted({*self.known, *held})

@@ -47,7 +47,8 @@ class FedSAStrategy(PrototypeStrategy):
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         if name == "A":
             random = np.random.default_rng(derive_seed(Stream.SERVER, self.seed))
-            return torch.from_numpy(random.normal(size=self.head.linear.weight.shape)).relu().to(zeros)
+            shape = self.head.num_classes, self.head.linear.in_features
+            return torch.from_numpy(random.normal(size=shape)).relu().to(zeros)
         return zeros.new_zeros(1) if name == "margin" else super().initial_state(name, zeros)
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
@@ -63,7 +64,7 @@ class FedSAStrategy(PrototypeStrategy):
         classes = torch.arange(len(A), device=y.device)
         distances = (h.unsqueeze(1) - A).square().sum(dim=2).clamp(min=1e-12).sqrt()
         contrast = cross_entropy(-distances - context["margin"] * (y.unsqueeze(1) == classes), y)
-        calibration = cross_entropy(self.head.linear(A.to(h)), classes)
+        calibration = cross_entropy(self.head.classify(A.to(h)), classes)
         pull = (h - A[y]).square().mean()
         return with_term(output, self.lam * pull + self.contrast * contrast + self.calibration * calibration)
 

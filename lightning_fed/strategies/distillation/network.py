@@ -37,14 +37,15 @@ class Network:
     """
 
     def __init__(self, strategy: ClassAwareStrategy, example: Any, input_range: tuple[float, float]) -> None:
-        inputs = [leaf for leaf in tree_leaves(example) if isinstance(leaf, Tensor) and leaf.dim() > 1]
+        labels = strategy.head.label_entry(example)
+        inputs = [x for x in tree_leaves(example) if isinstance(x, Tensor) and x.dim() > 1 and x is not labels]
         if len(inputs) != 1 or not inputs[0].is_floating_point():
             raise ValueError(
                 f"{type(strategy).__name__} generates one floating-point input per sample, but a minibatch has "
                 f"{[(list(each.shape), each.dtype) for each in inputs]}. Use FedGenStrategy, which generates features."
             )
         self._strategy, self._example, self.input_size = strategy, example, inputs[0][0].numel()
-        self._low, self._high = input_range
+        self._input, (self._low, self._high) = inputs[0], input_range
 
     def __call__(self, model: Model, inputs: Tensor) -> Tensor:
         """The differentiable logits ``[B, K]`` for inputs ``[B, D]`` in [-1, 1], which are mapped to the range."""
@@ -54,7 +55,7 @@ class Network:
 
         def replaced(tensor: Tensor) -> Tensor:
             shape = len(inputs), *tensor.shape[1:]
-            return inputs.view(shape).to(tensor) if tensor.dim() > 1 else tensor.new_zeros(shape[: tensor.dim()])
+            return inputs.view(shape).to(tensor) if tensor is self._input else tensor.new_zeros(shape[: tensor.dim()])
 
         batch = tree_map_only(Tensor, replaced, self._example)
         with substituted(module, strategy.parameters_in(model.parameters) | strategy.buffers_in(model.buffers)):

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Literal
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from lightning_fed.checks import check_choice
 from lightning_fed.federation.clients.models import Model
@@ -25,7 +26,7 @@ class PrototypeStrategy(PersonalizedStrategy):
     """After local training a client sends its prototypes, and G_c becomes the plain mean of those of class c.
 
     Args:
-        head: the linear classifier, whose input are the features; by default the last linear layer.
+        head: the linear classifier, whose input are the features; by default the output layer.
         label_key: the position or key of the labels in a minibatch, if it has several integer vectors.
         predict_with: evaluated and exported models choose the nearest of the global ``"prototypes"``, which is a
             linear classifier in the place of the head, or keep their trained ``"head"``.
@@ -55,13 +56,19 @@ class PrototypeStrategy(PersonalizedStrategy):
 
     def prepare(self, module: nn.Module) -> None:
         self.head.find(module)
-        self.head.check_classifier()
+        self.head.check_classifier(allows_binary=True)
         if not self.head.has_bias and self.predict_with == "prototypes":
             raise ValueError("A head without a bias cannot choose the nearest prototype. Set predict_with='head'.")
         super().prepare(module)
 
+    @override
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        if self.head.is_binary:  # reject a regression before it trains
+            self.each_client(lambda module, batch: len(self.head.labels(batch)))
+
     def initial_state(self, name: str, zeros: Tensor) -> Any:
-        shapes = {"G": self.head.linear.weight.shape, "known": self.head.linear.weight.shape[:1]}
+        shapes = {"G": (self.head.num_classes, self.head.linear.in_features), "known": (self.head.num_classes,)}
         return zeros.new_zeros(shapes[name]) if name in shapes else super().initial_state(name, zeros)
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:

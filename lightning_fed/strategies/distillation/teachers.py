@@ -21,6 +21,8 @@ class TeacherStrategy(ClassAwareStrategy):
         needs_whole_models: whether the server runs the clients' networks, and not only their heads.
     """
 
+    allows_binary = True
+
     needs_whole_models: ClassVar[bool] = False
 
     def __init__(self, **server: Any) -> None:

@@ -23,15 +23,17 @@ class ClassAwareStrategy(ServerStrategy):
     """FedAvg with access to the head and the label counts. Like all per-client state, these rule out ``privacy``.
 
     Args:
-        head: the linear classifier, whose input are the features; by default the last linear layer.
+        head: the linear classifier, whose input are the features; by default the output layer.
         label_key: the position or key of the labels in a minibatch, if it has several integer vectors.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
 
     Attributes:
         label_counts: training samples per class ``[C, K]``; zero until the client first trains.
+        allows_binary: whether the method accepts a head with one logit for two classes.
     """
 
     own: Sequence[str] = ("label_counts",)
+    allows_binary = False
     label_counts: Tensor
 
     def __init__(self, *, head: Patterns = None, label_key: int | str | None = None, **server: Any) -> None:
@@ -49,7 +51,7 @@ class ClassAwareStrategy(ServerStrategy):
     @property
     def num_classes(self) -> int:
         """K."""
-        return self.head.linear.out_features
+        return self.head.num_classes
 
     def head_in(self, row: Tensor) -> tuple[Tensor, Tensor]:
         """The head's weight ``[..., K, d]`` and bias ``[..., K]`` in models ``[..., P]``; zeros if it has no bias."""
@@ -87,7 +89,7 @@ class ClassAwareStrategy(ServerStrategy):
 
     def prepare(self, module: nn.Module) -> None:
         self.head.find(module, needs_body=False)
-        self.head.check_classifier()
+        self.head.check_classifier(allows_binary=self.allows_binary)
         if len(self.head.names) < len([*self.head.linear.parameters()]):
             raise ValueError(
                 f"{type(self).__name__} needs a whole trainable layer as head, but got only {self.head.names}. Name "

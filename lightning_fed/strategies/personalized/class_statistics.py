@@ -50,7 +50,7 @@ def class_statistics(
     Returns:
         The sums ``[C, K, D]`` and the samples per class ``[C, K, 1]``; zero for other clients.
     """
-    bank, num_classes = strategy.bank, head.linear.out_features
+    bank, num_classes = strategy.bank, head.num_classes
 
     def of_batch(module: LightningModule, batch: Any) -> Tensor:
         tap = head.read(module, batch)

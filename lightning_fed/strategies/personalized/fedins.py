@@ -12,7 +12,7 @@ from lightning_fed.checks import check_numbers
 from lightning_fed.federation.plan.phases import Phase
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.strategies.personalized.head import Head, Patterns
-from lightning_fed.strategies.personalized.instance_setup import POOL, PoolSettings
+from lightning_fed.strategies.personalized.instance_setup import PoolSettings, pooled_head
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
 from lightning_fed.strategies.personalized.step_changes import with_term
 
@@ -26,7 +26,7 @@ class FedInsStrategy(PersonalizedStrategy):
         pool_size: the number of sets.
         top_k: how many of them an instance averages.
         key_weight: of the loss term ``1 - sum of the cosines with the chosen keys``, which trains the keys.
-        head: the linear classifier; by default the last linear layer.
+        head: the linear classifier; by default the output layer.
         layers: name patterns of what is adapted; by default all other linear, convolutional and normalization layers.
         **personalized: see :class:`~lightning_fed.strategies.personalized.personalized.PersonalizedStrategy`.
     """
@@ -67,6 +67,6 @@ class FedInsStrategy(PersonalizedStrategy):
 
     @override
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
-        if self.lightning_module is not None and any(f".{POOL}." in name for name in checkpoint["state_dict"]):
-            self.prepare(self.lightning_module)
+        if self.lightning_module is not None and (head := pooled_head(checkpoint["state_dict"])):
+            self.pool_settings.add_to(self.lightning_module, derive_seed(Stream.MODEL, self.seed), head)
         super().load_model_state_dict(checkpoint, strict)

@@ -13,7 +13,7 @@ class FedPerStrategy(PersonalizedStrategy):
     """Clients train body and head together, and the server averages the bodies. A new client fits a head.
 
     Args:
-        head: name patterns of the personal layers; by default the last linear layer.
+        head: name patterns of the personal layers; by default the output layer.
         **personalized: see :class:`~lightning_fed.strategies.personalized.personalized.PersonalizedStrategy`.
     """
 

@@ -17,16 +17,19 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed._lightning import LightningModule, rank_zero_info
+from lightning_fed.class_labels import class_indices, labels_in, per_class
 from lightning_fed.federation.checks.settings import listed_patterns
+from lightning_fed.layer_trace import weight_layers
 from lightning_fed.second_pass import restored_modes, training_loss, unlogged
+from lightning_fed.strategies.layer_search import find_head, forward_positions
 
 Patterns = str | list[str] | None
-LABEL_KEYS = ("label", "labels", "y", "target", "targets")
+TRAIN_HEAD = "Train the whole classifier (with peft, list it in modules_to_save), or name other layers with head=."
 
 
 @dataclass
 class Tap:
-    """The input ``[B, d]`` and the original output ``[B, K]`` of the head's latest call."""
+    """The input ``[B, d]`` and original output ``[B, K]`` of the head's latest call; K = 2 for a binary logit."""
 
     features: Tensor
     logits: Tensor
@@ -40,12 +43,13 @@ class Head:
     """The last layers of a network.
 
     Args:
-        patterns: names of layers or parameters, in which ``*`` stands for anything; by default the last trainable
-            ``nn.Linear``.
-        label_key: the position or key of the labels in a minibatch; by default its only integer vector.
+        patterns: names of layers or parameters, in which ``*`` stands for anything; by default the layer that
+            computes the predictions in a dry run.
+        label_key: the position or key of the labels in a minibatch; by default found by name and type.
 
     Attributes:
         names: of its trainable parameters, once :meth:`find` has run.
+        is_binary: whether :meth:`check_classifier` has found one logit for two classes.
     """
 
     def __init__(self, patterns: Patterns = None, label_key: int | str | None = None) -> None:
@@ -54,7 +58,9 @@ class Head:
             raise ValueError(f"label_key={label_key!r} must be a position or a key in the minibatch.")
         self._label_key = label_key
         self._layers: dict[str, nn.Module] = {}
+        self._frozen: nn.Module | None = None  # the output layer, if the head is a trainable one before it
         self.names: list[str] = []
+        self.is_binary = False
 
     def find(self, module: nn.Module, *, needs_body: bool = True) -> None:
         """Look the patterns up in a module.
@@ -63,7 +69,7 @@ class Head:
             ValueError: if one matches nothing, or if ``needs_body`` and no other trainable parameter is left.
         """
         trainable = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
-        patterns, matched = self._given or [last_linear(module, trainable)], set()
+        patterns, matched = self._given or [glob.escape(self._search(module, trainable))], set()
         for pattern in patterns:
             found = {name for name in trainable if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")}
             if not found:
@@ -81,6 +87,21 @@ class Head:
         self.names = [name for name in trainable if name in matched]
         self._layers = {name: module.get_submodule(name) for name in (each.rpartition(".")[0] for each in self.names)}
 
+    def _search(self, module: nn.Module, trainable: Sequence[str]) -> str:
+        """The name of the output layer, or of the last trainable linear layer if that is frozen or tied."""
+        layers = dict(module.named_modules())
+        linear = [name for name in layers if isinstance(layers[name], nn.Linear) and f"{name}.weight" in trainable]
+        name, self._frozen = find_head(module, linear[-1] if linear else None), None
+        if name is None:
+            raise ValueError(f"{type(module).__name__} has no trainable nn.Linear. Name its head with head=.")
+        if not any(f"{each}.".startswith(f"{name}.") for each in trainable):
+            if not (linear := [each for each in weight_layers(module) if each in linear]):
+                raise ValueError(f"The output layer {name!r} is frozen or tied. {TRAIN_HEAD}")
+            positions, self._frozen = forward_positions(module), layers.get(name)
+            name = max(reversed(linear), key=lambda each: positions[f"{each}.weight"])
+        rank_zero_info(f"Using {name!r} as the head. Pass head= to choose other layers.")
+        return name
+
     @property
     def patterns(self) -> list[str]:
         """Patterns that match exactly its parameters."""
@@ -96,12 +117,25 @@ class Head:
         layer, *others = self._layers.values()
         if others or not isinstance(layer, nn.Linear):
             kinds = {name: type(each).__name__ for name, each in self._layers.items()}
-            raise ValueError(f"This method needs one nn.Linear as head, but got {kinds}. Set head= to the classifier.")
+            fix = TRAIN_HEAD if any("lora_" in name for name in kinds) else "Set head= to the classifier."
+            raise ValueError(f"This method needs one nn.Linear as head, but got {kinds}. {fix}")
         return layer
 
-    def check_classifier(self) -> None:
-        """Raise a ValueError unless the head is a linear layer with one logit per class."""
-        if self.linear.out_features < 2:
+    @property
+    def num_classes(self) -> int:
+        """K."""
+        return max(2, self.linear.out_features)
+
+    def classify(self, features: Tensor) -> Tensor:
+        """The logits ``[..., K]`` of the linear head."""
+        return per_class(self.linear(features))
+
+    def check_classifier(self, *, allows_binary: bool = False) -> None:
+        """Raise a ValueError unless the head is a linear layer with one logit per class, or if allowed one for two."""
+        if self._frozen is not None and len(getattr(self._frozen, "weight", ())) != self.linear.out_features:
+            raise ValueError(f"The classifier after {[*self._layers]} is frozen or tied. {TRAIN_HEAD}")
+        self.is_binary = self.linear.out_features == 1
+        if self.is_binary and not allows_binary:
             raise ValueError(
                 "This method needs one logit per class, but the head has one output. Give a binary classifier two "
                 "outputs and a cross-entropy loss, or choose a method that does not read classes."
@@ -114,6 +148,8 @@ class Head:
 
     def write(self, parameters: Mapping[str, Tensor], weight: Tensor, bias: Tensor) -> None:
         """Put a classifier ``[K, d]``, ``[K]`` into the head's entries of a model; a head without bias ignores that."""
+        if self.is_binary and len(weight) == 2:
+            weight, bias = weight.diff(dim=0), bias.diff(dim=0)
         for name in self.names:
             parameters[name].copy_(bias if name.endswith("bias") else weight)
 
@@ -131,7 +167,7 @@ class Head:
             tap.features = (*args, *kwargs.values())[0]
 
         def after(layer: nn.Module, args: tuple[Any, ...], logits: Tensor) -> Tensor:
-            tap.logits = logits
+            tap.logits = per_class(logits) if self.is_binary else logits
             return logits if replace is None else replace(tap.features, logits)
 
         with ExitStack() as hooks:
@@ -161,47 +197,20 @@ class Head:
         dtype = torch.promote_types(tap.logits.dtype, torch.float32)
         return Tap(tap.features.to(dtype), tap.logits.to(dtype))
 
+    def label_entry(self, batch: Any) -> Tensor:
+        """The labels as they are in the minibatch."""
+        return labels_in(batch, self._label_key)
+
     def labels(self, batch: Any, tap: Tap | None = None) -> Tensor:
         """The class indices ``[B]`` in a minibatch.
 
         Raises:
             ValueError: if it is not clear where they are, or the ``tap`` has not one vector of logits for each.
         """
-        labels = labels_in(batch, self._label_key)
+        labels = class_indices(self.label_entry(batch), is_binary=self.is_binary)
         if tap is not None and (tap.logits.dim() != 2 or tap.logits.shape[:1] != labels.shape):
             raise ValueError(
                 f"The head returned logits {list(tap.logits.shape)} for labels {list(labels.shape)}, but this method "
                 "needs one class per sample. Set head= to the classifier."
             )
         return labels
-
-
-def last_linear(module: nn.Module, trainable: Sequence[str]) -> str:
-    """A pattern for the trainable linear layer that was registered last."""
-    layers = [name for name, each in module.named_modules() if isinstance(each, nn.Linear)]
-    if not (layers := [name for name in layers if f"{name}.weight" in trainable]):
-        raise ValueError(f"{type(module).__name__} has no trainable nn.Linear. Name its head with head=.")
-    rank_zero_info(f"Using {layers[-1]!r} as the head. Pass head= to choose other layers.")
-    return glob.escape(layers[-1])
-
-
-def labels_in(batch: Any, key: int | str | None) -> Tensor:
-    """The integer vector of a tuple, a mapping or an object that holds its labels."""
-    if isinstance(batch, (tuple, list)):
-        entries: Mapping[Any, Any] = dict(enumerate(batch))
-        key = key % len(batch) if isinstance(key, int) and -len(batch) <= key < 0 else key
-    else:
-        entries = batch if isinstance(batch, Mapping) else {n: getattr(batch, str(n), None) for n in (*LABEL_KEYS, key)}
-    found = [n for n, each in entries.items() if isinstance(each, Tensor) and each.dim() == 1 and is_integer(each)]
-    chosen = [n for n in found if n == key] if key is not None else [n for n in found if n in LABEL_KEYS] or found
-    if len(chosen) != 1:
-        raise ValueError(
-            f"This method needs each sample's class, but label_key={key!r} and the minibatch has integer vectors at "
-            f"{found}. Return class indices from the dataset, and pass their position or key as label_key."
-        )
-    labels: Tensor = entries[chosen[0]].long()
-    return labels
-
-
-def is_integer(tensor: Tensor) -> bool:
-    return not (tensor.is_floating_point() or tensor.is_complex())

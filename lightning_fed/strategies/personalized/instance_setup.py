@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import glob
+from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, TypeVar
@@ -34,12 +35,13 @@ class PoolSettings:
             check_names(layers=pattern)
         self.pool_size, self.top_k, self.head = pool_size, top_k, head
 
-    def add_to(self, module: nn.Module, seed: int) -> InstancePool:
+    def add_to(self, module: nn.Module, seed: int, stored_head: str | None = None) -> InstancePool:
         """The module's pool, which is created unless an earlier fit or a checkpoint has given it one."""
         if (pool := pool_of(module)) is None:
-            self.head.find(module, needs_body=False)
-            layers = adaptable_layers(module, self.head.linear, self.layers)
-            return add_pool(module, self.head.linear, layers, self.pool_size, self.top_k, seed)
+            head = self.head if stored_head is None else Head(glob.escape(stored_head))
+            head.find(module, needs_body=False)
+            layers = adaptable_layers(module, head.linear, self.layers)
+            return add_pool(module, head.linear, layers, self.pool_size, self.top_k, seed)
         if (found := (len(pool.keys), pool.top_k)) != (self.pool_size, self.top_k):
             raise ValueError(f"The module already has a pool with (pool_size, top_k)={found}. Pass these values.")
         return pool
@@ -77,6 +79,11 @@ def pool_of(module: nn.Module) -> InstancePool | None:
     return next((each for each in module.modules() if isinstance(each, InstancePool)), None)
 
 
+def pooled_head(state: Iterable[str]) -> str | None:
+    """The name of the head that has a pool in a state dict."""
+    return next((name.removesuffix(f".{POOL}.keys") for name in state if name.endswith(f".{POOL}.keys")), None)
+
+
 def add_pool(
     module: nn.Module, head: nn.Linear, layers: Sequence[str], size: int, top_k: int, seed: int = 0
 ) -> InstancePool:
@@ -104,13 +111,12 @@ def load_fedins(module: AnyModule, checkpoint: str | Path) -> AnyModule:
         ValueError: if the checkpoint has no pool.
     """
     state = read_mapped(followed(path_of(checkpoint))).get("state_dict", {})
-    prefix = next((name.removesuffix(".keys") for name in state if name.endswith(f".{POOL}.keys")), None)
-    if prefix is None:
+    if (head_name := pooled_head(state)) is None:
         raise ValueError(f"{str(checkpoint)!r} has no FedIns pool. Load it with load_from_checkpoint instead.")
     if pool_of(module) is not None:
         raise ValueError(f"This {type(module).__name__} already has a FedIns pool. Pass a new instance.")
+    head, prefix = module.get_submodule(head_name), f"{head_name}.{POOL}"
     layers = [name for name, _ in module.named_modules() if f"{prefix}.scales.{entry_of(name)}" in state]
-    head = module.get_submodule(prefix.removesuffix(f".{POOL}"))
     assert isinstance(head, nn.Linear)
     add_pool(module, head, layers, len(state[f"{prefix}.keys"]), int(state[f"{prefix}.saved_top_k"]))
     module.load_state_dict(state, strict=getattr(module, "strict_loading", True))

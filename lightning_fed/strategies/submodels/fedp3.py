@@ -8,6 +8,7 @@ from torch import Tensor, nn
 from lightning_fed.checks import check_counts, check_flags, check_numbers
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.exchange.exchange import Exchange
+from lightning_fed.strategies.layer_search import forward_positions, in_order
 from lightning_fed.strategies.personalized.head import Head, Patterns
 from lightning_fed.strategies.submodels.sizes import bitmap_bytes, largest
 from lightning_fed.strategies.submodels.submodel import Part, SubModelStrategy
@@ -19,7 +20,7 @@ class FedP3Strategy(SubModelStrategy):
     Args:
         layers_per_client: consecutive layers (weights with the vectors after them) that a client uploads; 2 is OPU2.
         density: the fraction of the other layers' weights that it receives, by magnitude.
-        head: the classifier; by default the last linear layer.
+        head: the classifier; by default the output layer.
         personal_head: whether each client keeps its head, as in the authors' code, or all clients exchange it whole.
         **submodel: see :class:`~lightning_fed.strategies.submodels.submodel.SubModelStrategy`.
     """
@@ -42,6 +43,7 @@ class FedP3Strategy(SubModelStrategy):
 
     def prepare(self, module: nn.Module) -> None:
         self.head.find(module)
+        self._positions = forward_positions(module)
 
     def personal_parameters(self) -> Sequence[str]:
         return self.head.patterns if self.personal_head else ()
@@ -52,7 +54,7 @@ class FedP3Strategy(SubModelStrategy):
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         super().setup_algorithm(rows, exchange)
         self._layers: list[list[str]] = []
-        for layer in (each for each in self.bank.layers if each.name not in self.head.names):
+        for layer in (x for x in in_order(self.bank.layers, self._positions) if x.name not in self.head.names):
             if len(layer.shape) > 1 or not self._layers:
                 self._layers.append([])
             self._layers[-1].append(layer.name)

@@ -66,9 +66,10 @@ class HeteroFLStrategy(WidthStrategy):
         """Which classes a client holds, bool ``[classes]``."""
         if client not in self._held:
             try:
-                self._held[client] = np.isin(np.arange(self.head.linear.out_features), self.labels_of(client))
+                outputs = self.head.linear.out_features  # a single logit serves both classes
+                self._held[client] = np.isin(np.arange(outputs), self.labels_of(client) if outputs > 1 else 0)
             except ValueError as error:
                 raise ValueError(
                     "mask_classes=True needs one class index per sample and a linear head. Set mask_classes=False."
                 ) from error
-        return self._held[client] if len(self._held[client]) > 1 else np.ones(1, dtype=bool)  # one logit serves both
+        return self._held[client]

@@ -3,13 +3,14 @@
 from typing import Any, Literal
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from lightning_fed._lightning import rank_zero_info
 from lightning_fed.checks import check_choice, check_numbers, given
 from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.federation.clients.rows import names_like
 from lightning_fed.federation.exchange.exchange import Exchange
+from lightning_fed.strategies.layer_search import forward_positions, in_order
 from lightning_fed.strategies.submodels.depths import DepthStrategy
 
 EPSILON, MAX_THETA = 1e-7, 5.0
@@ -38,11 +39,15 @@ class InCoStrategy(DepthStrategy):
         super().__init__(**depths)
         self.layers, self.rule, self.max_change = listed_patterns(layers, "layers"), rule, max_change
 
+    def prepare(self, module: nn.Module) -> None:
+        super().prepare(module)
+        self._positions = forward_positions(module)
+
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         super().setup_algorithm(rows, exchange)
         named = names_like(self.layers, [layer.name for layer in self.bank.layers], "layers")
         chosen = [each for each in self.bank.layers if (each.name in named if named else len(each.shape) > 1)]
-        first = {layer.shape: layer.name for layer in reversed(chosen)}
+        first = {layer.shape: layer.name for layer in reversed(in_order(chosen, self._positions))}
         self._pairs = [(layer.name, first[layer.shape]) for layer in chosen if layer.name != first[layer.shape]]
         if not self._pairs:
             rank_zero_info("No two weights have the same shape, so InCoStrategy only averages.")

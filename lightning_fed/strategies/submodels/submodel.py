@@ -17,6 +17,7 @@ from torch.autograd.graph import disable_saved_tensors_hooks
 
 from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.exchange.exchange import Exchange
+from lightning_fed.layer_trace import nodes_of, upstream
 from lightning_fed.strategies.personalized.step_changes import substituted
 from lightning_fed.strategies.server.options import check_plain_mean
 from lightning_fed.strategies.server.server import ServerStrategy
@@ -145,10 +146,4 @@ class MaskedStrategy(SubModelStrategy):
 def has_reentrant_checkpoint(output: Any) -> bool:
     """Whether the loss of a ``training_step`` comes from the kind of checkpoint that uses no saved-tensor hooks."""
     loss = output["loss"] if isinstance(output, Mapping) else output
-    pending: list[Any] = [getattr(loss, "grad_fn", None)]
-    seen = set()
-    while pending:
-        if (node := pending.pop()) is not None and node not in seen:
-            seen.add(node)
-            pending += [earlier for earlier, _ in node.next_functions]
-    return any(node.name() == "CheckpointFunctionBackward" for node in seen)
+    return any(node.name() == "CheckpointFunctionBackward" for node in upstream(nodes_of(loss)))
