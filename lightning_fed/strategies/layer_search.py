@@ -94,7 +94,7 @@ def searched(module: Any, key: str, read: Callable[[Any, Run], list[str]]) -> li
             run = None if batch is None else conclusive_run(module, batch)
             return None if run is None else read(batch, run)
 
-    return decided(strategy, key, search, [])
+    return decided(strategy, key, search, list[str]())
 
 
 def is_fitting(module: Any) -> bool:

@@ -10,11 +10,12 @@ from typing import Any, ClassVar, Literal
 
 import torch
 from torch import Tensor, nn
-from typing_extensions import override
 
+from lightning_fed._lightning import isolate_rng
 from lightning_fed.checks import check_choice
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.exchange.exchange import Exchange
+from lightning_fed.strategies.layer_search import example_batch, is_fitting
 from lightning_fed.strategies.personalized.class_statistics import class_statistics
 from lightning_fed.strategies.personalized.head import Head, Patterns
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
@@ -57,15 +58,13 @@ class PrototypeStrategy(PersonalizedStrategy):
     def prepare(self, module: nn.Module) -> None:
         self.head.find(module)
         self.head.check_classifier(allows_binary=True)
+        if self.head.is_binary and is_fitting(module):  # reject other labels than 0 and 1 before the first step
+            with isolate_rng(include_cuda=False):
+                if (batch := example_batch(self._connected_module, self)) is not None:
+                    self.head.labels(batch)
         if not self.head.has_bias and self.predict_with == "prototypes":
             raise ValueError("A head without a bias cannot choose the nearest prototype. Set predict_with='head'.")
         super().prepare(module)
-
-    @override
-    def on_train_start(self) -> None:
-        super().on_train_start()
-        if self.head.is_binary:  # reject a regression before it trains
-            self.each_client(lambda module, batch: len(self.head.labels(batch)))
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         shapes = {"G": (self.head.num_classes, self.head.linear.in_features), "known": (self.head.num_classes,)}

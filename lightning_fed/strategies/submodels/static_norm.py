@@ -64,7 +64,7 @@ def pooled_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _Batch
 
     def measure(into: list[Tensor], layer: Any, args: tuple[Tensor, ...]) -> None:
         x = args[0].transpose(0, 1).flatten(1).double()
-        for total, value in zip(into, (x.shape[1], x.sum(dim=1), x.square().sum(dim=1))):
+        for total, value in zip(into, (x.new_tensor(x.shape[1]), x.sum(dim=1), x.square().sum(dim=1))):
             total.add_(value)
         raise HeadReached
 
