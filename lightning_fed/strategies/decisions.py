@@ -10,7 +10,9 @@ from lightning_fed.federation.strategy import FederatedStrategy
 Value = TypeVar("Value")
 
 
-def decided(strategy: FederatedStrategy, key: str, decide: Callable[[], Value], unrecorded: Value) -> Value:
+def decided(
+    strategy: FederatedStrategy, key: str, decide: Callable[[], Value | None], unrecorded: Value
+) -> Value | None:
     """A plain value that all ranks share and that checkpoints store; a collective call, for ``prepare``.
 
     Args:
@@ -19,7 +21,7 @@ def decided(strategy: FederatedStrategy, key: str, decide: Callable[[], Value], 
         decide: called in a new run. The result of the first rank that does not return None counts.
         unrecorded: the value for a checkpoint without it.
     """
-    value: Value
+    value: Value | None
     if strategy._resume is not None:
         value = strategy._resume.header["settings"].get(key, unrecorded)
     elif key in strategy._settings and strategy.fit.has_clients_of(strategy._connected_module):

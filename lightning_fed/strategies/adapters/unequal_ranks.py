@@ -21,7 +21,7 @@ class UnequalRankStrategy(LoraStrategy):
     If the adapter begins nonzero (PiSSA, OLoRA, LoftQ), the model needs the others too, so clients get them frozen.
     """
 
-    _sends_all = False
+    _sends_all: bool | None = False
 
     def __init__(self, *, client_ranks: list[int] | None = None, **server: Any) -> None:
         check_ranks(client_ranks)
