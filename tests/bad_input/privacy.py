@@ -12,6 +12,7 @@ CATALOGUE: Catalogue = {
         {
             "clip": POSITIVE,
             "noise_multiplier": POSITIVE,
+            "target_epsilon": optional(POSITIVE),
             "delta": PROBABILITY,
             "max_epsilon": optional(POSITIVE),
             "loss_reduction": CHOICE,

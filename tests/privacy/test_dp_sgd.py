@@ -16,12 +16,13 @@ from opacus import PrivacyEngine
 from opacus.accountants import RDPAccountant
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import FedAvgStrategy, GossipStrategy, SampleLevelPrivacy
 from lightning_fed.data import ClientLoaders
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.plan.randomness import Stream
+from lightning_fed.modules.networks import lenet
 from lightning_fed.privacy import Secret
 from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.ranks import on_ranks
@@ -103,9 +104,11 @@ def test_gossip_follows_the_equations():
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("data", ["shared", "loaders"])
+@pytest.mark.parametrize("data", ["shared", "loaders", "images"])
 def test_one_client_equals_plain_opacus(data):
     module, dataset = FastClassifier(norm=False, dropout=0.0, momentum=0.5).double(), samples(12)
+    if data == "images":
+        module.net, dataset = lenet().double(), TensorDataset(torch.randn(12, 1, 28, 28), torch.randint(10, (12,)))
     network, (features, labels) = copy.deepcopy(module.net), dataset.tensors
     strategy = FedAvgStrategy(num_clients=1, optimizer_state="keep", sample_privacy=private(secret_seed=SEED))
     loader = DataLoader(dataset, 2)
@@ -218,6 +221,58 @@ def test_an_exhausted_budget_stops_all_ranks_with_a_checkpoint(tmp_path):
     assert rounds > 3 and epsilon == opacus_epsilon(1 / 2, 2 * rounds)
     with pytest.raises(ValueError, match="Round 0 would take client"):
         run(0.1)
+
+
+@pytest.mark.parametrize("options", [{}, {"local_steps": 2}, {"rounds_per_epoch": 2}])
+def test_accumulated_minibatches_equal_a_large_one(options):
+    def run(batch_size, parts):
+        torch.manual_seed(0)
+        strategy = FedAvgStrategy(num_clients=2, sample_privacy=private(secret_seed=SEED), **options)
+        module, sizes = FastClassifier(norm=False, momentum=0.5), []
+        module.on_train_batch_start = lambda batch, batch_idx: sizes.append(len(batch[0]))
+        trainer = silent_trainer(strategy, max_epochs=2, accumulate_grad_batches=parts)
+        trainer.fit(module, DataLoader(clients(2, 20, 16), batch_size))  # five and nine small minibatches
+        return weights(module), strategy.client_epsilons().tolist(), sizes
+
+    (found, epsilons, small), (expected, expected_epsilons, large) = run(4, 3), run(12, 1)
+    torch.testing.assert_close(found, expected)
+    assert epsilons == expected_epsilons and sum(small) == sum(large) and max(small) < max(large)
+
+
+def fit_to_target(resume=None, **settings):
+    torch.manual_seed(0)
+    privacy = private(noise_multiplier=None, target_epsilon=3.0, secret_seed=SEED)
+    trainer = silent_trainer(FedAvgStrategy(num_clients=3, cohort_size=2, sample_privacy=privacy), **settings)
+    trainer.fit(FastClassifier(norm=False), DataLoader(clients(3, 8, 4), 4), ckpt_path=resume)
+    return trainer
+
+
+def test_a_target_epsilon_is_met_at_max_steps():
+    assert 2.98 < fit_to_target(max_epochs=-1, max_steps=9).strategy.client_epsilons().max() <= 3
+
+
+def test_a_target_epsilon_is_met_also_after_a_resume_within_an_optimizer_step(tmp_path):
+    class Save(Callback):
+        def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+            if (trainer.current_epoch, batch_idx) == (1, 0):
+                trainer.save_checkpoint(path)
+
+    path, settings = tmp_path / "run.ckpt", {"accumulate_grad_batches": 2}
+    whole, resumed = fit_to_target(callbacks=[Save()], **settings), fit_to_target(path, **settings)
+    assert 2.98 < whole.strategy.client_epsilons().max() <= 3
+    assert whole.strategy.client_epsilons().tolist() == resumed.strategy.client_epsilons().tolist()
+    assert torch.equal(weights(whole.lightning_module), weights(resumed.lightning_module))
+    with pytest.raises(ValueError, match="chosen for a shorter run"):
+        fit_to_target(path, max_epochs=9, **settings)
+
+
+def test_a_target_epsilon_that_cannot_be_met():
+    with pytest.raises(ValueError, match=r"target_epsilon=0.01 cannot be reached.* at least 0.028"):
+        private(noise_multiplier=None, target_epsilon=0.01)
+    with pytest.raises(ValueError, match="exactly one"):
+        private(target_epsilon=3.0)
+    with pytest.raises(ValueError, match="max_epochs or max_steps"):
+        fit_to_target(max_epochs=-1)
 
 
 @pytest.mark.parametrize("fails", [False, True])

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 from federations import CLASSES, FEATURES, FastClassifier, samples, silent_trainer
+from lightning.pytorch import Callback
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
@@ -64,8 +65,7 @@ WEIGHTED = DataLoader(DATA, 4, sampler=WeightedRandomSampler([1.0] * 16, 16))
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"accumulate_grad_batches": 2}, "accumulate_grad_batches"),
-        ({"precision": "bf16-mixed"}, "precision"),
+        ({"precision": "16-true"}, "precision"),
         ({"reload_dataloaders_every_n_epochs": 1}, "reload_dataloaders"),
         ({"callbacks": [SharpnessAware()]}, "second pass"),
         ({"min_epochs": 1, "privacy": fed.SampleLevelPrivacy(**SETTINGS, max_epsilon=9.0)}, "min_epochs"),
@@ -102,11 +102,6 @@ def plain(module, x, y):
     return cross_entropy(module(x), y)
 
 
-def adversarial(module, x, y):
-    (direction,) = torch.autograd.grad(plain(module, x.requires_grad_(), y), x)
-    return plain(module, x + direction.sign(), y)
-
-
 def writing(name):
     def loss(module, x, y):
         module.state_dict(keep_vars=True)[name].data.add_(x.mean())
@@ -132,21 +127,16 @@ class Twice(torch.optim.SGD):
         ({"layer": nn.BatchNorm1d(16)}, r"'net.1' \(BatchNorm1d\).*GroupNorm"),
         ({"layer": nn.BatchNorm1d(16, affine=False, track_running_stats=False).eval()}, "GroupNorm"),
         ({"layer": nn.InstanceNorm1d(16, track_running_stats=True)}, "track_running_stats=False"),
-        ({"layer": nn.LSTM(16, 16)}, r"'net.1' \(LSTM\).*DPLSTM"),
         ({"layer": nn.Embedding(4, 4, max_norm=1.0)}, "max_norm"),
-        ({"layer": nn.Linear(16, 16).eval()}, "eval mode"),
         ({"optimizer": torch.optim.LBFGS}, "LBFGS"),
         ({"optimizer": Twice}, "twice"),
         ({"optimizer": with_plateau}, "monitors a metric"),
-        ({"loss": adversarial}, "backward pass itself"),
+        ({"loss": lambda m, x, y: plain(m, x, y).backward()}, "backward pass itself"),
         ({"loss": lambda m, x, y: cross_entropy(m(x), y, torch.arange(1.0, 5))}, "other samples"),
         ({"loss": lambda m, x, y: plain(m, x - x.mean(0), y)}, "other samples"),
         ({"loss": lambda m, x, y: plain(m, x + torch.randn_like(x) + x.roll(1, 0), y)}, "other samples"),
         ({"loss": lambda m, x, y: cross_entropy(m(x), y, reduction="sum")}, "loss_reduction"),
-        ({"loss": lambda m, x, y: plain(m, x.repeat(2, 1), y.repeat(2))}, "first dimension"),
-        ({"loss": lambda m, x, y: plain(m, x, y) + m.net[0].weight.square().sum()}, "'net.0.weight' enters the loss"),
-        ({"loss": lambda m, x, y: (plain(m, x, y), m(x))[0]}, "more forward passes"),
-        ({"loss": lambda m, x, y: cross_entropy(m(x).add_(1), y)}, "in place"),
+        ({"loss": lambda m, x, y: plain(m, x, y).detach()}, "does not require grad"),
         ({"loss": writing("center")}, "change buffers"),
         ({"loss": writing("frozen.bias")}, "frozen parameters"),
         ({"loss": writing("unused.bias")}, "writes parameters"),
@@ -179,9 +169,26 @@ def test_mixing_samples_before_the_step():
         fit(Mixup(norm=False))
 
 
-class Scale(nn.Module):
-    """Opacus has no rule for it."""
+def test_a_statistic_that_a_batch_hook_keeps():
+    class Centering(Callback):
+        def on_train_batch_start(self, trainer, module, batch, batch_idx):
+            module.mean = batch[0].mean().item()
 
+    with pytest.raises(ValueError, match="other samples through state"):
+        fit(Custom(lambda m, x, y: plain(m, x - m.mean, y)), callbacks=[Centering()])
+
+
+def test_a_survival_loss_with_a_single_event():
+    def cox(module, x, time):
+        score = module(x)[:, 0]
+        at_risk = score[None].masked_fill(time[None] < time[:, None], -1e9)
+        return ((at_risk.logsumexp(1) - score) * (time == 5)).mean()
+
+    with pytest.raises(ValueError, match="other samples"):
+        fit(Custom(cox), DataLoader([*zip(samples(400).tensors[0], range(400))], 20))
+
+
+class Scale(nn.Module):
     def __init__(self):
         super().__init__()
         self.factor = nn.Parameter(torch.ones(16))
@@ -197,6 +204,7 @@ class Scale(nn.Module):
         {"layer": nn.BatchNorm1d(16).requires_grad_(False).eval()},
         {"loss": lambda m, x, y: {"loss": plain(m, x + torch.randn_like(x), y) + plain(m, x - m.center, y), "y": y}},
         {"loss": lambda m, x, y: None},
+        {"layer": nn.Linear(16, 16).eval()},
     ],
 )
 def test_ordinary_modules_train_and_unused_layers_get_noise(settings):

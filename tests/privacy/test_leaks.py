@@ -29,7 +29,7 @@ def test_a_layer_in_a_checkpoint_does_not_refer_to_the_training_module(tmp_path)
     hooks = []
     silent_trainer(private(), max_epochs=2).fit(Pickling(norm=False), DataLoader(DATA, 4))
     assert not torch.load(tmp_path / "model.ckpt", weights_only=False)["layer"]._forward_hooks
-    assert hooks[0] == hooks[1] > 0
+    assert hooks == [0, 0]
 
 
 def test_a_module_keeps_what_it_has_spent_in_a_new_trainer():

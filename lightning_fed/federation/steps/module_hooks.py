@@ -77,7 +77,7 @@ class ModuleHooks:
         answers = []
         for part in joint.parts:
             with local.turn(part):
-                answers.append(self._start(part))
+                answers.append(self.call_start(part))
             if not any(answers) and local.federation.policy.clients_per_step == 1:
                 self._pending = {later.client for later in joint.parts[1:]}
                 local._record_rates()
@@ -90,10 +90,10 @@ class ModuleHooks:
         """A client's step follows in this turn."""
         if part.client in self._pending:
             self._pending.remove(part.client)
-            self._check_answers([False, self._start(part)])
+            self._check_answers([False, self.call_start(part)])
             seed_generators(self._local.passes.seed, self._local.device)
 
-    def _start(self, part: ClientBatch) -> bool:
+    def call_start(self, part: ClientBatch) -> bool:
         """Call a client's ``on_train_batch_start`` hooks, and tell whether the module's ends the epoch."""
         local = self._local
         with self.named(START):

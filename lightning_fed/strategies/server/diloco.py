@@ -26,7 +26,7 @@ class DiLoCoStrategy(ServerStrategy):
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
-    supports_fault_tolerance = is_plain_average = supports_sharding = True
+    supports_fault_tolerance = is_plain_average = supports_sharding = supports_sample_privacy = True
 
     def __init__(
         self,

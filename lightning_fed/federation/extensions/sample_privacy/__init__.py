@@ -1,1 +1,1 @@
-"""Sample-level differential privacy: DP-SGD with Opacus in every local step."""
+"""Sample-level differential privacy: DP-SGD in every local step."""

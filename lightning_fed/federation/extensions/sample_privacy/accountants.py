@@ -5,26 +5,28 @@ Shapes: N = clients.
 
 from __future__ import annotations
 
+import math
 import warnings
 from functools import cache
 from typing import Any
 
 import numpy as np
 
-# For each client, its steps by the number of minibatches in a pass, which is the inverse of the sampling rate.
+# For each client, its steps by the number of steps in a pass, which is the inverse of the sampling rate.
 History = tuple[tuple[int, int], ...]
+MIN_NOISE, MAX_NOISE = 1e-2, 1e4  # the range in which a noise multiplier is searched
 
 
 class Accountants:
     """Gives the results of Opacus's ``RDPAccountant`` for each client, but analyzes each sampling rate only once."""
 
-    def __init__(self, noise_multiplier: float, delta: float) -> None:
-        self.noise_multiplier, self.delta = noise_multiplier, delta
+    def __init__(self, noise_multiplier: float | None, delta: float) -> None:
+        self._given_noise, self.delta = noise_multiplier, delta
         self.reset(0)
 
     def reset(self, num_clients: int) -> None:
         """Begin with no steps."""
-        self._num_clients = num_clients
+        self._num_clients, self.noise_multiplier = num_clients, self._given_noise
         self._steps: dict[int, np.ndarray] = {}
 
     def add(self, per_pass_N: np.ndarray, steps_N: np.ndarray) -> None:
@@ -39,27 +41,47 @@ class Accountants:
         """Each client's epsilon ``[N]``, now or ``after`` an :meth:`add` with these arguments."""
         steps = sorted((self._steps if after is None else self._with(*after)).items())
         histories = [tuple((count, int(row[k])) for count, row in steps if row[k]) for k in range(self._num_clients)]
-        found = {history: self._epsilon(history) for history in set(histories)}
+        found = {history: epsilon_of(history, self.noise_multiplier, self.delta) for history in set(histories)}
         return np.array([found[history] for history in histories])
 
-    def _epsilon(self, history: History) -> float:
-        from opacus.accountants import RDPAccountant
-        from opacus.accountants.analysis.rdp import get_privacy_spent
-
-        if not history:
-            return 0.0
-        rdp = sum(steps * rdp_of_step(1 / count, self.noise_multiplier) for count, steps in history)
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "Optimal order is the")  # the bound holds, but is not the tightest
-            return float(get_privacy_spent(orders=RDPAccountant.DEFAULT_ALPHAS, rdp=rdp, delta=self.delta)[0])
+    def calibrate(self, target: float, per_pass_N: np.ndarray, steps_N: np.ndarray) -> None:
+        """Choose the least noise, within 0.2 %, with which these steps keep every client's epsilon within a target."""
+        plans = [(count, int(steps_N[per_pass_N == count].max())) for count in sorted(set(per_pass_N.tolist()))]
+        noise = MIN_NOISE
+        for plan in sorted(plans, key=lambda plan: -plan[1] / plan[0] ** 2):  # the first one usually decides
+            if not plan[1] or epsilon_of((plan,), noise, self.delta) <= target:
+                continue
+            low, noise = noise, MAX_NOISE
+            while noise > 1.002 * low:
+                middle = float(f"{min(math.sqrt(low * noise), max(2 * low, 1)):.5g}")
+                low, noise = (low, middle) if epsilon_of((plan,), middle, self.delta) <= target else (middle, noise)
+            if noise == MAX_NOISE:
+                raise ValueError(f"target_epsilon={target} cannot be reached in {plan[1]} steps. Raise it, or delta.")
+        self.noise_multiplier = noise
 
     def state(self) -> dict[str, Any]:
         """As plain values."""
-        return {str(count): steps.tolist() for count, steps in self._steps.items()}
+        chosen = {"noise_multiplier": self.noise_multiplier} if self._given_noise is None else {}
+        return {str(count): steps.tolist() for count, steps in self._steps.items()} | chosen
 
     def load_state(self, state: dict[str, Any]) -> None:
         """Inverse of :meth:`state`."""
+        state = dict(state)
+        self.noise_multiplier = state.pop("noise_multiplier", self._given_noise)
         self._steps = {int(count): np.array(steps, dtype=np.int64) for count, steps in state.items()}
+
+
+def epsilon_of(history: History, noise_multiplier: float | None, delta: float) -> float:
+    """The epsilon of one client."""
+    from opacus.accountants import RDPAccountant
+    from opacus.accountants.analysis.rdp import get_privacy_spent
+
+    if not history:
+        return 0.0
+    rdp = sum(steps * rdp_of_step(1 / count, noise_multiplier) for count, steps in history)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Optimal order is the")  # the bound holds, but is not the tightest
+        return float(get_privacy_spent(orders=RDPAccountant.DEFAULT_ALPHAS, rdp=rdp, delta=delta)[0])
 
 
 @cache

@@ -13,13 +13,6 @@ from lightning_fed.constraints import shown
 from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.federation.federation import Federation
 
-REPLACEMENTS = {
-    nn.LSTM: "opacus.layers.DPLSTM",
-    nn.GRU: "opacus.layers.DPGRU",
-    nn.RNN: "opacus.layers.DPRNN",
-    nn.MultiheadAttention: "opacus.layers.DPMultiheadAttention",
-}
-
 
 def reject(*rules: tuple[object, str, str]) -> None:
     """Raise a ValueError for the first rule that applies; each has a condition, what is unsupported, and the fix."""
@@ -73,14 +66,9 @@ def check_trainer(module: LightningModule, privacy: SampleLevelPrivacy) -> None:
     reject(
         (not module.automatic_optimization, "manual optimization", "Return the loss from training_step"),
         (
-            trainer.accumulate_grad_batches != 1,
-            f"accumulate_grad_batches={trainer.accumulate_grad_batches}",
-            "Raise the loader's batch_size instead",
-        ),
-        (
-            trainer.precision not in ("32-true", "64-true"),
-            f"precision={trainer.precision!r}, whose rounding and skipped steps are not accounted for",
-            "Use '32-true'",
+            trainer.precision not in ("32-true", "64-true", "bf16-mixed", "bf16-true"),
+            f"precision={trainer.precision!r}, whose overflows and skipped steps are not accounted for",
+            "Use 'bf16-mixed' or '32-true'",
         ),
         (
             trainer.reload_dataloaders_every_n_epochs,
@@ -106,33 +94,24 @@ def check_trainer(module: LightningModule, privacy: SampleLevelPrivacy) -> None:
 
 
 def check_layers(module: LightningModule, trained: Iterable[nn.Parameter]) -> None:
-    """Name the first layer that Opacus does not support, or that would leak; ``trained`` are the clients' own."""
-    from opacus.validators import ModuleValidator
-
+    """Name the first layer that would leak; ``trained`` are the clients' own."""
     known = {*map(id, trained)}
     for name, layer in module.named_modules():
         own = [parameter for parameter in layer.parameters(recurse=False) if parameter.requires_grad]
         it = f"the layer {name!r} ({type(layer).__name__})" if name else type(layer).__name__
         is_batch_norm = isinstance(layer, nn.modules.batchnorm._BatchNorm)
         has_statistics = getattr(layer, "track_running_stats", False)
-        validate = ModuleValidator.VALIDATORS.get(type(layer), lambda _: [])
-        instead = next((new for old, new in REPLACEMENTS.items() if isinstance(layer, old)), None)
         reject(
             (
-                is_batch_norm and (own or layer.training or not has_statistics),
+                is_batch_norm and (layer.training or not has_statistics),
                 f"{it}, which mixes the samples of a minibatch",
-                "Replace it with GroupNorm, or freeze it and put it in eval mode",
+                "Replace it with GroupNorm, as opacus.validators.ModuleValidator.fix does, or put it in eval mode",
             ),
             (has_statistics and layer.training, f"the running statistics of {it}", "Set track_running_stats=False"),
-            (own and instead, it, f"Replace it with {instead}"),
             (
                 isinstance(layer, (nn.Embedding, nn.EmbeddingBag)) and (layer.max_norm or layer.scale_grad_by_freq),
                 f"{it} with max_norm or scale_grad_by_freq, which depend on the minibatch",
                 "Remove these arguments",
             ),
-            (own and layer is module, f"parameters directly in {it}", "Move them into a layer that uses them"),
-            (own and [*layer.buffers()], f"{it}, which has parameters and buffers", "Move its parameters into a layer"),
-            (own and validate(layer), it, "Replace it by calling opacus.validators.ModuleValidator.fix on the network"),
-            (own and not layer.training, f"training {it} in eval mode", "Call .train() on it before the fit"),
             (not known >= {*map(id, own)}, f"{it}, which a callback trains without noise", "Remove the callback"),
         )

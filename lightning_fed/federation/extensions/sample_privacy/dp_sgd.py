@@ -1,18 +1,20 @@
-"""DP-SGD in a federation: Poisson minibatches, private gradients, and each client's budget.
-
-Shapes: N = clients.
-"""
+"""DP-SGD in a federation: Poisson minibatches, private gradients, and each client's budget."""
 
 from __future__ import annotations
 
+import math
 import os
+import warnings
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, Dataset
 
 from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
@@ -21,6 +23,7 @@ from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.clients.values import marks_of
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.extensions.sample_privacy.accountants import Accountants
+from lightning_fed.federation.extensions.sample_privacy.budget import Budget
 from lightning_fed.federation.extensions.sample_privacy.checks import (
     check_layers,
     check_rules,
@@ -28,8 +31,9 @@ from lightning_fed.federation.extensions.sample_privacy.checks import (
     check_trainer,
     reject,
 )
-from lightning_fed.federation.extensions.sample_privacy.gradients import LossWithGradients, PrivateGradients
-from lightning_fed.federation.extensions.sample_privacy.independence import check_independence
+from lightning_fed.federation.extensions.sample_privacy.gradients import SampleGradients, Step, run_for_side_effects
+from lightning_fed.federation.extensions.sample_privacy.independence import Trial, without_dropout
+from lightning_fed.federation.extensions.sample_privacy.mechanism import ClippedSum, LossWithGradients
 from lightning_fed.federation.extensions.sample_privacy.poisson import (
     PoissonBatch,
     PoissonDataset,
@@ -39,11 +43,15 @@ from lightning_fed.federation.extensions.sample_privacy.poisson import (
     poisson_loader,
 )
 from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy
+from lightning_fed.federation.extensions.sample_privacy.step_state import StepState
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.data_generators import DataGenerators
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
-from lightning_fed.federation.plan.randomness import Stream, seed_generators
+from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.secret import Secret
+from lightning_fed.federation.steps.hooks_in_use import has_transfer_hooks
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.module_state.snapshot import Usage, tensors_in
 from lightning_fed.second_pass import unlogged, untraced
 
 CHECKPOINT = "budget-exhausted.ckpt"
@@ -72,7 +80,9 @@ class DPSGD(Extension):
     def connect(self, module: LightningModule) -> None:
         self._secret = Secret.draw(self.privacy.secret_seed)
         self._is_exhausted = False
-        self._planned: tuple[int, np.ndarray] | None = None  # a round, and each client's steps in it
+        self._has_side_effects = False
+        self._has_nonfinite: Tensor | bool = False
+        self._usage = Usage()
         self._tried: set[int] = set()
         self._stepped: set[int] = set()  # in the present joint step
 
@@ -86,12 +96,9 @@ class DPSGD(Extension):
         """Take over what other processes have spent on training a module."""
         self.accountants, self._trained = accountants, module
 
-    def saving(self) -> AbstractContextManager[None]:
-        return self._gradients.unhooked() if hasattr(self, "_gradients") else nullcontext()
-
     @property
     def seed(self) -> int:
-        """With known dropout masks, one more sample would change the gradients of all that follow it in a minibatch."""
+        """Secret, like all randomness that acts on samples."""
         return self._secret.seed(Stream.LOCAL_STEP)
 
     def training_loader(self, data: Any, plan_rounds: Callable[[], object]) -> object:
@@ -102,8 +109,8 @@ class DPSGD(Extension):
         work, loaders = federation.sampler.work, hosted_loaders(data, federation)
         reject((work.ranks_per_client > 1, "several ranks per site", "Start one rank at each site"))
         self._raise_on_all(next(filter(None, map(loader_problem, loaders.values())), ""))
-        self._per_pass = np.array([*map(work.batches_per_pass, federation.sampler.sizes)])
-        self._data = client_data(loaders, federation, self._per_pass)
+        self._budget = Budget(self.privacy, self.accountants, federation)
+        self._data = client_data(loaders, federation, self._budget.per_pass)
         self._raise_on_all(self._samples_problem())
         return poisson_loader(data, PoissonDataset(self._data, self._secret), loaders[min(loaders)], federation)
 
@@ -130,7 +137,9 @@ class DPSGD(Extension):
         reject((is_frozen, "unfreezing parameters during a fit", "Unfreeze them before it"))
         groups = module.trainer.optimizers[0].param_groups
         parameters = [parameter for group in groups for parameter in group["params"] if parameter.requires_grad]
-        self._local, self._gradients = local, PrivateGradients(module, parameters, privacy)
+        self._local, self._gradients = local, SampleGradients(module, parameters, privacy.loss_reduction == "sum")
+        owners = filter(has_transfer_hooks, [getattr(module.trainer, "datamodule", None)])
+        self._transfer_generators = DataGenerators(*owners, skip=(Dataset, DataLoader))
         rank_zero_info(
             f"Sample-level differential privacy: fed/sample_epsilon is the largest epsilon of a client at delta="
             f"{privacy.delta}. Training metrics are not private, so they are not logged (docs/guides/privacy.md)."
@@ -143,72 +152,99 @@ class DPSGD(Extension):
             )
         end_epoch = partial(self._end_epoch, module, module.on_train_epoch_end)
         stack.enter_context(Patch(module, "on_train_epoch_end", end_epoch))
-        stack.enter_context(self._gradients.attached())
 
     # --------------------------------------------------------------------------------------------------------- steps
 
     def begin_step(self, joint: JointBatch) -> None:
         """Charge the step to the accountants of all clients that take it, on any rank."""
         federation = self.federation
-        if self._planned is None or self._planned[0] != joint.round:
-            self._planned = joint.round, self._steps_in(joint.round)
-            if excess := self._excess(np.maximum(self._planned[1] - joint.index, 0)):
-                raise ValueError(f"{excess}. Raise max_epsilon, or take fewer local steps per round.")
         check_rules(federation.rules)  # callbacks may have added some
-        self.accountants.add(self._per_pass, self._planned[1] > joint.index)
+        self._budget.charge(joint, self._local.module.trainer)
         self._stepped.clear()
         self._buffers = [(rows, rows.matrix.clone()) for rows in federation.bank.matrices[1:] if rows.width]
 
     def record_minibatches(self, joint: JointBatch) -> None:
-        """Remember the minibatches, to find out whether a later hook changes them."""
-        self._marks = {part.client: marks_of(part.batch) for part in joint.parts}
+        """Remember the minibatches and, before a trial, the module, to find out what the batch hooks change."""
+        self._marks = {part.client: marks_of(tensors_in(part.batch)) for part in joint.parts}
+        self._before_hooks = None
+        if any(map(self._needs_trial, joint.parts)):
+            self._before_hooks = StepState(self._local.module, self._usage)
 
     def training_step(self, part: ClientBatch, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         """The output of the user's step, with a loss whose gradient is that of DP-SGD."""
         assert isinstance(part, PoissonBatch)
         reject((part.client in self._stepped, "evaluating a minibatch twice", "Call the optimizer's closure once"))
-        is_changed = self._marks[part.client] != marks_of(part.batch)  # the trial does not run that hook
+        is_changed = self._marks[part.client] != marks_of(tensors_in(part.batch))  # it would not reach the gradient
         reject((is_changed, "changing the minibatch in on_train_batch_start", "Use on_after_batch_transfer"))
         self._stepped.add(part.client)
-        if len(self._tried) < TRIED_CLIENTS and part.client not in self._tried:
-            self._try_step(part, lambda batch: step(batch, *args, **kwargs))
-        gradients = self._gradients
-        with nullcontext() if part.size else untraced(self._local.module):
-            output = gradients.per_sample(partial(step, batch, *args, **kwargs), max(part.size, 1))
-        noisy = gradients.noisy_sum(self._noise_generator(part), is_empty=not part.size)
-        if self.privacy.loss_reduction == "mean":
-            torch._foreach_div_(noisy, self._data[part.client].expected_size)
-        loss = LossWithGradients.apply(noisy, *gradients.parameters)
+        local, gradients, output = self._local, self._gradients, None
+        new_step = partial(self._step_of, part, lambda batch: step(batch, *args, **kwargs))
+        local.bank.rows.align()
+        with gradients.guarded():
+            if is_tried := self._needs_trial(part):
+                self._try_step(part, new_step)
+            private = self._private_gradient(part, own := new_step())
+            self._has_side_effects |= own.state.was_changed
+            seed_generators(local.seed_of(part), local.device)
+            if self._has_side_effects or is_tried:
+                with nullcontext() if part.size else untraced(local.module):
+                    output = run_for_side_effects(own, batch)
+        loss = LossWithGradients.apply(private, *gradients.parameters)
         return {**output, "loss": loss} if isinstance(output, Mapping) else loss
 
-    def _noise_generator(self, part: ClientBatch) -> torch.Generator:
-        key, device = (Stream.PRIVACY, self.federation.round, part.client, part.index), self._gradients.noise_device
-        if device.type == "cuda":
+    def _step_of(self, part: ClientBatch, run: Callable[[Any], Any]) -> Step:
+        local, module, data = self._local, self._local.module, self._data[part.client]
+        seed, round = local.seed_of(replace(part, index=part.index // data.accumulate)), self.federation.round
+
+        def transfer(batch: Any) -> Any:
+            batch = module._on_before_batch_transfer(local.precision.convert_input(batch))
+            return module.trainer.strategy.batch_to_device(batch)
+
+        def collate(indices: list[int]) -> Any:
+            own_seed = derive_seed(Stream.DATA, seed, *indices)
+            return data.dataset.collated_with_seed(torch.tensor(indices), own_seed, round)
+
+        state = StepState(module, self._usage, self._transfer_generators.current(round))
+        # Without accumulation, most Poisson samples then take one pass.
+        slack = 3 * math.isqrt(data.batch_size) if data.accumulate == 1 else 0
+        return Step(transfer, run, collate, state, seed, data.batch_size + slack)
+
+    def _private_gradient(self, part: PoissonBatch, step: Step) -> list[Tensor]:
+        """The gradient of a whole optimizer step in its last minibatch, and zero in the others."""
+        summed, data = ClippedSum(self._gradients.parameters, self.privacy.clip), self._data[part.client]
+        for gradients in self._gradients.of_samples(step, part.samples) if part.samples else ():
+            summed.add(gradients)
+        self._has_nonfinite = summed.has_nonfinite | self._has_nonfinite
+        if part.steps_optimizer:
+            assert self.accountants.noise_multiplier is not None
+            generator = self._noise_generator(part.client, part.index // data.accumulate)
+            summed.add_noise(self.accountants.noise_multiplier, generator)
+            if self.privacy.loss_reduction == "mean":
+                torch._foreach_div_(summed.totals, data.expected_size)
+        return summed.totals
+
+    def _noise_generator(self, client: int, step: int) -> torch.Generator:
+        """With ``secret_seed`` it is on the CPU, so that all devices get the same numbers."""
+        key, device = (Stream.PRIVACY, self.federation.round, client, step), self._local.device
+        if device.type == "cuda" and self.privacy.secret_seed is None:
             return self._secret.cuda_generator(device, *key)
         return self._secret.torch_generator(*key)
 
-    def _try_step(self, part: ClientBatch, step: Callable[[Any], Any]) -> None:
-        local, module = self._local, self._local.module
+    def _needs_trial(self, part: ClientBatch) -> bool:
+        return len(self._tried) < TRIED_CLIENTS and part.client not in self._tried
+
+    def _try_step(self, part: ClientBatch, new_step: Callable[[], Step]) -> None:
         self._tried.add(part.client)
+        strategy: Any = self._local.module.trainer.strategy
+        hooks_keep_state = self._before_hooks is not None and self._before_hooks.differs()
 
-        def transferred_step(batch: Any) -> Any:
-            batch = module._on_before_batch_transfer(local.precision.convert_input(batch))
-            return step(module.trainer.strategy.batch_to_device(batch))
+        def start_hooks(batch: Any) -> None:
+            if hooks_keep_state:
+                strategy.fit.joint_step.hooks.call_start(replace(part, batch=batch))
 
-        before = local.bank.rows.bound.clone()
-        try:
-            with untraced(module):
-                check_independence(self._gradients, self._data[part.client], transferred_step)
-        except RuntimeError as error:
-            if "BackwardHookFunction" not in str(error):
-                raise
-            raise ValueError(
-                "The module changes the output of a layer in place, which Opacus's hooks do not allow. Replace "
-                "operations such as `x += y` with `x = x + y`."
-            ) from None
-        is_written = not torch.allclose(before, local.bank.rows.bound, rtol=0, atol=0, equal_nan=True)
-        reject((is_written, "a training_step that writes parameters", "Leave that to the optimizer"))
-        seed_generators(local.seed_of(part), local.device)
+        with without_dropout(self._local.module):
+            Trial(self._gradients, step := new_step(), self._data[part.client]).run(start_hooks)
+        self._has_side_effects |= step.state.was_changed
 
     def end_step(self) -> None:
         """Raise a ValueError if the step has changed a part of the model that gets no noise."""
@@ -226,26 +262,9 @@ class DPSGD(Extension):
 
     # -------------------------------------------------------------------------------------------------------- budget
 
-    def _steps_in(self, round: int) -> np.ndarray:
-        """Each client's local steps, ``[N]``."""
-        sampler = self.federation.sampler
-        return sampler.turns_in(round).sum(axis=0) * [*map(sampler.work.batches_per_phase, sampler.sizes)]
-
-    def _excess(self, steps_N: np.ndarray) -> str:
-        """Who would exceed the budget with these further steps, in words; empty if nobody would."""
-        if self.privacy.max_epsilon is None:
-            return ""
-        epsilons = self.accountants.epsilons(after=(self._per_pass, steps_N))
-        if epsilons.max() <= self.privacy.max_epsilon:
-            return ""
-        return (
-            f"Round {self.federation.round} would take client {epsilons.argmax()} to epsilon={epsilons.max():.4g}, "
-            f"above max_epsilon={self.privacy.max_epsilon}"
-        )
-
     def between_rounds(self) -> None:
         """Stop the fit if the next round would exceed a client's budget; all ranks find the same."""
-        if self.privacy.max_epsilon is not None and (excess := self._excess(self._steps_in(self.federation.round))):
+        if excess := self._budget.excess():
             self._is_exhausted = self._local.module.trainer.should_stop = True
             rank_zero_info(f"{excess}, so the fit stops.")
 
@@ -258,6 +277,12 @@ class DPSGD(Extension):
     def _end_epoch(self, module: LightningModule, hook: Callable[[], None]) -> None:
         with unlogged(module):  # it usually logs what the steps have collected
             hook()
+        if self._has_nonfinite:
+            warnings.warn(
+                "Some samples had non-finite gradients, which sample_privacy counts as zero. Check the data for "
+                "missing values, and the learning rate.",
+                stacklevel=1,
+            )
         module.log("fed/sample_epsilon", float(self.accountants.epsilons().max()), batch_size=1)
 
     def state(self) -> dict[str, Any]:

@@ -1,169 +1,208 @@
-"""Per-sample gradients, clipping and noise, by Opacus."""
+"""Per-sample gradients: ``training_step`` sees one sample at a time, under ``vmap`` or in a loop.
+
+Both ways give a sample the same module state and the same random numbers, so the choice affects only the speed.
+Shapes: B = samples.
+"""
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map
+from torchmetrics import Metric
 
-from lightning_fed._lightning.patches import Patch
-from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy
-from lightning_fed.federation.steps.direct_calls import backpropagate
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.extensions.sample_privacy.checks import reject
+from lightning_fed.federation.extensions.sample_privacy.samples import Samples
+from lightning_fed.federation.extensions.sample_privacy.step_state import StepState, host_random_state
+from lightning_fed.federation.plan.randomness import Stream, derive_seed
+from lightning_fed.federation.steps.direct_calls import backpropagate, loss_and_extra
+from lightning_fed.federation.steps.vectorized.below_vmap import for_each_client
+from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize
+from lightning_fed.federation.steps.vectorized.stacked_functions import ClientGenerators, StackedFunctions
+
+MAX_ENTRIES = 2**27  # of the per-sample gradients that are in memory at once
 
 
-class PrivateGradients:
-    """Opacus's hooks on a module, which are active only in :meth:`per_sample`.
+@dataclass
+class Step:
+    """The user's code in one local step.
+
+    Attributes:
+        transfer: runs the transfer hooks on a collated minibatch.
+        run: runs ``training_step`` on their result.
+        collate: loads the samples with the given indices as one minibatch.
+        state: what every call starts from.
+        seed: secret; each sample's seed is derived from it.
+        max_size: of a minibatch that fits into memory.
+    """
+
+    transfer: Callable[[Any], Any]
+    run: Callable[[Any], Any]
+    collate: Callable[[list[int]], Any]
+    state: StepState
+    seed: int
+    max_size: int
+
+    def loss(self, batch: Any) -> Tensor | None:
+        """The loss of a collated minibatch. Other outputs count as side effects."""
+        output = self.run(self.transfer(batch))
+        self.state.was_changed |= isinstance(output, Mapping) and len(output) > 1
+        return loss_and_extra(output, 1)[0]
+
+
+class SampleGradients:
+    """Computes each sample's gradient from that sample alone.
+
+    A step that fails on a minibatch of one, as after ``squeeze()``, or skips it, gets two copies of the sample.
 
     Args:
         module: the user's.
         parameters: those that the optimizer trains.
-        privacy: the clipping norm and the noise.
+        is_sum: the loss is a sum over samples, not a mean.
 
     Attributes:
-        noise_device: the parameters' GPU, or the CPU. With ``secret_seed`` it is the CPU, so that all devices get the
-            same numbers.
+        vmap_copies: the numbers of copies of a sample with which ``vmap`` has not failed yet.
     """
 
-    def __init__(self, module: nn.Module, parameters: Sequence[nn.Parameter], privacy: SampleLevelPrivacy) -> None:
-        self.module, self.parameters, self.privacy = module, parameters, privacy
-        is_on_gpu = privacy.secret_seed is None and any(parameter.is_cuda for parameter in parameters)
-        self.noise_device = parameters[0].device if is_on_gpu else torch.device("cpu")
-        self.trainable = {name: each for name, each in module.named_parameters() if each.requires_grad}
-        self._layers = [layer for layer in module.modules() if [*layer.parameters(recurse=False)]]
+    def __init__(self, module: nn.Module, parameters: Sequence[nn.Parameter], is_sum: bool) -> None:
+        self.module, self.parameters, self.is_sum = module, parameters, is_sum
+        self._trainable = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        layers, numbers = [*module.modules()], {id(parameter): number for number, parameter in enumerate(parameters)}
+        self._places = [
+            (layer._parameters, name, numbers[id(parameter)])
+            for layer in layers
+            for name, parameter in layer._parameters.items()
+            if id(parameter) in numbers
+        ]
+        self._metrics = [layer for layer in layers if isinstance(layer, Metric)]
+        self._max_size = MAX_ENTRIES // sum(parameter.numel() for parameter in parameters)
+        self.vmap_copies = [1, 2] if self._max_size > 1 and not any(map(is_compiled, layers)) else []
 
     @contextmanager
-    def attached(self) -> Iterator[None]:
-        """Afterwards the module is as it was."""
-        from opacus.grad_sample.grad_sample_module import GradSampleHooks
-
+    def guarded(self) -> Iterator[None]:
+        """The context for all passes. The parameters' hooks are off, and writing parameters raises a ValueError."""
+        before = self._weights()
         with ExitStack() as undo:
-            for layer in self.module.modules():
-                undo.enter_context(Patch(layer, "_is_full_backward_hook", layer._is_full_backward_hook))
-                if vars(layer).get("inplace") is True:  # backward hooks forbid it
-                    undo.enter_context(Patch(layer, "inplace", False))
-            self._hooks = GradSampleHooks(self.module, loss_reduction=self.privacy.loss_reduction)
-            del vars(self.module)["autograd_grad_sample_hooks"]  # else it would count as state of the clients
-            self._hooks.disable_hooks()
-            self._clipper = self._dp_optimizer(self.parameters)
-            self._noise = [
-                nn.Parameter(p.new_zeros((), device=self.noise_device).expand(p.shape)) for p in self.parameters
-            ]
-            self._noiser = self._dp_optimizer(self._noise)
-            warnings.filterwarnings("ignore", "Full backward hook is firing when gradients are computed with respect")
-            try:
-                yield
-            finally:
-                self.clear()
-                self._hooks.cleanup()
-                for parameter in self.trainable.values():
-                    vars(parameter).pop("summed_grad", None)
-                del self._hooks, self._clipper, self._noise, self._noiser
-
-    @contextmanager
-    def unhooked(self) -> Iterator[None]:
-        """Inside, a layer can be pickled alone. The hooks refer to the whole module, with its training metrics."""
-        handles = self._hooks.autograd_grad_sample_hooks if hasattr(self, "_hooks") else []
-        with ExitStack() as undo:
-            for handle in handles:
-                hooks = handle.hooks_dict_ref()
-                undo.callback(hooks.update, {handle.id: hooks.pop(handle.id)})
+            for parameter in self._trainable:
+                for hooks in filter(None, (parameter._backward_hooks, parameter._post_accumulate_grad_hooks)):
+                    undo.callback(hooks.update, hooks.copy())
+                    hooks.clear()
+            undo.callback(self._clear)
             yield
+        is_written = not torch.equal(before, self._weights())
+        reject((is_written, "a training_step that writes parameters", "Leave that to the optimizer"))
 
-    def _dp_optimizer(self, parameters: Sequence[nn.Parameter]) -> Any:
-        from opacus.optimizers import DPOptimizer
+    @torch.no_grad()
+    def _weights(self) -> Tensor:
+        return torch.cat([parameter.flatten() for parameter in self._trainable]).nan_to_num_()
 
-        return DPOptimizer(
-            torch.optim.SGD(parameters),  # never stepped
-            noise_multiplier=self.privacy.noise_multiplier,
-            max_grad_norm=self.privacy.clip,
-            expected_batch_size=None,
-            loss_reduction="sum",
-        )
-
-    def per_sample(self, step: Callable[[], Any], size: int) -> Any:
-        """Run a step on ``size`` samples, leave their gradients in ``grad_sample``, and return the step's output.
-
-        Raises:
-            ValueError: if the step does not give one gradient per sample.
-        """
-        self.clear()
-        self._hooks.enable_hooks()
-        try:
-            output = step()
-            if any(vars(p)["grad_sample"] is not None or p.grad is not None for p in self.trainable.values()):
-                raise ValueError(
-                    "training_step runs a backward pass itself, but sample_privacy accounts for one gradient per "
-                    "step. Only return the loss."
-                )
-            if (loss := loss_of(output)) is not None:
-                backpropagate(loss)
-        finally:
-            self._hooks.disable_hooks()
-        for name, parameter in self.trainable.items():
-            found = vars(parameter)
-            if "_current_grad_sample" in found or isinstance(found["grad_sample"], list):
-                raise ValueError(
-                    f"The layer of {name!r} has more forward passes than backward passes, or the reverse, so Opacus "
-                    "cannot match them. Run passes that do not enter the loss under torch.no_grad()."
-                )
-            if found["grad_sample"] is None:  # whether a layer was used must not show, so it gets noise too
-                found["grad_sample"] = parameter.new_zeros(()).expand(size, *parameter.shape)
-            if len(found["grad_sample"]) != size:
-                raise ValueError(
-                    f"The layer of {name!r} got an input of length {len(found['grad_sample'])} for {size} samples, so "
-                    "sample_privacy cannot clip per sample. Keep the samples in the first dimension of its input."
-                )
-        return output
-
-    def noisy_sum(self, generator: torch.Generator, is_empty: bool) -> list[Tensor]:
-        """The sum of the clipped gradients, which are then cleared, plus noise; one tensor per parameter."""
-        if not is_empty:
-            self._clipper.clip_and_accumulate()
-        for noise in self._noise:
-            vars(noise)["summed_grad"] = noise.detach()
-        self._noiser.generator = generator
-        self._noiser.add_noise()
-        sums = []
-        for parameter, noise in zip(self.parameters, self._noise):
-            assert noise.grad is not None
-            total, clipped = noise.grad.to(parameter.device), vars(parameter)["summed_grad"]
-            sums.append(total if clipped is None else total.add_(clipped))
-            noise.grad = None
-        self.clear()
-        return sums
-
-    def clear(self) -> None:
-        """Remove all that a pass has left in the module."""
-        for parameter in self.trainable.values():
+    def _clear(self) -> None:
+        for parameter in self._trainable:
             parameter.grad = None
-            vars(parameter).update(grad_sample=None, summed_grad=None, _forward_counter=0)
-            vars(parameter).pop("_current_grad_sample", None)
-        for layer in self._layers:
-            vars(layer).pop("activations", None)
-            vars(layer).pop("max_batch_len", None)
+
+    def of_samples(self, step: Step, samples: Samples) -> Iterator[list[Tensor]]:
+        """The gradients of some samples at a time, ``[B, ...]`` for each parameter."""
+        seeds = [derive_seed(Stream.LOCAL_STEP, step.seed, index) for index in samples.indices]
+        size = max(min(self._max_size, step.max_size), 1)
+        for start in range(0, len(samples), size):
+            chunk = slice(start, start + size)
+            if gradients := self._try_vmap(step, samples, chunk, seeds[chunk]):
+                yield gradients
+                continue
+            for position in range(len(samples))[chunk]:
+                if gradients := self._of_sample(step, samples.at(position), samples.indices[position], seeds[position]):
+                    yield [gradient.unsqueeze(0) for gradient in gradients]
+
+    def _of_sample(self, step: Step, batch: Any, index: int, seed: int) -> list[Tensor]:
+        if batch is None:  # collate_fn has dropped it
+            return []
+        with step.state.undone(seed), suppress(Exception):  # an error with another cause recurs below
+            if gradients := self.of_batch(step, batch):
+                return gradients
+        with step.state.undone(seed):
+            gradients = self.of_batch(step, step.collate([index, index]))
+        return [gradient / 2 for gradient in gradients] if self.is_sum else gradients
+
+    def of_batch(self, step: Step, batch: Any) -> list[Tensor]:
+        """The ordinary gradient of a minibatch; empty if the step returns no loss."""
+        self._clear()
+        loss = step.loss(batch)
+        has_gradient = any(parameter.grad is not None for parameter in self._trainable)
+        reject((has_gradient, "a training_step that runs the backward pass itself", "Only return the loss"))
+        if loss is None:
+            return []
+        if loss.requires_grad:  # a sample without a label may have a constant loss
+            backpropagate(loss)  # reentrant gradient checkpointing rules out autograd.grad
+        gradients = [torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in self.parameters]
+        self._clear()
+        return gradients
+
+    def _try_vmap(self, step: Step, samples: Samples, chunk: slice, seeds: list[int]) -> list[Tensor]:
+        if samples.stacked is None or step.state.generators:
+            return []
+        for copies in [each for each in self.vmap_copies if each == 1 or samples.are_rows]:
+            batch, was_changed = samples.at(chunk), step.state.was_changed
+            if copies == 2:
+                batch = tree_map(lambda tensor: torch.cat([tensor, tensor], dim=1), batch)
+            with step.state.undone(step.seed), suppress(Exception):  # the loop raises the user's own errors
+                return self._vmap(step, batch, seeds, 1 / copies if self.is_sum else 1.0)
+            step.state.was_changed = was_changed
+            self.vmap_copies.remove(copies)
+        return []
+
+    def _vmap(self, step: Step, batch: Any, seeds: list[int], scale: float) -> list[Tensor]:
+        """Treat the samples as a vectorized group of clients with equal weights."""
+        size, device, random_state = len(seeds), self.parameters[0].device, host_random_state()
+        weights = [p.detach().expand(size, *p.shape).requires_grad_() for p in self.parameters]
+
+        def loss_of_sample(nan: Tensor, own_weights: list[Tensor], sample: Any) -> Tensor:
+            def skip_metric(*args: Any, **kwargs: Any) -> Tensor:
+                step.state.was_changed = True
+                return nan
+
+            with Patches() as patches:
+                for owner, name, number in self._places:
+                    patches.callback(owner.__setitem__, name, owner[name])
+                    owner[name] = own_weights[number]
+                for metric in self._metrics:
+                    for method in ("forward", "update", "compute"):
+                        patches.set(metric, method, skip_metric)
+                if (loss := step.loss(sample)) is None:
+                    raise CannotVectorize("the step returns no loss")
+            return loss.reshape(())
+
+        with (
+            Patches() as filters,
+            torch.autograd.graph.disable_saved_tensors_hooks("gradient checkpointing would recompute outside vmap"),
+            StackedFunctions(size, ClientGenerators(lambda: seeds, device)),
+        ):
+            filters.ignore_warning("There is a performance drop")
+            losses_B = for_each_client(loss_of_sample, [torch.full((size,), torch.nan, device=device), weights, batch])
+        if random_state != host_random_state():
+            raise CannotVectorize("the samples have shared random numbers")
+        if self._metrics and losses_B.isnan().any():
+            raise CannotVectorize("the loss may use a metric")
+        found = torch.autograd.grad(scale * losses_B.sum(), [*weights, *self.parameters], allow_unused=True)
+        if any(gradient is not None for gradient in found[len(weights) :]):
+            raise CannotVectorize("the step keeps its own reference to a parameter")
+        return [torch.zeros_like(w) if gradient is None else gradient.to_dense() for w, gradient in zip(weights, found)]
 
 
-def loss_of(output: Any) -> Tensor | None:
-    """The loss in what a ``training_step`` has returned."""
-    loss: Tensor | None = output.get("loss") if isinstance(output, Mapping) else output
-    return loss
+def is_compiled(layer: nn.Module) -> bool:
+    """Whether ``torch.compile`` has been applied to a module."""
+    return any(vars(layer).get(name) for name in ("_compiler_ctx", "_compiled_call_impl", "dynamo_ctx"))
 
 
-class LossWithGradients(torch.autograd.Function):
-    """A loss that has the given gradients, so that hooks and optimizers see no others.
-
-    Its value is NaN: the true loss is not private, and some optimizers choose their step size from it.
-    """
-
-    @staticmethod
-    def forward(ctx: Any, gradients: list[Tensor], *parameters: Tensor) -> Tensor:
-        ctx.gradients = gradients
-        return parameters[0].new_full((), torch.nan)
-
-    @staticmethod
-    def backward(ctx: Any, *_: Tensor) -> tuple[Tensor | None, ...]:
-        return None, *vars(ctx).pop("gradients")
+def run_for_side_effects(step: Step, batch: Any) -> Any:
+    """Run the step on a whole transferred minibatch, to update metrics and attributes and to get its outputs."""
+    with suppress(RuntimeError), torch.no_grad(), Patches() as filters:
+        filters.ignore_warning("None of the inputs have requires_grad")
+        return step.run(batch)
+    step.state.restore()
+    return step.run(batch)  # it needs autograd, as for a gradient penalty

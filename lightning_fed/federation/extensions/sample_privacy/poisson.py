@@ -8,8 +8,10 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler, Subset, default_collate
 
+from lightning_fed.data import FederatedDataset
+from lightning_fed.federation.extensions.sample_privacy.samples import Samples, has_only_tensors
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.loader import JointDataset, as_loaded, is_indexed, loading_of
@@ -20,22 +22,34 @@ from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 
 @dataclass(slots=True)
 class PoissonBatch(ClientBatch):
-    """A minibatch of ``size`` samples. An empty one holds a placeholder, since few modules accept empty tensors."""
+    """A part of the Poisson sample of an optimizer step. ``batch`` is for hooks and metrics, and gives no gradient.
+
+    Attributes:
+        size: of ``batch``. An empty one holds a placeholder, since few modules accept empty tensors.
+        samples: all those of the optimizer step, in its last minibatch. No sum without noise thus outlives a minibatch.
+    """
 
     size: int = 0
+    samples: Samples | None = None
 
 
 @dataclass
 class ClientData:
-    """A client's samples: their ``indices`` in a ``dataset``, and the probability that a minibatch includes one."""
+    """A client's samples: their ``indices`` in a ``dataset``, and the probability that a step includes one.
+
+    A round has ``per_round`` minibatches of about ``batch_size`` samples, and ``accumulate`` of them make a step.
+    """
 
     dataset: JointDataset
     indices: np.ndarray
     rate: float
+    batch_size: int
+    accumulate: int
+    per_round: int
 
     @property
     def expected_size(self) -> int:
-        """Of a minibatch, rounded as in Opacus."""
+        """Of a step's sample, rounded as in Opacus."""
         return max(int(len(self.indices) * self.rate), 1)
 
 
@@ -54,16 +68,38 @@ class PoissonDataset(JointDataset):
         return plan
 
     def __sample(self, round: int, part: ClientBatch) -> PoissonBatch:
-        data, key = self.__clients[part.client], (round, part.client, part.index)
+        data = self.__clients[part.client]
+        step, within = divmod(part.index, data.accumulate)
+        key = round, part.client, step
+
+        def load(indices: Any, *subkey: int) -> Any:
+            seed = derive_seed(Stream.DATA, self.__seed, *key, *subkey)
+            return data.dataset.collated_with_seed(torch.tensor(indices, dtype=torch.int64), seed, round)
+
         chosen = data.indices[self.__secret.generator(Stream.SHUFFLE, *key).random(len(data.indices)) < data.rate]
-        numbers = torch.tensor(chosen if len(chosen) else data.indices[:1], dtype=torch.int64)
-        batch = data.dataset.collated_with_seed(numbers, derive_seed(Stream.DATA, self.__seed, *key), round)
+        parts = min(data.accumulate, max(data.per_round - step * data.accumulate, within + 1))
+        shown = np.array_split(chosen, parts)[within]
+        batch = load(shown if len(shown) else data.indices[:1])
         if batch is None:
             raise ValueError(
                 "collate_fn has returned None, but with sample_privacy a skipped step would reveal its samples. "
                 "Remove the samples that cannot be loaded from the dataset."
             )
-        return PoissonBatch(part.client, part.index, part.steps_optimizer, part.is_last, 1.0, batch, len(chosen))
+        loaded = PoissonBatch(part.client, part.index, part.steps_optimizer, part.is_last, 1.0, batch, len(shown))
+        if part.steps_optimizer and (indices := chosen.tolist()):
+            if only_stacks(data.dataset) and has_only_tensors(batch):
+                loaded.samples = Samples(indices, rows=batch if parts == 1 else load(indices))
+            else:
+                loaded.samples = Samples(indices, [load([index], index) for index in indices])
+        return loaded
+
+
+def only_stacks(dataset: JointDataset) -> bool:
+    """Whether a minibatch is loaded without any user code that sees several samples."""
+    inner: Any = dataset.data_of_user
+    while type(inner) in (Subset, FederatedDataset):
+        inner = inner.dataset
+    return dataset.collate_of_user is default_collate and not hasattr(inner, "__getitems__")
 
 
 class LoadedPlan(PlanLoader):
@@ -95,10 +131,11 @@ def hosted_loaders(data: Any, federation: Federation) -> dict[int, Any]:
 def client_data(loaders: dict[int, Any], federation: Federation, per_pass: np.ndarray) -> dict[int, ClientData]:
     """The samples of these clients."""
     datasets = {id(each): JointDataset(each.dataset, each.collate_fn, 0, 0) for each in set(loaders.values())}
-    found = {}
+    found, work = {}, federation.sampler.work
     for client, loader in loaders.items():
         indices = federation.shards[client] if federation.sources is None else np.arange(len(loader.dataset))
-        found[client] = ClientData(datasets[id(loader)], indices, 1 / int(per_pass[client]))
+        rate, per_round = 1 / int(per_pass[client]), work.batches_per_round(federation.sampler.sizes[client])
+        found[client] = ClientData(datasets[id(loader)], indices, rate, loader.batch_size, work.accumulate, per_round)
     return found
 
 
