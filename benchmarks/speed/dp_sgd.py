@@ -81,12 +81,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--epochs", type=int, default=6)
+    parser.add_argument("--network", default="", help="only the workloads whose name contains this")
     args = parser.parse_args()
     quieten()
     pin_allocator()
     sides = plain, in_trainer, federated
     print("| network | steps | plain loop, ms per step | ours / plain loop | ours / Trainer |\n|---|---|---|---|---|")
     for name, (make, side, steps) in WORKLOADS.items():
+        if args.network not in name:
+            continue
         # A list, so that both sides collate single samples; the engine has a faster path for a TensorDataset.
         data = [*zip(torch.randn(BATCH * steps, 1, side, side), torch.randint(10, (BATCH * steps,)))]
         loader = DataLoader(data, BATCH)

@@ -78,6 +78,8 @@ class Fit:
         if device.type != "cpu" and not hooks.transfer.are_in_use:  # else each client's turn moves its minibatch
             batch.replace(lambda data: move_data_to_device(data, device), one_by_one=False)
         federation.joint_batch = batch
+        if federation.local_privacy is not None:
+            federation.local_privacy.record_minibatches(batch)
         return hooks.callbacks.show(batch)
 
     def begin_joint_step(self, batch_idx: int) -> JointBatch:

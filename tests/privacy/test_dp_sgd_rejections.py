@@ -169,6 +169,16 @@ def test_mixing_samples_before_the_step():
         fit(Mixup(norm=False))
 
 
+def test_changing_the_joint_batch():
+    class Scaling(Callback):
+        def on_train_batch_start(self, trainer, module, batch, batch_idx):
+            for part in trainer.strategy.joint_batch.parts:
+                part.batch[0].mul_(2)
+
+    with pytest.raises(ValueError, match="changing the minibatch"):
+        fit(callbacks=[Scaling()])
+
+
 def test_a_statistic_that_a_batch_hook_keeps():
     class Centering(Callback):
         def on_train_batch_start(self, trainer, module, batch, batch_idx):

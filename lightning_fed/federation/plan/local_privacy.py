@@ -19,7 +19,7 @@ class LocalPrivacy(Protocol):
         """Called on every rank before a joint step."""
 
     def record_minibatches(self, joint: JointBatch) -> None:
-        """Called after the transfer hooks, which are the last that may change the minibatches."""
+        """Called when the minibatches arrive, and after the transfer hooks, which alone may change them."""
 
     def training_step(self, part: ClientBatch, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         """Run the user's ``step``, and return a loss whose gradient is private."""

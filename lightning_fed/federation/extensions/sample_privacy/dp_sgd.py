@@ -80,7 +80,7 @@ class DPSGD(Extension):
     def connect(self, module: LightningModule) -> None:
         self._secret = Secret.draw(self.privacy.secret_seed)
         self._is_exhausted = False
-        self._has_side_effects = False
+        self._has_side_effects = self._hooks_keep_state = False
         self._has_nonfinite: Tensor | bool = False
         self._usage = Usage()
         self._tried: set[int] = set()
@@ -152,6 +152,9 @@ class DPSGD(Extension):
             )
         end_epoch = partial(self._end_epoch, module, module.on_train_epoch_end)
         stack.enter_context(Patch(module, "on_train_epoch_end", end_epoch))
+        strategy: Any = module.trainer.strategy
+        self._start_hooks: Callable[[ClientBatch], bool] = strategy.fit.joint_step.hooks.call_start
+        stack.enter_context(Patch(strategy.fit.joint_step.hooks, "call_start", self._watch_start_hooks))
 
     # --------------------------------------------------------------------------------------------------------- steps
 
@@ -161,21 +164,23 @@ class DPSGD(Extension):
         check_rules(federation.rules)  # callbacks may have added some
         self._budget.charge(joint, self._local.module.trainer)
         self._stepped.clear()
+        for part in joint.parts:
+            self._check_unchanged(part)
         self._buffers = [(rows, rows.matrix.clone()) for rows in federation.bank.matrices[1:] if rows.width]
 
     def record_minibatches(self, joint: JointBatch) -> None:
-        """Remember the minibatches and, before a trial, the module, to find out what the batch hooks change."""
+        """Remember the minibatches, to find out whether a later hook changes them."""
         self._marks = {part.client: marks_of(tensors_in(part.batch)) for part in joint.parts}
-        self._before_hooks = None
-        if any(map(self._needs_trial, joint.parts)):
-            self._before_hooks = StepState(self._local.module, self._usage)
+
+    def _check_unchanged(self, part: ClientBatch) -> None:
+        is_changed = self._marks[part.client] != marks_of(tensors_in(part.batch))  # it would not reach the gradient
+        reject((is_changed, "changing the minibatch in on_train_batch_start", "Use on_after_batch_transfer"))
 
     def training_step(self, part: ClientBatch, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         """The output of the user's step, with a loss whose gradient is that of DP-SGD."""
         assert isinstance(part, PoissonBatch)
         reject((part.client in self._stepped, "evaluating a minibatch twice", "Call the optimizer's closure once"))
-        is_changed = self._marks[part.client] != marks_of(tensors_in(part.batch))  # it would not reach the gradient
-        reject((is_changed, "changing the minibatch in on_train_batch_start", "Use on_after_batch_transfer"))
+        self._check_unchanged(part)
         self._stepped.add(part.client)
         local, gradients, output = self._local, self._gradients, None
         new_step = partial(self._step_of, part, lambda batch: step(batch, *args, **kwargs))
@@ -233,14 +238,19 @@ class DPSGD(Extension):
     def _needs_trial(self, part: ClientBatch) -> bool:
         return len(self._tried) < TRIED_CLIENTS and part.client not in self._tried
 
+    def _watch_start_hooks(self, part: ClientBatch) -> bool:
+        """Run a client's ``on_train_batch_start`` hooks. The trial repeats them only if they keep state."""
+        before = StepState(self._local.module, self._usage) if self._needs_trial(part) else None
+        ends_epoch = self._start_hooks(part)
+        self._hooks_keep_state = before is not None and before.differs()
+        return ends_epoch
+
     def _try_step(self, part: ClientBatch, new_step: Callable[[], Step]) -> None:
         self._tried.add(part.client)
-        strategy: Any = self._local.module.trainer.strategy
-        hooks_keep_state = self._before_hooks is not None and self._before_hooks.differs()
 
         def start_hooks(batch: Any) -> None:
-            if hooks_keep_state:
-                strategy.fit.joint_step.hooks.call_start(replace(part, batch=batch))
+            if self._hooks_keep_state:
+                self._start_hooks(replace(part, batch=batch))
 
         with without_dropout(self._local.module):
             Trial(self._gradients, step := new_step(), self._data[part.client]).run(start_hooks)
