@@ -74,7 +74,7 @@ class SampleGradients:
         self.module, self.parameters, self.is_sum = module, parameters, is_sum
         self._trainable = [parameter for parameter in module.parameters() if parameter.requires_grad]
         layers, numbers = [*module.modules()], {id(parameter): number for number, parameter in enumerate(parameters)}
-        self._places = [
+        self._places: list[tuple[dict[str, Any], str, int]] = [
             (layer._parameters, name, numbers[id(parameter)])
             for layer in layers
             for name, parameter in layer._parameters.items()
