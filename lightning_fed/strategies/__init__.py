@@ -1,6 +1,9 @@
 """What a user passes to the Trainer."""
 
+from functools import partial
 from typing import Any
+
+from torch.optim import SGD
 
 from lightning_fed._lightning import StrategyRegistry
 from lightning_fed.federation.plan.virtual_clock import LogNormal, VirtualClock
@@ -80,11 +83,13 @@ from lightning_fed.strategies.server.fedexp import FedExPStrategy
 from lightning_fed.strategies.server.fedhyper import FedHyperStrategy
 from lightning_fed.strategies.server.fedhyper_clients import FedHyperCLStrategy, FedHyperSLStrategy
 from lightning_fed.strategies.server.fedvarp import FedVARPStrategy, MIFAStrategy
+from lightning_fed.strategies.server.optimizers import FedAdagrad, FedAdam, FedYogi
 from lightning_fed.strategies.server.server import ServerStrategy
 from lightning_fed.strategies.submodels.fedp3 import FedP3Strategy
 from lightning_fed.strategies.submodels.heterofl import HeteroFLStrategy
 from lightning_fed.strategies.submodels.inco import InCoStrategy
 from lightning_fed.strategies.submodels.reduction import DynamicReductionStrategy
+from lightning_fed.strategies.weights.fednova import FedNova
 
 __all__ = [
     "ADPSGDStrategy",
@@ -175,9 +180,21 @@ __all__ = [
     "load_fedins",
 ]
 
+# Published methods that are options of a strategy.
+PRESETS: dict[str, tuple[type[FederatedStrategy], dict[str, Any]]] = {
+    "fedprox": (FedAvgStrategy, {"mu": 0.1}),
+    "fedavgm": (FedAvgStrategy, {"server_optimizer": partial(SGD, lr=1.0, momentum=0.9)}),
+    "fedadam": (FedAvgStrategy, {"server_optimizer": partial(FedAdam, lr=0.01)}),
+    "fedyogi": (FedAvgStrategy, {"server_optimizer": partial(FedYogi, lr=0.01)}),
+    "fedadagrad": (FedAvgStrategy, {"server_optimizer": partial(FedAdagrad, lr=0.01)}),
+    "fednova": (FedAvgStrategy, {"weighting": FedNova()}),
+    "dfedavg": (GossipStrategy, {}),
+    "dfedsam-mgs": (DFedSAMStrategy, {"gossip_steps": 4}),
+}
 
-def register_names() -> None:
-    """Let ``Trainer(strategy="dfedsam")`` and its like work; Lightning knows the names once the package is imported."""
+
+def register_names() -> list[str]:
+    """Let ``Trainer(strategy="dfedsam")`` and its like work; returns the names, except those that were taken."""
     clock = VirtualClock(LogNormal(median=0.1, sigma=0.5))
     aliases: tuple[tuple[str, type[FederatedStrategy], dict[str, Any]], ...] = (
         ("fedavg", FedAvgStrategy, {}),
@@ -261,11 +278,13 @@ def register_names() -> None:
         ("dimat", DIMATStrategy, {}),
         ("network-lasso", NetworkLassoStrategy, {}),
         ("diff2", DIFF2Strategy, {}),
+        *((name, *preset) for name, preset in PRESETS.items()),
     )
-    for name, strategy, settings in aliases:
-        if name not in StrategyRegistry:
-            summary = (strategy.__doc__ or name).strip().splitlines()[0]
-            StrategyRegistry.register(name, strategy, description=summary, **settings)
+    free = [alias for alias in aliases if alias[0] not in StrategyRegistry]
+    for name, strategy, settings in free:
+        summary = (strategy.__doc__ or name).strip().splitlines()[0]
+        StrategyRegistry.register(name, strategy, description=summary, **settings)
+    return [name for name, _, _ in free]
 
 
-register_names()
+SHORT_NAMES = register_names()

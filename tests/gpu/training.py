@@ -8,9 +8,10 @@ from lora_networks import with_lora
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
-from lightning_fed import FederatedStrategy, PersonalizedStrategy
+from lightning_fed import PersonalizedStrategy
+from lightning_fed.strategies import PRESETS, SHORT_NAMES
 
-STRATEGIES = [name for name, entry in StrategyRegistry.items() if issubclass(entry["strategy"], FederatedStrategy)]
+STRATEGIES = [name for name in SHORT_NAMES if name not in PRESETS]  # presets only set options of these
 # Replaces defaults that are too large for four clients with two minibatches each.
 SMALL = {
     "diloco": {"local_steps": 2},

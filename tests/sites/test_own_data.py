@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 import torch
 from lightning.pytorch.callbacks import EarlyStopping
-from lightning.pytorch.strategies import StrategyRegistry
 from site_runs import (
     SAMPLES,
     Net,
@@ -27,11 +26,12 @@ from torch.utils.data import DataLoader
 from torchmetrics import SumMetric
 from torchmetrics.classification import BinaryAUROC
 
-from lightning_fed import FedAvgStrategy, FedDisco, FederatedStrategy
+from lightning_fed import FedAvgStrategy, FedDisco
 from lightning_fed.callbacks import FederationMonitor, NeuralCollapseMonitor
 from lightning_fed.data import ClientLoaders, FederatedDataset
+from lightning_fed.strategies import PRESETS, SHORT_NAMES
 
-EVERY_STRATEGY = [name for name, entry in StrategyRegistry.items() if issubclass(entry["strategy"], FederatedStrategy)]
+EVERY_STRATEGY = [name for name in SHORT_NAMES if name not in PRESETS]  # presets only set options of these
 HEADLINE = [("fedavg", {}), ("fedavg", {"cohort_size": 2}), ("dfedsam", {}), ("modest", {}), ("diloco", {})]
 
 
