@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import re
 import sys
 from typing import Any
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed.callbacks import FederationMonitor, RoundProgressBar
+from lightning_fed.callbacks.federation.round_progress_bar import FittedBar
 from lightning_fed.data import FederatedDataset
 from lightning_fed.strategies import FedAvgStrategy, GossipStrategy
 
@@ -126,3 +128,14 @@ def test_refresh_rate_zero_is_silent(capsys):
 def test_another_strategy_is_refused_by_name():
     with pytest.raises(ValueError, match=r"RoundProgressBar .* SingleDeviceStrategy. Use, for example, Trainer"):
         fit("auto", RoundProgressBar())
+
+
+@pytest.mark.parametrize(("columns", "count"), [(45, 1), (60, 2), (80, 3), (160, 4)])
+def test_a_narrow_terminal_shows_whole_metrics(columns, count):
+    metrics = {"cohort": "20", "val/acc": "0.912", "consensus": "0.034", "train/loss": "1.234"}
+    with FittedBar(total=8, ncols=columns, file=io.StringIO(), bar_format=RoundProgressBar.BAR_FORMAT) as bar:
+        bar.set_description("Round 12/100")
+        bar.set_postfix(metrics)
+        line = str(bar)
+    assert len(line) <= columns and "val/acc=0.912" in line
+    assert line.count("=") == sum(f"{name}={value}" in line for name, value in metrics.items()) == count

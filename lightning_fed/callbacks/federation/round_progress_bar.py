@@ -12,6 +12,8 @@ from lightning_fed.callbacks.federation.federation_monitor import accuracies_in,
 from lightning_fed.checks import check_counts, check_flags
 
 SECONDS_BETWEEN_LOG_LINES = 10.0
+SHORT_FORMAT = "{desc}|{bar}| {n_fmt}/{total_fmt}{postfix}"
+MIN_BAR_WIDTH = 5
 
 
 class RoundProgressBar(TQDMProgressBar):
@@ -19,6 +21,7 @@ class RoundProgressBar(TQDMProgressBar):
 
     It counts the Trainer steps of an epoch and shows the cohort size, a validation accuracy, the consensus distance if
     a :class:`~lightning_fed.callbacks.FederationMonitor` measures it, and what the module logs with ``prog_bar=True``.
+    A narrow terminal leaves out the times, and then whole metrics, those of validation last.
     Where the output is neither a terminal nor a notebook (CI, a batch system), it refreshes at most every ten seconds
     and leaves out the bars of validations inside a fit.
 
@@ -49,7 +52,19 @@ class RoundProgressBar(TQDMProgressBar):
         return math.inf if math.isinf(self.trainer.num_training_batches) else super().total_train_batches
 
     def init_train_tqdm(self) -> Tqdm:
-        return super().init_train_tqdm() if is_interactive() else self._log_lines(self.train_description)
+        if not is_interactive():
+            return self._log_lines(self.train_description)
+        if "ipykernel" in sys.modules:
+            return super().init_train_tqdm()
+        return FittedBar(
+            desc=self.train_description,
+            position=2 * self.process_position,
+            disable=self.is_disabled,
+            dynamic_ncols=True,
+            file=sys.stdout,
+            smoothing=0,
+            bar_format=self.BAR_FORMAT,
+        )
 
     def init_sanity_tqdm(self) -> Tqdm:
         return super().init_sanity_tqdm() if is_interactive() else Tqdm(disable=True)
@@ -98,6 +113,28 @@ class RoundProgressBar(TQDMProgressBar):
 
     def _log_lines(self, description: str) -> LogLines:
         return LogLines(desc=description, disable=self.is_disabled, file=sys.stdout, bar_format=self.BAR_FORMAT)
+
+
+class FittedBar(Tqdm):
+    """Leaves out what does not fit the terminal, where tqdm would cut the line in the middle of a number."""
+
+    @property
+    def format_dict(self) -> dict[str, Any]:
+        line = dict(super().format_dict)
+
+        def fits() -> bool:
+            shortest = line["bar_format"].replace("{bar}", " " * MIN_BAR_WIDTH)
+            return len(self.format_meter(**{**line, "ncols": None, "bar_format": shortest})) <= line["ncols"]
+
+        if (line.get("ncols") or 0) <= 0 or fits():
+            return line
+        line["bar_format"] = SHORT_FORMAT
+        metrics = (line["postfix"] or "").split(", ")
+        metrics.sort(key=lambda metric: (not metric.startswith("val"), "loss" not in metric and "acc" not in metric))
+        while metrics and not fits():
+            metrics.pop()
+            line["postfix"] = ", ".join(metrics)
+        return line
 
 
 class LogLines(Tqdm):
