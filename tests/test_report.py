@@ -90,7 +90,7 @@ def titles(folder: Path) -> dict[str, list[str]]:
 
 def test_a_run_of_gossip_tells_who_holds_what_and_who_talks_to_whom(gossip: Path) -> None:
     shown = titles(gossip)
-    assert {"acc over epochs", "acc over bytes sent", "loss over epochs"} <= {*shown["Results"]}
+    assert {"acc over rounds", "acc over bytes sent", "loss over rounds"} <= {*shown["Results"]}
     assert shown["Data distribution"] == ["Training samples of each client", "Samples of each class"]
     assert shown["Communication topology"] == ["Communication graph"]
     assert shown["Client heterogeneity"][0].startswith("val/loss of each client")
@@ -165,7 +165,7 @@ def test_a_folder_that_is_no_run_is_refused_by_name(
     for folder, words in {
         tmp_path: "is not a run directory or",
         tmp_path / "absent": "does not exist",
-        gossip.parent: f"found), such as '{gossip}'",
+        gossip.parent.parent: f"found), such as '{gossip}'",
     }.items():
         with pytest.raises(ValueError, match=re.escape(f"folder={str(folder)!r}") + f".*{re.escape(words)}"):
             write_report(folder)

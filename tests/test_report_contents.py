@@ -17,7 +17,7 @@ from lightning_fed.comparison.names import variant_folders
 from lightning_fed.comparison.results import History, Results, as_latex, as_markdown
 from lightning_fed.report.plots import Line, curves
 from lightning_fed.report.run_folder import RunFolder
-from lightning_fed.report.run_page import client_bars, results
+from lightning_fed.report.run_page import client_bars, client_table, results
 
 NAMES = ["+SAM", "'=SUM(A1)", "$5 for 10% of $50", "_old", "größer\nzwei"]
 TRAINER: Any = SimpleNamespace(
@@ -103,3 +103,13 @@ def test_a_plotting_failure_only_warns(tmp_path: Path) -> None:
     tmp_path.joinpath("file").touch()
     with pytest.warns(UserWarning, match="could not be saved"):
         save_figure(TRAINER, tmp_path / "file", "plot", new_figure(1, 1))
+
+
+def test_validation_results_are_listed_by_client_id() -> None:
+    metrics = {"val/acc/clients_mean": {"1": 0.75}}
+    summary = FederationSummary("", 2, [10, 20], client_metrics=metrics, client_ids=["Oslo", "Rome"])
+    assert client_table(summary) == [
+        ["client", "training samples", "val/acc"],
+        ["Oslo", "10", ""],
+        ["Rome", "20", "0.75"],
+    ]

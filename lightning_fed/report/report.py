@@ -7,7 +7,7 @@ from pathlib import Path
 from lightning_fed.comparison.results import NUMBERS
 from lightning_fed.report.comparison_page import comparison_page
 from lightning_fed.report.page import write_page
-from lightning_fed.report.run_folder import RunFolder, runs_within
+from lightning_fed.report.run_folder import RunFolder, latest_version, runs_within
 from lightning_fed.report.run_page import run_page
 
 
@@ -15,7 +15,8 @@ def write_report(folder: str | Path, out: str | Path | None = None) -> Path:
     """Write one self-contained HTML page, of about 5 MB.
 
     Args:
-        folder: folder of a run of ``lightning-fed fit``, or the ``out`` of ``lightning-fed compare``.
+        folder: folder of a run of ``lightning-fed fit``, or the ``out`` of ``lightning-fed compare``. A folder
+            of ``version_N`` folders stands for the latest run.
         out: the page; by default ``report.html`` in the folder.
 
     Returns:
@@ -24,7 +25,7 @@ def write_report(folder: str | Path, out: str | Path | None = None) -> Path:
     Raises:
         ValueError: if the folder is neither.
     """
-    folder = Path(folder)
+    folder = latest_version(Path(folder))
     path = folder / "report.html" if out is None else Path(out)
     if path.suffix != ".html":
         raise ValueError(f"out={str(path)!r}: its name must end in .html.")

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
+import yaml
 
 from lightning_fed.callbacks.federation.federation_summary import FILE, FederationSummary
 from lightning_fed.comparison.record import RESERVED
@@ -17,9 +18,9 @@ from lightning_fed.comparison.results import History, read_rows
 # As `lightning-fed fit` and `lightning-fed compare` call them; the second has more, where both are.
 MEASURED = ("history.csv", "metrics.csv")
 # What FederationMonitor logs, under the names that `lightning-fed compare` has for it.
-SPENT = {"fed/bytes_sent": "bytes", "fed/virtual_seconds": "virtual_seconds"}
+SPENT = {"fed/round": "rounds", "fed/bytes_sent": "bytes", "fed/virtual_seconds": "virtual_seconds"}
 # Columns of metrics.csv that are not results.
-COUNTERS = ("epoch", "step", "fed/round", *SPENT)
+COUNTERS = ("epoch", "step", *SPENT)
 OF_A_CLIENT = re.compile(r"(.+)/client_\d+")
 
 
@@ -50,7 +51,7 @@ class RunFolder:
         if not measured:
             return None
         config, summaries = folder / "config.yaml", sorted(folder.rglob(FILE))
-        rows, test = read_rows(measured[0]), folder / "test.json"
+        rows, test = rows_since_start(measured[0]), folder / "test.json"
         is_history = measured[0].name == MEASURED[0]
         counters = (*COUNTERS, *RESERVED) if is_history else COUNTERS
         logged = {name: values for name, (_, values) in logged_values(rows).items() if name not in counters}
@@ -64,6 +65,33 @@ class RunFolder:
             sorted(folder.rglob("*.ckpt"), key=lambda path: path.stat().st_mtime),
             logged=logged,
         )
+
+
+def latest_version(folder: Path) -> Path:
+    """The latest ``version_N`` in a folder that is not a run itself, preferring fits; otherwise the folder."""
+    if any(folder.joinpath(name).is_file() for name in MEASURED):
+        return folder
+    runs = [path.parent for path in folder.glob("version_*/metrics.csv") if version_of(path.parent) >= 0]
+    fits = [run for run in runs if run.joinpath("checkpoints").is_dir() or any(run.rglob(FILE))]
+    return max(fits or runs, key=version_of, default=folder)
+
+
+def version_of(folder: Path) -> int:
+    """The N of ``version_N``; -1 for another name."""
+    return int(match[1]) if (match := re.fullmatch(r"version_(\d+)", folder.name)) else -1
+
+
+def rows_since_start(log: Path) -> list[dict[str, str]]:
+    """The rows of a log, after those of the earlier version from whose checkpoint it resumed."""
+    rows, config, folder = read_rows(log), log.with_name("config.yaml"), log.parent.resolve()
+    settings = yaml.safe_load(config.read_text(encoding="utf-8")) if config.is_file() else None
+    source = Path((settings or {}).get("ckpt_path") or "").parent.parent
+    earlier = folder.parent / source.name / log.name
+    is_continued = source.parent.name == folder.parent.name and 0 <= version_of(source) < version_of(folder)
+    if not (is_continued and earlier.is_file() and rows and rows[0].get("step")):
+        return rows
+    start = float(rows[0]["step"])
+    return [*(row for row in rows_since_start(earlier) if float(row.get("step") or "inf") < start), *rows]
 
 
 def runs_within(folder: Path) -> list[Path]:

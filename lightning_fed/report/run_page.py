@@ -16,7 +16,7 @@ from lightning_fed.report.page import Page, Section
 from lightning_fed.report.plots import Line, Plot, Table, bars, curves, heat_map, network, raster, written
 from lightning_fed.report.run_folder import OF_A_CLIENT, RunFolder
 
-LABELS = {"epoch": "epochs", "bytes": AXES["bytes"], "virtual_seconds": AXES["virtual_seconds"]}
+COSTS = {"bytes": AXES["bytes"], "virtual_seconds": AXES["virtual_seconds"]}
 STAGE = re.compile(r"^(train|val|valid|validation|test)[/_]")
 OVER_CLIENTS = re.compile(r"/((clients|own_split)_(min|mean|max|bottom_tenth|top_tenth)|new_clients)$")
 # Of a band.
@@ -49,8 +49,11 @@ def what_ran(run: RunFolder) -> Section:
 
 
 def results(run: RunFolder) -> Iterator[Section]:
-    """Each metric over epochs, training and validation together, and what is measured in validation over bytes."""
-    columns, logged = run.history.columns, run.logged
+    """Each metric over rounds, training and validation together, and what is measured in validation over bytes."""
+    columns, logged, rounds = run.history.columns, run.logged, rounds_of(run)
+    axes = {"epoch": "epochs", **COSTS}
+    if rounds is not None:
+        columns, axes = {**columns, "rounds": rounds}, {"rounds": "rounds", **COSTS}
     families: dict[str, list[str]] = {}
     for name in sorted(logged, key=lambda name: (name.startswith("fed/"), not name.startswith("val"))):
         client = OF_A_CLIENT.fullmatch(name)
@@ -67,14 +70,25 @@ def results(run: RunFolder) -> Iterator[Section]:
         if all(len(np.unique(some)) < 2 for some in finite.values()):
             continue
         names = [name for name in names if name in columns]
-        for spent, label in LABELS.items():
+        for spent, label in axes.items():
             held_out = [name for name in names if name.startswith("val")]
-            shown = names if spent == "epoch" else held_out
+            shown = held_out if spent in COSTS else names
             if spent in columns and (lines := [*lines_of(columns, shown, spent)]):
                 plots.append(curves(f"{family} over {label}", lines, label, family))
     diverged = [name for name, values in logged.items() if not np.isfinite(values).all()]
     note = f"Not finite at some steps, which the plots leave out: {', '.join(diverged)}." if diverged else ""
     yield Section("Results", note, table=ends, plots=plots)
+
+
+def rounds_of(run: RunFolder) -> np.ndarray | None:
+    """The completed rounds at each entry of the history; None without a federation, or if they are unknown."""
+    epochs, logged = run.history.columns["epoch"], run.history.columns.get("rounds")
+    measured = len(run.logged.get("fed/cohort_size", ()))  # a monitor may skip rounds; a comparison does not
+    if logged is not None and ("gradients" in run.history.columns or measured >= np.nanmax(logged)):
+        return logged
+    strategy = (yaml.safe_load(run.config) or {}).get("trainer", {}).get("strategy")
+    per_epoch = strategy.get("init_args", {}).get("rounds_per_epoch") if isinstance(strategy, dict) else None
+    return epochs * per_epoch if isinstance(per_epoch, int) else None
 
 
 def lines_of(columns: dict[str, np.ndarray], names: Sequence[str], spent: str) -> Iterator[Line]:
@@ -96,7 +110,8 @@ def federation_sections(summary: FederationSummary) -> Iterator[Section]:
     if summary.num_clients > SHOWN_CLIENTS:
         note = f"The first {SHOWN_CLIENTS:,} of {summary.num_clients:,} clients."
     if summary.client_metrics:
-        yield Section("Client heterogeneity", "At the last validation.", plots=[*client_bars(summary)])
+        text = f"At the last validation. {note}".strip()
+        yield Section("Client heterogeneity", text, table=client_table(summary), plots=[*client_bars(summary)])
     else:
         how = "With evaluate: both, clients' own models are evaluated too, and shown here."
         yield Section("Client heterogeneity", how)
@@ -118,6 +133,16 @@ def federation_sections(summary: FederationSummary) -> Iterator[Section]:
         title = "Server updates during a client's local training"
         shown = bars(title, range(len(summary.staleness)), summary.staleness, "staleness", "arrivals")
         yield Section("Staleness", plots=[shown])
+
+
+def client_table(summary: FederationSummary) -> Table:
+    """The validation metrics of each client, by id; a client without validation data has empty cells."""
+    metrics, ids = summary.client_metrics, summary.client_ids
+    rows = [["client", "training samples", *(name.removesuffix("/clients_mean") for name in metrics)]]
+    for number, samples in enumerate(summary.samples[:SHOWN_CLIENTS]):
+        cells = [written(values[str(number)]) if str(number) in values else "" for values in metrics.values()]
+        rows.append([ids[number] if ids else str(number), f"{samples:,}", *cells])
+    return rows
 
 
 def client_bars(summary: FederationSummary) -> Iterator[Plot]:
