@@ -214,7 +214,8 @@ PRIVATE_ATTRIBUTES = {
         "_attr_name _early_exit _early_stop_threshold _max_lr _min_lr _mode _num_training_steps _update_attr"
     ),
     "callbacks.ModelCheckpoint": (
-        "_should_skip_saving_checkpoint _find_last_checkpoints _ModelCheckpoint__resolve_ckpt_dir"
+        "_should_skip_saving_checkpoint _find_last_checkpoints _ModelCheckpoint__resolve_ckpt_dir "
+        "_save_topk_checkpoint _last_global_step_saved"
     ),
     "callbacks.ThroughputMonitor": "_update",
     "cli.LightningCLI": "_parse_ckpt_path _parser _run_subcommand _set_seed",

@@ -5,23 +5,25 @@
 
 from __future__ import annotations
 
+import glob
 import inspect
+import json
 import pkgutil
 import platform
 import re
+import shlex
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
-from difflib import get_close_matches
 from importlib import import_module
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any, NoReturn
 
 import torch
+import yaml
 
 import lightning_fed
-from lightning_fed import FederatedStrategy
 from lightning_fed._lightning import (
     PACKAGE,
     ArgsType,
@@ -39,10 +41,21 @@ from lightning_fed._lightning import (
     strategies,
 )
 from lightning_fed._lightning.mismatch import FIX, OTHER
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.compat.api.deprecation import without_deprecated_defaults
 from lightning_fed.compat.storage import upgrade_checkpoint
+from lightning_fed.configuration.arguments import expanded, joined
+from lightning_fed.configuration.last_run import EXPERIMENT, experiment_of, keep_last_current, resolve_last
 from lightning_fed.configuration.num_clients import share_num_clients
+from lightning_fed.configuration.parser_errors import in_one_line
+from lightning_fed.configuration.strategy_names import (
+    stays_a_name,
+    strategy_config,
+    unknown_strategy,
+    with_expanded_strategy,
+)
 from lightning_fed.configuration.unknown_options import with_suggestion
+from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import peek
 
 # Name, module whose `main` takes the rest of the command line, and what `lightning-fed --help` says.
@@ -63,10 +76,16 @@ SECRETS = ("api_key", "password", "token")
 
 
 class SavesConfig(SaveConfigCallback):
-    """Writes ``config.yaml`` without keys and passwords."""
+    """Writes ``config.yaml`` without keys and passwords, and identifies the experiment in checkpoints."""
+
+    experiment: dict[str, str] | None = None
 
     def __init__(self, parser: LightningArgumentParser, config: Namespace, *args: Any, **kwargs: Any) -> None:
         super().__init__(parser, without_secrets(config), *args, **kwargs)
+
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        if self.experiment is not None:
+            checkpoint[EXPERIMENT] = json.dumps(self.experiment)
 
 
 def without_secrets(setting: Any) -> Any:
@@ -82,21 +101,27 @@ def without_secrets(setting: Any) -> Any:
 
 
 class FederatedParser(LightningArgumentParser):
-    """Prints errors without the usage text, and with a suggestion for an unknown option."""
+    """Knows the short names of strategies and the example configs, and prints errors in one line."""
+
+    def parse_args(self, args: Sequence[str] | None = None, *more: Any, **kwargs: Any) -> Namespace:  # type: ignore[override]
+        return super().parse_args([*expanded(sys.argv[1:] if args is None else args)], *more, **kwargs)
 
     def parse_string(self, *args: Any, **kwargs: Any) -> Namespace:
         """Read a config, with Lightning's own classes taken from the package in use."""
 
         def translated(value: Any) -> Any:  # of any argument: releases of jsonargparse name the text differently
             pattern = rf"""(class_path["']?:\s*["']?){re.escape(OTHER)}\."""
-            return re.sub(pattern, rf"\1{PACKAGE}.", value) if isinstance(value, str) else value
+            if not isinstance(value, str):
+                return value
+            return with_expanded_strategy(re.sub(pattern, rf"\1{PACKAGE}.", value))
 
         return super().parse_string(*map(translated, args), **{name: translated(each) for name, each in kwargs.items()})
 
     def error(self, message: str, ex: Exception | None = None) -> NoReturn:
-        if "subclass of" in message and OTHER in sys.modules and FIX not in message:
-            message += f"\nDoes the class use {OTHER}? {FIX}"
-        super().error(with_suggestion(message), ex)
+        line = in_one_line(with_suggestion(message))
+        if "subclass of" in message and OTHER in sys.modules and FIX not in line:
+            line += f" Does the class use {OTHER}? {FIX}"
+        super().error(line, ex)
 
     def print_usage(self, *args: Any, **kwargs: Any) -> None:
         """Nothing: jsonargparse prints it before each error, and it has 45 lines. ``--help`` has its own."""
@@ -154,7 +179,9 @@ class FederatedCLI(LightningCLI):
         with without_deprecated_defaults():
             super().parse_arguments(parser, args)
             self._expand_strategy_name(parser)
-        self._share_num_clients(sys.argv[1:] if args is None else args)
+        self._arguments = sys.argv[1:] if args is None else args
+        self._share_num_clients(self._arguments)
+        self._requested = self.config.clone()  # a checkpoint and a random seed change `config`
 
     def _share_num_clients(self, args: ArgsType) -> None:
         subcommand = self.config.get("subcommand")
@@ -164,10 +191,13 @@ class FederatedCLI(LightningCLI):
     def _expand_strategy_name(self, parser: LightningArgumentParser) -> None:
         subcommand = self.config.get("subcommand")
         name = (self.config[subcommand] if subcommand else self.config).trainer.strategy
-        if isinstance(name, str) and name.lower() not in ("auto", *StrategyRegistry):
+        strategy = None if stays_a_name(name) else strategy_config(name)
+        if strategy is None and isinstance(name, str) and name.lower() not in ("auto", *StrategyRegistry):
             if "." not in name and not hasattr(lightning_fed, name) and not hasattr(strategies, name):
                 parser.error(unknown_strategy(name))
-            named = {"trainer": {"strategy": {"class_path": name}}}
+            strategy = {"class_path": name}
+        if strategy is not None:
+            named = {"trainer": {"strategy": strategy}}
             self.config = parser.parse_object({subcommand: named} if subcommand else named, self.config)
 
     def _parse_ckpt_path(self) -> None:
@@ -197,6 +227,42 @@ class FederatedCLI(LightningCLI):
                 remedy = "Lower --trainer.devices: one GPU can host many clients (--trainer.strategy.num_clients)."
                 error.args = (f"{error}\n{remedy}",)
             raise
+
+    def _run_subcommand(self, subcommand: str) -> None:
+        self._identify_run(subcommand)
+        try:
+            with Patches() as patches:
+                keep_last_current(self.trainer, patches)
+                super()._run_subcommand(subcommand)
+        except (SystemExit, KeyboardInterrupt):  # Lightning exits after Ctrl-C and SIGTERM
+            if subcommand == "fit" and self.trainer.interrupted and self.trainer.is_global_zero:
+                print(f"\n{self._how_to_resume()}", flush=True)
+            raise
+
+    def _identify_run(self, subcommand: str) -> None:
+        """Resolve ``--ckpt_path last``, and record what later commands need to find this run."""
+        dumped = self._parser(subcommand).dump(self._requested[subcommand], skip_none=False, skip_validation=True)
+        config = without_secrets(yaml.safe_load(dumped))
+        experiment, options = experiment_of(config), self.config_init[subcommand]
+        if options.get("ckpt_path") == "last":
+            options["ckpt_path"] = resolve_last(self.trainer, experiment, logger_versions(config["trainer"]["logger"]))
+        for callback in self.trainer.callbacks:  # type: ignore[attr-defined]
+            if isinstance(callback, SavesConfig):
+                callback.experiment, callback.config["ckpt_path"] = experiment, options.get("ckpt_path")
+
+    def _how_to_resume(self) -> str:
+        callbacks = [each for each in saving_callbacks(self.trainer) if not each.save_weights_only]
+        saved = [each.last_model_path or each.best_model_path for each in callbacks if each._last_global_step_saved]
+        if not (path := next(filter(None, saved), self.trainer.ckpt_path)):
+            return "This run has saved no checkpoint to resume from."
+        is_found = any(saved) and any([*Path(each.dirpath or "").glob("*.ckpt")] for each in callbacks)
+        option = ["--ckpt_path", "last" if is_found else str(path)]
+        if not isinstance(self._arguments, list):
+            return f"To resume, set ckpt_path to {option[1]}."
+        kept = [each for each in joined(self._arguments, "--ckpt_path") if not each.startswith("--ckpt_path=")]
+        secrets = [each for each in kept if each.startswith("--") and each.rpartition(".")[2] in SECRETS]
+        shown = [re.sub(rf"(\.({'|'.join(SECRETS)})=).*", r"\1...", each) for each in joined(kept, *secrets)]
+        return f"To resume, run:\n  {shlex.join(['lightning-fed', *shown, *option])}"
 
     def after_fit(self) -> None:
         """Test if asked to, and print where the results are, once for all ranks."""
@@ -232,16 +298,14 @@ def accepted_by(class_path: str, hyperparameters: dict[str, Any]) -> dict[str, A
     return {name: value for name, value in hyperparameters.items() if name in parameters or name == "_class_path"}
 
 
-def unknown_strategy(name: str) -> str:
-    """What to say of a strategy that is none: which one was meant, and what this package has."""
-    short = [known for known, entry in StrategyRegistry.items() if issubclass(entry["strategy"], FederatedStrategy)]
-    classes = [exported for exported in lightning_fed.__all__ if exported.endswith("Strategy")]
-    nearest = get_close_matches(name, [*short, *classes], n=1)
-    meant = f": did you mean {nearest[0]}?" if nearest else "."
-    return (
-        f"--trainer.strategy {name} is unknown{meant} This package has {', '.join(short)}, and classes that take "
-        "settings, such as FedAvgStrategy."
-    )
+def logger_versions(loggers: Any) -> str:
+    """A glob pattern of the first logger's run folders: all of them, unless its config sets a version."""
+    logger = loggers[0] if isinstance(loggers, list) and loggers else loggers
+    arguments = logger.get("init_args", {}) if isinstance(logger, dict) else {}
+    version = arguments.get("id") or arguments.get("version")
+    if version is None:
+        return "*"
+    return (glob.escape(version) or ".") if isinstance(version, str) else f"version_{version}"
 
 
 def results(trainer: Trainer) -> Iterator[tuple[str, str]]:
