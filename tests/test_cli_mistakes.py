@@ -42,6 +42,13 @@ def fit(monkeypatch):
         (["--trainer.num_rounds=3"], "set the Trainer's max_epochs"),
         (['--config={"trainer": {"num_rounds": 3}}'], "set the Trainer's max_epochs"),
         (["--model.learning_rate=3"], "did you mean lr?"),
+        (["--trainer.strategy.cohort_size=2.5"], "--trainer.strategy.cohort_size: expected an integer or null"),
+        (["--trainer.strategy.evaluate=al"], "expected one of 'consensus', "),
+        (["--data.partitioner=Dirichle"], "--data.partitioner: Dirichle is unknown: did you mean Dirichlet?"),
+        (["--data.partitioner.alfa=1"], "did you mean alpha?"),
+        (["--model=absent.Net"], "No module named 'absent'"),
+        (["--trainer.strategy=FedBN"], "own_parameters"),
+        (["--ckpt_path=."], "Is a directory"),
     ],
 )
 def test_a_mistake_is_one_line(arguments, expected, fit, capsys):
@@ -86,3 +93,18 @@ def test_num_clients_is_given_once(arguments, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["lightning-fed"])
     cli = FederatedCLI(arguments, run=False)
     assert cli.trainer.strategy.num_clients == cli.datamodule.num_clients == 8
+
+
+@pytest.mark.parametrize("subcommand", ["configs", "doctor", "launch", "merge", "report", "compare"])
+def test_other_subcommands_print_no_usage(subcommand, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main([subcommand, "--nonsense"])
+    printed = capsys.readouterr().err
+    assert "usage" not in printed and len(printed.splitlines()) <= 2
+
+
+def test_an_empty_value_of_a_comparison_is_the_default(capsys):
+    Path("compare.yaml").write_text("base: absent.yaml\nout:\nmetric:\nseeds:\nvariants: {A: {}}")
+    with pytest.raises(SystemExit, match="2"):
+        main(["compare", "--config=compare.yaml"])
+    assert "absent.yaml" in capsys.readouterr().err

@@ -20,6 +20,7 @@ from lightning_fed.comparison import compare, inputs, runs
 from lightning_fed.comparison.configs import config_of_run, nested, read_config
 from lightning_fed.comparison.earlier_runs import clients_work_equally
 from lightning_fed.comparison.grids import at_point, variant_grid
+from lightning_fed.comparison.metric import direction_of
 from lightning_fed.comparison.results import History, Results
 from lightning_fed.comparison.variants import Variant, read_variant, warn_of_mixed_evaluation
 from lightning_fed.configuration.federated_cli import FederatedCLI
@@ -104,6 +105,7 @@ def test_trainer_steps_of_earlier_runs_are_not_local_steps_with_unequal_shards(t
         ({}, {"budget": {"local_steps": 2.5}}, "whole number"),
         ({}, {"grid": {name: range(1000) for name in "abc"}}, "grid has 1,000,000,000 points"),
         ({"grid": {LR: 0.1}}, {}, "needs a list of values"),
+        ({}, {"metric": "val/accuracy"}, "did you mean val/acc"),
         ({}, {"seeds": 1001}, "at most 1000"),
     ],
 )
@@ -192,3 +194,21 @@ def test_variants_that_are_evaluated_on_different_data_warn():
     variants = {"A": [Variant({}, DittoStrategy())], "B": [Variant({}, FedAvgStrategy())]}
     with pytest.warns(UserWarning, match=r"\['A'\] are evaluated on each client's own data, but \['B'\] on the common"):
         warn_of_mixed_evaluation(variants)
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:LightningCLI's args parameter")
+def test_a_repeated_comparison_reuses_runs_whose_config_fit_has_completed(started: list[str]) -> None:
+    variants = {"A": {"trainer.strategy.init_args.num_clients": None, "data.init_args.num_clients": 2}}
+    for _ in range(2):
+        assert compare(BASE, variants, seeds=1, budget={"local_steps": 1}, metric="val/loss").mode == "min"
+    assert len(started) == 1
+
+
+def test_the_direction_follows_from_the_name() -> None:
+    assert {direction_of(name, None) for name in ("val_loss", "val/MeanSquaredError", "val/top1_error")} == {"min"}
+    assert {direction_of(name, None) for name in ("val/acc/clients_min", "val/r2", "val/mAP")} == {"max"}
+    with pytest.warns(UserWarning, match="set mode"):
+        assert direction_of("val/quality", None) == "max"
+    with pytest.warns(UserWarning, match="highest val/loss first"):
+        assert direction_of("val/loss", "max") == "max"

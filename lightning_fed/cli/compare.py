@@ -10,6 +10,7 @@ continues after an interruption or with more variants or seeds.
 
 from __future__ import annotations
 
+import shlex
 import signal
 import sys
 from collections.abc import Sequence
@@ -41,7 +42,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     parser = parser_of_settings()
     settings = parser.parse_args(arguments).as_dict()
-    files = settings.pop("config") or []
+    files = filter(None, settings.pop("config") or [])
+    settings = {name: value for name, value in settings.items() if value is not None}  # an empty value is the default
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # else runs would outlive this program
     try:
         for file in files:
@@ -52,6 +54,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except RuntimeError as error:
         print(error, file=sys.stderr)
         return 1
+    except KeyboardInterrupt:
+        command = shlex.join(["lightning-fed", "compare", *(sys.argv[1:] if arguments is None else arguments)])
+        print(f"\nFinished runs are kept. To resume, run:\n  {command}")
+        return 128 + signal.SIGINT
     return int(any(run.was_aborted for runs in results.histories.values() for run in runs))
 
 

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import argparse
 import shutil
-from pathlib import Path
 
-# The repository's own folder: here it is a link, and an installed package has the files.
-CONFIGS = Path(__file__).parents[1] / "configs"
+from lightning_fed.cli.errors import ConciseParser
+from lightning_fed.configuration.arguments import CONFIGS
 
 
 def main(argv: list[str]) -> int:
@@ -19,7 +17,7 @@ def main(argv: list[str]) -> int:
     Returns:
         the exit code.
     """
-    parser = argparse.ArgumentParser("lightning-fed configs", description="Write the example configurations.")
+    parser = ConciseParser("lightning-fed configs", description="Write the example configurations.")
     parser.add_argument("--out", default="configs", help="a new folder (default: configs)")
     out = parser.parse_args(argv).out
     try:

@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
+import argparse
 import dis
 import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import TracebackType
+from typing import NoReturn
 
 from lightning_fed._lightning import MisconfigurationException, lightning
+from lightning_fed.configuration.parser_errors import origin_of, original, package_of
 
 # The exceptions with which each package rejects input.
 INPUT_ERRORS: dict[str, tuple[type[Exception], ...]] = {
     "lightning_fed": (ValueError, TypeError, FileNotFoundError, ImportError, MisconfigurationException),
-    lightning.__name__: (ValueError, FileNotFoundError, MisconfigurationException),
+    lightning.__name__: (ValueError, TypeError, FileNotFoundError, MisconfigurationException),
+    "lightning_fabric": (ValueError, TypeError, MisconfigurationException),
 }
+PATH_ERRORS = (FileExistsError, FileNotFoundError, IsADirectoryError, NotADirectoryError, PermissionError)
+
+
+class ConciseParser(argparse.ArgumentParser):
+    """Prints an error without the usage text."""
+
+    def error(self, message: str) -> NoReturn:
+        self.exit(2, f"{self.prog}: error: {message}\n")
 
 
 @contextmanager
@@ -35,31 +46,10 @@ def concise_errors() -> Iterator[None]:
 
 
 def is_mistake(error: BaseException) -> bool:
-    """Whether a ``raise`` statement rejected input. An operation that fails with the same type is a bug."""
-    origin = _origin(error)
-    if origin is None or not isinstance(error, INPUT_ERRORS.get(_package(error), ())):
+    """Whether a ``raise`` statement rejected input, or the system a path. Other failed operations are bugs."""
+    if isinstance(error, PATH_ERRORS) and error.filename is not None:
+        return True
+    origin = origin_of(error)
+    if origin is None or not isinstance(error, INPUT_ERRORS.get(package_of(error), ())):
         return False
     return dis.opname[origin.tb_frame.f_code.co_code[origin.tb_lasti]] == "RAISE_VARARGS"
-
-
-def original(error: BaseException) -> BaseException:
-    """The constructor's exception that jsonargparse has wrapped, or else the error itself."""
-    origin = _origin(error)
-    if origin is None or _package(error) != "jsonargparse":
-        return error
-    # For a union it tries every type and chains only the first failure; the others remain in its frame.
-    attempts = [*origin.tb_frame.f_locals.get("exceptions", ()), error.__cause__]
-    causes = (original(attempt) for attempt in attempts if isinstance(attempt, Exception))
-    return next((cause for cause in causes if _package(cause) not in ("jsonargparse", "")), error)
-
-
-def _origin(error: BaseException) -> TracebackType | None:
-    entry = error.__traceback__
-    while entry is not None and entry.tb_next is not None:
-        entry = entry.tb_next
-    return entry
-
-
-def _package(error: BaseException) -> str:
-    origin = _origin(error)
-    return origin.tb_frame.f_globals.get("__name__", "").partition(".")[0] if origin else ""

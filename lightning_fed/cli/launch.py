@@ -44,6 +44,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from types import FrameType
 
+from lightning_fed.cli.errors import ConciseParser
 from lightning_fed.federation.elastic.secret import Signatures, SignedStore, drawn_secret
 from lightning_fed.federation.elastic.store import STORE_VARIABLE, connect_store
 from lightning_fed.federation.elastic.store_host import host_store, listen
@@ -245,7 +246,7 @@ def main(argv: list[str] | None = None) -> int:
 
 def parse(argv: list[str]) -> argparse.Namespace:
     """Read the command line; ends the program with a message if it makes no sense."""
-    parser = argparse.ArgumentParser("lightning-fed launch", description="Launch fault-tolerant ranks.")
+    parser = ConciseParser("lightning-fed launch", description="Launch fault-tolerant ranks.")
     size = parser.add_mutually_exclusive_group(required=True)
     size.add_argument("--ranks", type=int, help="total number of ranks on all machines; 0 hosts only the store")
     size.add_argument("--sites", metavar="N,N,...", help="number of ranks of each site, for data='own'")

@@ -19,7 +19,10 @@ from pathlib import Path
 import torch
 
 from lightning_fed.checks import check_counts, given
+from lightning_fed.cli.errors import ConciseParser
+from lightning_fed.comparison.metric import direction_of
 from lightning_fed.configuration.federated_cli import ReadyToFit
+from lightning_fed.configuration.last_run import EXPERIMENT
 from lightning_fed.federation.checkpoints.client_models import client_models
 from lightning_fed.federation.checkpoints.saving import KEY
 from lightning_fed.merging.average import Models, Weights, average
@@ -35,7 +38,7 @@ JUDGED: dict[str, Callable[..., Weights]] = {
     "frank-wolfe": frank_wolfe_soup,
 }
 # Of a checkpoint, what belongs to one training and not to a model.
-OF_A_RUN = ("callbacks", "lr_schedulers", "optimizer_states", "averaging_state", "current_model_state", KEY)
+OF_A_RUN = ("callbacks", "lr_schedulers", "optimizer_states", "averaging_state", "current_model_state", KEY, EXPERIMENT)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -54,7 +57,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = ConciseParser(
         prog="lightning-fed merge", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
@@ -74,8 +77,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--mode",
         choices=["max", "min"],
-        default="max",
-        help="whether to maximize or minimize the metric (default: max)",
+        help="whether to maximize or minimize the metric (default: inferred from its name)",
     )
     parser.add_argument("--picture", help="also plot the metric between the models to this .png; requires --config")
     return parser
@@ -95,7 +97,7 @@ def _merge(options: argparse.Namespace) -> None:
     judge = None
     if options.config is not None:
         cli = ReadyToFit([options.config])
-        judge = Judge(cli.model, cli.datamodule, options.metric, options.mode)
+        judge = Judge(cli.model, cli.datamodule, options.metric, direction_of(options.metric, options.mode))
     if judge is None or options.method == "uniform":
         weights = uniform_soup(models)
     else:

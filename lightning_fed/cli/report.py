@@ -2,7 +2,7 @@
 
 ::
 
-    lightning-fed report runs/quickstart/version_0
+    lightning-fed report runs/quickstart
     lightning-fed report runs/comparison --out comparison.html
 
 The report is self-contained and works offline. It uses the output of ``lightning-fed fit`` or
@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
+from lightning_fed.cli.errors import ConciseParser
 from lightning_fed.report import write_report
 
 
@@ -23,10 +24,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     Args:
         arguments: what follows ``report``; None for those of the process.
     """
-    parser = argparse.ArgumentParser(
+    parser = ConciseParser(
         prog="lightning-fed report", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("folder", help="directory of a run (containing config.yaml or metrics.csv) or of a comparison")
+    parser.add_argument("folder", help="directory of a run or a comparison; of several version_N, the latest is used")
     parser.add_argument("--out", help="output .html file (default: report.html in the folder)")
     options = parser.parse_args(arguments)
     try:

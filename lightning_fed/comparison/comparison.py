@@ -18,9 +18,10 @@ from lightning_fed.comparison.configs import BASELINES, Config, config_of_run
 from lightning_fed.comparison.earlier_runs import history_with_rounds, missed_budget
 from lightning_fed.comparison.grids import at_point, grid_points, variant_grid
 from lightning_fed.comparison.inputs import INPUTS, changed_inputs, record_inputs
+from lightning_fed.comparison.metric import check_metric, direction_of
 from lightning_fed.comparison.names import variant_folders
 from lightning_fed.comparison.results import SETTINGS, History, Results, as_markdown
-from lightning_fed.comparison.runs import Run, run_all
+from lightning_fed.comparison.runs import DONE, Run, run_all
 from lightning_fed.comparison.variants import Variant, read_variant, warn_of_mixed_evaluation
 from lightning_fed.comparison.wandb_runs import wandb_loggers
 from lightning_fed.comparison.workers import Workers
@@ -38,7 +39,7 @@ def compare(
     grid: dict[str, list] | None = None,
     budget: dict[str, float] | None = None,
     metric: str = "val/acc",
-    mode: Literal["max", "min"] = "max",
+    mode: Literal["max", "min"] | None = None,
     target: float | None = None,
     out: str = "comparison",
     overwrite: bool = False,
@@ -49,7 +50,7 @@ def compare(
     Args:
         base: configuration of ``lightning-fed fit``, or several, of which later ones win.
         variants: overrides per variant, with nested or dotted keys:
-            ``{"FedProx": {"trainer.strategy.init_args.mu": 0.1}}``.
+            ``{"FedProx": {"trainer.strategy": "fedprox"}}``.
         baselines: ``"centralized"``, the same module on all data at once, and ``"local"``, clients that never
             communicate.
         seeds: number of runs per variant, at most 1,000; the seed sets the initial weights, data order and partition.
@@ -60,7 +61,7 @@ def compare(
             ``local_steps`` (the mean over all clients), ``bytes`` or ``virtual_seconds``. It replaces the
             configuration's epoch and step limits, which apply by default.
         metric: the metric whose final value ranks the variants.
-        mode: whether to maximize or minimize the metric.
+        mode: whether to maximize or minimize the metric; by default inferred from its name.
         target: report the rounds and bytes needed to reach this value of the metric.
         out: folder of the results: ``table.md``, ``table.tex``, ``curves.png``, ``results.csv``, a folder a run, and
             ``sweep.yaml``, with which agents of Weights & Biases share the runs.
@@ -73,7 +74,7 @@ def compare(
         RuntimeError: if runs have failed other than by diverging; the others are done, and are not run again.
     """
     check_counts(seeds=seeds, jobs=jobs)
-    check_choice("mode", mode, "max", "min")
+    mode = direction_of(metric, mode)
     budget, baselines, folder = budget or {}, baselines or [], Path(out)
     if seeds > TUNING_SEED:
         raise ValueError(f"seeds={seeds} must be at most {TUNING_SEED}.")
@@ -97,6 +98,9 @@ def compare(
     }
     warn_of_mixed_evaluation(candidates)
     folders = variant_folders(folder, changes)
+    first = next(iter(candidates))
+    if not any(folders[first].rglob(DONE)):  # else its results are checked
+        check_metric(metric, first, candidates[first][0].config)
 
     def runs_of(name: str, variant: Variant, at: Path, numbers: Sequence[int]) -> list[Run]:
         places = {seed: at / f"seed={seed}" for seed in numbers}

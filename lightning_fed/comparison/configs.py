@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from importlib import import_module
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +14,9 @@ from jsonargparse import ArgumentError
 
 from lightning_fed._lightning import LightningArgumentParser, Namespace, ProgressBar
 from lightning_fed.comparison.record import Record
-from lightning_fed.configuration.federated_cli import ReadyToFit
+from lightning_fed.configuration.federated_cli import ReadyToFit, without_secrets
 from lightning_fed.configuration.num_clients import share_num_clients
+from lightning_fed.configuration.strategy_names import strategy_config
 
 Config = dict[str, Any]
 
@@ -63,6 +65,13 @@ def read_config(base: Sequence[str], changes: Mapping[str, Any], name: str) -> C
     return parse_config(base, changes, name).dump()
 
 
+def as_saved(config: Config, name: str) -> Config:
+    """A run's config as ``fit`` saves it, which may replace the file that it was given."""
+    cli = parse_config([json.dumps(config)], {}, name)
+    share_num_clients(cli.config.fit, [], is_fit=True)
+    return without_secrets(cli.dump())
+
+
 def parse_config(base: Sequence[str], changes: Mapping[str, Any], name: str) -> ParsingCLI:
     """Parse the base configuration with a variant's changes.
 
@@ -74,11 +83,13 @@ def parse_config(base: Sequence[str], changes: Mapping[str, Any], name: str) -> 
     Raises:
         ValueError: if ``lightning-fed fit`` would not take it.
     """
+    config = nested(changes)
+    if isinstance(trainer := config.get("trainer"), dict) and strategy_config(trainer.get("strategy")):
+        trainer["strategy"] = {"class_path": trainer["strategy"]}  # which keeps the base's options
     try:
-        return ParsingCLI([*base, json.dumps(nested(changes))])
+        return ParsingCLI([*base, json.dumps(config)])
     except ArgumentError as error:
-        reason = " ".join(str(error).split())  # which has a line for each type that was tried
-        raise ValueError(f"{name!r} is not a valid config for `lightning-fed fit`: {reason}") from error
+        raise ValueError(f"{name!r} is not a valid config for `lightning-fed fit`: {error}") from error
 
 
 def check_names_differ(file: Path) -> None:
@@ -107,15 +118,16 @@ def nested(changes: Mapping[str, Any]) -> Config:
     for key, value in changes.items():
         first, _, rest = key.partition(".") if isinstance(key, str) else (key, "", "")
         inner = {rest: value} if rest else value
-        if isinstance(inner, Mapping):
-            known = result.get(first)
-            inner = merged(known, nested(inner)) if isinstance(known, dict) else nested(inner)
-        result[first] = inner
+        result = merged(result, {first: nested(inner) if isinstance(inner, Mapping) else inner})
     return result
 
 
 def merged(one: Config, other: Config) -> Config:
-    """Both; of what both have, the other one's."""
+    """Both; of what both have, the other one's. A strategy's name and its options are combined."""
+    for name, options in permutations((one.get("strategy"), other.get("strategy"))):
+        if isinstance(name, str) and name != "auto" and isinstance(options, dict) and "class_path" not in options:
+            other = {**other, "strategy": {"class_path": name, "init_args": options.get("init_args", options)}}
+            one = {**one, "strategy": None}
     both = {
         key: merged(one[key], other[key])
         for key in one.keys() & other.keys()

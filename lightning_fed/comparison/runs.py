@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass, field
@@ -14,7 +13,7 @@ import yaml
 from tqdm import tqdm
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.comparison.configs import Config, listed, read_config, redirect_outputs
+from lightning_fed.comparison.configs import Config, as_saved, listed, redirect_outputs
 from lightning_fed.comparison.record import DIVERGED
 from lightning_fed.comparison.wandb_runs import with_labels, without_labels
 from lightning_fed.comparison.workers import Workers
@@ -76,7 +75,7 @@ class Run:
         if what_is_set(stored) == what_is_set(wanted):
             return False
         try:  # parsing adds the defaults of new arguments, and resolves classes that have moved
-            old, new = (read_config([json.dumps(config)], {}, self.variant) for config in (stored, wanted))
+            old, new = (as_saved(config, self.variant) for config in (stored, wanted))
         except ValueError:
             return True
         before, now = strategy_arguments(old), strategy_arguments(new)
@@ -132,6 +131,9 @@ def run_all(runs: Sequence[Run], group: str, workers: Workers, what: str, check:
 
     An interrupt, or an error of ``check`` for a finished run, ends all of them, and the next call begins them anew.
     """
+    for run in runs:
+        if run.is_done:
+            check(run)
     waiting = [run for run in runs if not run.has_result]
     stop, failed = Event(), []
     bar = tqdm(total=len(runs), initial=len(runs) - len(waiting), desc=what)

@@ -9,6 +9,7 @@ from typing import Any
 from lightning_fed._lightning import isolate_rng, rank_zero_warn
 from lightning_fed.comparison.budget import spendable
 from lightning_fed.comparison.configs import BASELINES, Config, listed, parse_config
+from lightning_fed.configuration.parser_errors import original
 from lightning_fed.federation.strategy import FederatedStrategy
 
 # Common callbacks that never end a fit.
@@ -39,7 +40,7 @@ def read_variant(name: str, base: Sequence[str], changes: Mapping[str, Any], bud
         elif clients := cli.config.fit.trainer.strategy.get("init_args.num_clients"):
             strategy.participation.validate(clients)
     except (ValueError, TypeError, OSError) as error:
-        reason = " ".join(str(error).split())
+        reason = " ".join(str(original(error)).split())
         raise ValueError(f"{name!r} is not a valid config for `lightning-fed fit`: {reason}") from error
     check_end(name, config, strategy, budget)
     return Variant(config, strategy)

@@ -26,13 +26,14 @@ from lightning_fed.checks import check_counts, check_seconds, given
 from lightning_fed.cli.doctor.bandwidth import measure_bandwidth
 from lightning_fed.cli.doctor.cluster import Cluster, SingleProcess, launched_cluster
 from lightning_fed.cli.doctor.training import STRATEGIES, compare, fit, resumed_fit, weights_of
+from lightning_fed.cli.errors import ConciseParser
 from lightning_fed.federation.exchange.process_groups import destroy_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 
 
 def main(argv: list[str]) -> int:
     """Run the checks; returns 0 if all pass and 1 otherwise."""
-    parser = argparse.ArgumentParser(
+    parser = ConciseParser(
         "lightning-fed doctor",
         description="Check training, resuming and bandwidth on this node, or under torchrun or srun.",
     )

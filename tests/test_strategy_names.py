@@ -1,0 +1,59 @@
+"""Short names of strategies in Python, on the command line and in comparisons."""
+
+import sys
+
+import pytest
+import torch
+from lightning.pytorch import Trainer
+from lightning.pytorch.strategies import StrategyRegistry
+
+from lightning_fed import FedAdam
+from lightning_fed.cli import FederatedCLI
+from lightning_fed.comparison.variants import read_variant
+from lightning_fed.configuration.strategy_names import strategy_config
+from lightning_fed.strategies import SHORT_NAMES
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def strategy(in_tmp_path, monkeypatch):
+    """The folder is empty, so the example config is used."""
+    monkeypatch.setattr(sys, "argv", ["lightning-fed"])
+    base = ["--config", "fedavg.yaml", "--trainer.logger=false", "--trainer.devices=1"]
+    return lambda *arguments: FederatedCLI([*base, *arguments], run=False).trainer.strategy
+
+
+def test_fedprox_in_python():
+    assert Trainer(strategy="fedprox", accelerator="cpu", logger=False).strategy.mu == 0.1
+
+
+def test_every_name_has_a_config():
+    for name in SHORT_NAMES:
+        assert strategy_config(name)["init_args"].keys() == StrategyRegistry[name]["init_params"].keys()
+
+
+def test_a_name_starts_from_defaults_and_takes_options(strategy):
+    made = strategy("--trainer.strategy", "FedProx", "--trainer.strategy.local_steps=3")
+    assert (made.mu, made.local_steps, made.num_clients, made._settings["cohort_size"]) == (0.1, 3, 20, None)
+
+
+def test_a_class_path_keeps_options(strategy):
+    made = strategy("--trainer.strategy.class_path=FedAdamStrategy", "--trainer.strategy.server_optimizer.lr=0.3")
+    optimizer = made._arguments["server_optimizer"]([torch.zeros(1)])
+    assert (type(optimizer), optimizer.defaults["lr"], made._settings["cohort_size"]) == (FedAdam, 0.3, 5)
+
+
+def test_a_name_without_options_records_the_same_settings_as_in_python(strategy):
+    assert strategy("--trainer.strategy=fedavg")._settings == StrategyRegistry.get("fedavg")._settings
+
+
+def test_a_name_with_options_keeps_its_objects(strategy):
+    made = strategy("--trainer.strategy=fedbuff", "--trainer.strategy.buffer_size=2")
+    assert repr(made.clock) == repr(StrategyRegistry.get("fedbuff").clock)
+
+
+@pytest.mark.parametrize(("more", "mu"), [({}, 0.1), ({"trainer.strategy.init_args.mu": 1e-5}, 1e-5)])
+def test_a_variant_keeps_the_options_of_its_base(more, mu):
+    made = read_variant("A", ["fedavg.yaml"], {**more, "trainer.strategy": "fedprox"}, {}).strategy
+    assert (made.mu, made._settings["cohort_size"]) == (mu, 5)
