@@ -17,7 +17,7 @@ from lightning_fed.comparison.names import variant_folders
 from lightning_fed.comparison.results import History, Results, as_latex, as_markdown
 from lightning_fed.report.plots import Line, curves
 from lightning_fed.report.run_folder import RunFolder
-from lightning_fed.report.run_page import client_bars, client_table, results
+from lightning_fed.report.run_page import client_bars, client_table, federation_sections, results
 
 NAMES = ["+SAM", "'=SUM(A1)", "$5 for 10% of $50", "_old", "größer\nzwei"]
 TRAINER: Any = SimpleNamespace(
@@ -113,3 +113,8 @@ def test_validation_results_are_listed_by_client_id() -> None:
         ["Oslo", "10", ""],
         ["Rome", "20", "0.75"],
     ]
+    summary.held_out_metrics = {"val/acc/clients_mean": {"Bern": 0.5}}
+    summary.matrices = {"val/acc": {"Oslo": {"Rome": 0.25}, "Rome": {"Rome": 0.75}}}
+    clients, crossed, *_ = federation_sections(summary)
+    assert clients.table[-1] == ["Bern", "held out", "0.5"]
+    assert crossed.plots[0].numbers == [["model of client", "Rome"], ["Oslo", "0.25"], ["Rome", "0.75"]]
