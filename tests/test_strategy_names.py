@@ -45,7 +45,12 @@ def test_a_class_path_keeps_options(strategy):
 
 
 def test_a_name_without_options_records_the_same_settings_as_in_python(strategy):
-    assert strategy("--trainer.strategy=fedavg")._settings == StrategyRegistry.get("fedavg")._settings
+    made = strategy("--trainer.strategy=fedavg", "--data.num_clients=1")
+    assert made._settings == StrategyRegistry.get("fedavg")._settings
+
+
+def test_a_name_takes_the_number_of_clients_from_the_data(strategy):
+    assert strategy("--trainer.strategy=scaffold").num_clients == 20
 
 
 def test_a_name_with_options_keeps_its_objects(strategy):

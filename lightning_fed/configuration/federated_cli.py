@@ -55,6 +55,7 @@ from lightning_fed.configuration.strategy_names import (
     with_expanded_strategy,
 )
 from lightning_fed.configuration.unknown_options import with_suggestion
+from lightning_fed.data import ClientDataModule
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import peek
 
@@ -190,8 +191,9 @@ class FederatedCLI(LightningCLI):
 
     def _expand_strategy_name(self, parser: LightningArgumentParser) -> None:
         subcommand = self.config.get("subcommand")
-        name = (self.config[subcommand] if subcommand else self.config).trainer.strategy
-        strategy = None if stays_a_name(name) else strategy_config(name)
+        config = self.config[subcommand] if subcommand else self.config
+        name = config.trainer.strategy
+        strategy = None if stays_a_name(name) and not needs_num_clients(config) else strategy_config(name)
         if strategy is None and isinstance(name, str) and name.lower() not in ("auto", *StrategyRegistry):
             if "." not in name and not hasattr(lightning_fed, name) and not hasattr(strategies, name):
                 parser.error(unknown_strategy(name))
@@ -296,6 +298,15 @@ def accepted_by(class_path: str, hyperparameters: dict[str, Any]) -> dict[str, A
     if is_other_class or any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
         return hyperparameters
     return {name: value for name, value in hyperparameters.items() if name in parameters or name == "_class_path"}
+
+
+def needs_num_clients(config: Namespace) -> bool:
+    """Whether the data is known to be partitioned for another number of clients than one per rank."""
+    trainer, clients = config.trainer, config.get("data.init_args.num_clients")
+    devices = "1" if (trainer.accelerator, trainer.devices) == ("cpu", "auto") else str(trainer.devices)
+    if not (clients and devices.isdecimal()) or clients == int(devices) * trainer.num_nodes:
+        return False
+    return ClientDataModule in getattr(pkgutil.resolve_name(config.data.class_path), "__mro__", ())
 
 
 def logger_versions(loggers: Any) -> str:

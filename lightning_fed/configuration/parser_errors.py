@@ -59,9 +59,9 @@ def package_of(error: BaseException) -> str:
     return origin.tb_frame.f_globals.get("__name__", "").partition(".")[0] if origin else ""
 
 
-def subclasses(base: type) -> Iterator[type]:
+def subclasses(base: type[object]) -> Iterator[type]:
     """The imported subclasses of a class, at any depth."""
-    for child in type.__subclasses__(base):
+    for child in base.__subclasses__():
         yield child
         yield from subclasses(child)
 
@@ -81,7 +81,7 @@ def _problem(block: str) -> str:
     if others or not (allowed := dict.fromkeys([*choices, *classes, *expected])):
         return others[0] if others else block
     value = re.search(r"(?:Got|Given) value: (.+)", block)
-    return f"expected {' or '.join(allowed)}{f', but got {value[1]}' if value else ''}."
+    return f"expected {' or '.join(allowed)}{f', but got {value[1]!r}' if value else ''}."
 
 
 def _unknown_class(name: str, block: str, choices: list[str]) -> str:
