@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import re
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from lightning_fed._lightning import rank_zero_warn
@@ -22,8 +23,8 @@ BYTE_ORDER_MARKS = (
 NOT_WINDOWS_1252 = re.compile(rb"[\x00\x81\x8d\x8f\x90\x9d]|[\x80-\xff]{4}|[\xc2\xc3][\x80-\xbf]|\xe2[\x80-\xbf]{2}")
 
 
-def read_lines(path: Path, where: str) -> list[str]:
-    """The lines of a table or a graph file, without line endings.
+class Lines:
+    """The lines of a table or a graph file, without line endings. Each iteration reads the file again.
 
     Args:
         path: of the file.
@@ -32,12 +33,29 @@ def read_lines(path: Path, where: str) -> list[str]:
     Raises:
         ValueError: if the file is too large, or is not text.
     """
-    check_file_size(path, where)
-    lines = "".join(read_chunks(path, where)).replace("\ufeff", "").split("\n")
-    for number, line in enumerate(lines, start=1):
-        if "\0" in line:
-            raise ValueError(f"{where}, line {number}: this is binary data. Save the file as plain text in UTF-8.")
-    return lines
+
+    def __init__(self, path: Path, where: str) -> None:
+        check_file_size(path, where)
+        self.path, self.where = path, where
+        with _reading(where):
+            self.encoding = _encoding_of(path, where)
+
+    def __iter__(self) -> Iterator[str]:
+        with _reading(self.where), self.path.open(encoding=self.encoding) as file:
+            line = "\n"
+            for number, line in enumerate(file, start=1):
+                if "\0" in line:
+                    raise ValueError(
+                        f"{self.where}, line {number}: this is binary data. Save the file as plain text in UTF-8."
+                    )
+                yield line.replace("\ufeff", "").removesuffix("\n")
+            if line.endswith("\n"):
+                yield ""
+
+
+def read_lines(path: Path, where: str) -> list[str]:
+    """All :class:`Lines` of a file."""
+    return [*Lines(path, where)]
 
 
 def check_file_size(path: Path, where: str) -> None:
@@ -48,8 +66,14 @@ def check_file_size(path: Path, where: str) -> None:
 
 def read_chunks(path: Path, where: str) -> Iterator[str]:
     """The text of a file in pieces, without a byte order mark and with ``\\n`` for every line ending."""
-    try:
+    with _reading(where):
         yield from _decoded(path, _encoding_of(path, where))
+
+
+@contextmanager
+def _reading(where: str) -> Iterator[None]:
+    try:
+        yield
     except UnicodeError as error:
         raise ValueError(f"{where} is damaged or mixes encodings ({error}). Save it as UTF-8.") from None
     except OSError as error:

@@ -56,15 +56,22 @@ class NumberFormat:
         """
         readings = {mark: number for mark in PATTERNS if (number := parse_number(field or "", mark)) is not None}
         if not readings:
-            raise ValueError(f"{what}={field!r} is not a number: write one number in every column.")
+            raise number_error(field, what)
         if len({*readings.values()}) == 1:
             return next(iter(readings.values()))
         if len(self.marks) == 1:
             return readings[next(iter(self.marks))]
         if self.prefers_point and "," not in str(field):
             return readings["."]
-        low, high = sorted(readings.values())
-        raise ValueError(
-            f"{what}={field!r} could be {low:g} or {high:g}. Write it without a thousands separator, or with a fourth "
-            "decimal."
-        )
+        raise number_error(field, what)
+
+
+def number_error(field: str | None, what: str) -> ValueError:
+    """The error for a field that is not a number, or could be two different ones."""
+    readings = [number for mark in PATTERNS if (number := parse_number(field or "", mark)) is not None]
+    if not readings:
+        return ValueError(f"{what}={field!r} is not a number: write one number in every column.")
+    return ValueError(
+        f"{what}={field!r} could be {min(readings):g} or {max(readings):g}. Write it without a thousands separator, or "
+        "with a fourth decimal."
+    )

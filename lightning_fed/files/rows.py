@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import re
 import unicodedata
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
@@ -13,7 +13,12 @@ from lightning_fed._lightning import rank_zero_warn
 
 SEPARATORS = ("\t", ";", ",", "|")  # the comma comes late, because it is also a decimal mark
 BLANKS = " "  # as a separator: any run of white space
+PARQUET_SUFFIXES = (".parquet", ".pq")
 LOOKAHEAD = 200  # rows in which a header or a separator is looked for
+
+
+class QuoteError(ValueError):
+    """A file's quotation marks do not match."""
 
 
 class Row(NamedTuple):
@@ -22,40 +27,50 @@ class Row(NamedTuple):
     Attributes:
         line: where it begins, from 1.
         fields: without surrounding blanks, and without empty ones at the end.
+        width: the number of fields, with those empty ones.
     """
 
     line: int
     fields: list[str]
+    width: int = 0
 
     @property
     def is_comment(self) -> bool:
         return self.fields[0].startswith("#") and not is_spreadsheet_error(self.fields[0])
 
 
-def split_rows(lines: Sequence[str], separator: str, where: str) -> Iterator[Row]:
+def split_rows(lines: Iterable[str], separator: str, where: str) -> Iterator[Row]:
     """The rows of a file, without empty ones and without a spreadsheet's ``sep=`` line.
 
     Raises:
-        ValueError: naming the line, if a quotation mark is not closed.
+        QuoteError: naming the line, if a quotation mark is not closed.
     """
-    prepared = (" ".join(line.split()) if separator == BLANKS else line for line in lines)
-    reader = csv.reader((line + "\n" for line in prepared), delimiter=separator, skipinitialspace=True)
+    has_ended = False
+
+    def prepared() -> Iterator[str]:
+        nonlocal has_ended
+        for index, line in enumerate(lines):
+            is_hint = index == 0 and re.fullmatch('"?sep=."?', line)
+            yield ("" if is_hint else " ".join(line.split()) if separator == BLANKS else line) + "\n"
+        has_ended = True
+
+    reader = csv.reader(prepared(), delimiter=separator, skipinitialspace=True)
     start = 1
     try:
         for record in reader:
-            if record and reader.line_num == len(lines) and record[-1].endswith("\n"):
+            if has_ended:
                 raise csv.Error("a quotation mark is not closed")
             fields = [unicodedata.normalize("NFC", field).strip() for field in record]
             while fields and not fields[-1]:
                 fields.pop()
-            if fields and not (start == 1 and re.fullmatch('"?sep=."?', lines[0])):
-                yield Row(start, fields)
+            if fields:
+                yield Row(start, fields, len(record))
             start = reader.line_num + 1
     except csv.Error as error:
-        raise ValueError(f"{where}, line {start}: {error}. Check the quotation marks from there on.") from None
+        raise QuoteError(f"{where}, line {start}: {error}. Check the quotation marks from there on.") from None
 
 
-def find_separator(lines: Sequence[str]) -> str | None:
+def find_separator(lines: Iterable[str]) -> str | None:
     """The separator that most lines have outside quotes; None for a single column."""
     sample = [*islice((re.sub('"[^"]*"', "", line) for line in lines if line.strip()[:1] not in ("", "#")), LOOKAHEAD)]
     counts = {separator: sum(separator in line.strip() for line in sample) for separator in SEPARATORS}
@@ -94,6 +109,11 @@ def warn_of_unused_columns(header: Row, used: Collection[int | None], where: str
     """Name the columns that are not read."""
     if unused := [name for place, name in enumerate(header.fields) if name and place not in used]:
         rank_zero_warn(f"{where}, line {header.line}: the columns {unused} are not used.")
+
+
+def is_missing_id(field: str) -> bool:
+    """Whether a field stands for a missing id. ``NA`` does not: it may be Namibia or North America."""
+    return field in ("", "nan", "NaN", "n/a", "N/A", "null", "NULL") or is_spreadsheet_error(field)
 
 
 def is_spreadsheet_error(field: str) -> bool:

@@ -19,6 +19,12 @@ def as_array(values: Any) -> np.ndarray:
     return np.asarray(array.tolist()) if array.dtype == object and array.ndim == 1 and array.size else array
 
 
+def as_vector(values: Any) -> np.ndarray:
+    """As :func:`as_array`, with a column vector ``[S, 1]`` as ``[S]``."""
+    array = as_array(values)
+    return as_array(array[:, 0]) if array.shape[1:] == (1,) else array
+
+
 def one_per_sample(name: str, values: Any) -> np.ndarray:
     """The group of each sample ``[S]``, from a sequence, a single column, or a mapping from sample indices.
 
@@ -41,7 +47,7 @@ def one_per_sample(name: str, values: Any) -> np.ndarray:
                 f"{name} has no value for {len(missing)} samples, first for sample {missing[0]}. Fill them in, or "
                 "leave those samples out."
             )
-    return as_array(raw[:, 0] if raw.ndim == 2 and raw.shape[1] == 1 else raw)
+    return as_vector(raw)
 
 
 def _is_missing(value: Any) -> bool:

@@ -27,7 +27,7 @@ from lightning_fed.checks import (
     given,
 )
 from lightning_fed.files.attributes import read_attribute
-from lightning_fed.files.values import as_array, one_per_sample
+from lightning_fed.files.values import as_array, as_vector, one_per_sample
 from lightning_fed.partition.domain_clients import deal_domains
 from lightning_fed.partition.natural_clients import ClientOrder, NaturalShards, deal_groups
 
@@ -61,7 +61,7 @@ class Partitioner(ABC):
         Raises:
             ValueError: if the samples do not suffice for this number of clients.
         """
-        labels = as_array(labels)
+        labels = as_vector(labels)
         if labels.ndim != 1:
             raise ValueError(f"labels have shape {labels.shape}, but a partition needs one class per sample, [S].")
         check_num_clients(num_clients)
@@ -308,7 +308,7 @@ class ByAttribute(Partitioner):
 
     Args:
         attribute: the value of each training sample, in the order of the data set, ``[S]``: a list, array, tensor,
-            pandas Series or mapping from sample indices; or a file, ``.npy`` or a table with one line per sample. For a
+            pandas Series or mapping from sample indices; or a file, ``.npy`` or a CSV or Parquet table. For a
             column of the data themselves see :class:`ByColumn`.
         column: name, or position from 0, of the column in a file that has several; by default ``client``, or else
             ``site``, ``user``, ``writer``, ``hospital`` or ``speaker``, each also with ``_id``.
@@ -339,21 +339,22 @@ class ByAttribute(Partitioner):
         self.order = order
 
     def split(self, labels: np.ndarray, num_clients: int, draw: np.random.Generator) -> list[np.ndarray]:
-        return deal_groups(*self._values(labels, num_clients), num_clients, draw, order=self.order)
+        name, values, names = self._values(labels, num_clients)
+        return deal_groups(name, values, num_clients, draw, order=self.order, names=names)
 
-    def _values(self, labels: np.ndarray, num_clients: int) -> tuple[str, np.ndarray]:
-        """The attribute's name for errors, and its value for each sample."""
+    def _values(self, labels: np.ndarray, num_clients: int) -> tuple[str, np.ndarray, list[str] | None]:
+        """The attribute's name for errors, its value for each sample, and the ids if values are positions in them."""
         if isinstance(self.attribute, (str, PathLike)):
             name = f"the attribute file {str(self.attribute)!r}"
-            values = read_attribute(Path(self.attribute), self.column, len(labels), num_clients)
+            values, names = read_attribute(Path(self.attribute), self.column, len(labels), num_clients)
         else:
-            name, values = "attribute", one_per_sample("attribute", self.attribute)
+            name, values, names = "attribute", one_per_sample("attribute", self.attribute), None
         if values.shape != labels.shape:
             raise ValueError(
                 f"{name} has shape {values.shape}, but there are {len(labels)} training samples: give one value for "
                 "each sample."
             )
-        return name, values
+        return name, values, names
 
 
 class ByDomain(Partitioner):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from heapq import heapreplace
 from typing import Any, Literal
+from unicodedata import normalize
 
 import numpy as np
 
@@ -31,6 +32,29 @@ class NaturalShards(list[np.ndarray]):
         return self.size_order == sorted(self.size_order)
 
 
+def count_groups(name: str, values: np.ndarray) -> int:
+    """The number of distinct values ``[S]``.
+
+    Raises:
+        ValueError: if no two samples share a value, or two values are probably one id.
+    """
+    ids = [*map(str, dict.fromkeys(values.tolist()))]
+    confirm = f"or confirm this with num_clients={len(ids)}"
+    if len(ids) == len(values) > 1:
+        raise ValueError(f"{name} would make each sample a client of its own. Choose another column, {confirm}.")
+    spellings: dict[str, str] = {}
+    for each in ids:
+        if (other := spellings.setdefault(" ".join(normalize("NFKC", each).casefold().split()), each)) != each:
+            raise ValueError(f"{name} would make {other!r} and {each!r} two clients. Use one spelling, {confirm}.")
+    return len(ids)
+
+
+def rows_by_value(values: np.ndarray) -> dict[Any, np.ndarray]:
+    """The sample indices of each distinct value ``[S]``."""
+    unique, sizes = np.unique(values, return_counts=True)
+    return dict(zip(unique.tolist(), np.split(np.argsort(values, kind="stable"), sizes.cumsum()[:-1])))
+
+
 def deal_groups(
     name: str,
     values: np.ndarray,
@@ -48,7 +72,7 @@ def deal_groups(
     Raises:
         ValueError: naming the values, if there are fewer groups than clients.
     """
-    unique, group_of, sizes = np.unique(values, return_inverse=True, return_counts=True)
+    unique, sizes = np.unique(values, return_counts=True)
     if len(sizes) < num_clients:
         raise ValueError(
             f"{name} has {len(sizes)} different values, too few for num_clients={num_clients}, because a group "
@@ -62,7 +86,7 @@ def deal_groups(
         samples, client = held[0]
         client_of_group[group] = client
         heapreplace(held, (samples + int(sizes[group]), client))
-    owner = client_of_group[group_of]
+    owner = client_of_group.astype(np.min_scalar_type(num_clients))[unique.searchsorted(values)]
     shards = np.split(np.argsort(owner, kind="stable"), np.bincount(owner).cumsum()[:-1])
     if len(sizes) > num_clients:
         return shards

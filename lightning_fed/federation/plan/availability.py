@@ -158,16 +158,19 @@ class AvailabilityTrace(Availability):
     def present_at_start(self, num_clients: int) -> np.ndarray:
         start = START[self.unit]
         present = np.zeros(num_clients, dtype=bool)
-        for client, intervals in self._intervals(num_clients).items():
-            present[client] = any(begin <= start < end for begin, end in intervals)
+        clients, begins, ends = self._intervals(num_clients)
+        present[clients[(begins <= start) & (start < ends)]] = True
         return present
 
     def changes(self, num_clients: int, seed: int) -> Iterator[MembershipChange]:
-        found = []
-        for client, intervals in self._intervals(num_clients).items():
-            for begin, end in intervals:
-                found += [MembershipChange(begin, client, "join"), MembershipChange(end, client, "crash")]
-        return iter(sorted(change for change in found if START[self.unit] < change.at < math.inf))
+        clients, begins, ends = self._intervals(num_clients)
+        times = np.stack([begins, ends], axis=1).ravel()
+        del begins, ends
+        return (
+            MembershipChange(float(times[event]), int(clients[event // 2]), "crash" if event % 2 else "join")
+            for event in times.argsort(kind="stable")
+            if START[self.unit] < times[event] < math.inf
+        )
 
     def validate(self, num_clients: int) -> None:
         self._intervals(num_clients)
@@ -176,15 +179,23 @@ class AvailabilityTrace(Availability):
         """Check that the file does not use these ids of the data's clients for other clients."""
         check_table_ids("path", self.path, TRACE_COLUMNS, 1, ids)
 
-    def _intervals(self, num_clients: int) -> dict[int, list[tuple[float, float]]]:
-        """The online times of each client that has some, sorted and apart."""
-        intervals: dict[int, list[tuple[float, float]]] = {}
-        for line in read_table("path", self.path, TRACE_COLUMNS, id_columns=["client"], num_clients=num_clients):
-            begin, end = line.values["from"], line.values["to"]
-            if begin >= end:
-                raise line.error(f"from={begin:g} is not before to={end:g}: an interval ends after it begins.")
-            intervals.setdefault(line.client("client", num_clients), []).append((begin, end))
-        return {client: merge_intervals(found) for client, found in intervals.items()}
+    def _intervals(self, num_clients: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """The client, start and end of intervals that neither overlap nor touch, sorted by client and time."""
+        table = read_table("path", self.path, TRACE_COLUMNS, id_columns=["client"], num_clients=num_clients)
+        begins, ends = table.values["from"], table.values["to"]
+        if (is_empty := begins >= ends).any():
+            row = is_empty.argmax()
+            problem = f"from={begins[row]:g} is not before to={ends[row]:g}: an interval ends after it begins."
+            raise table.line(row).error(problem)
+        clients = table.clients("client", num_clients)
+        del table
+        # With starts and ends sorted separately, a client is offline wherever a start follows the previous end.
+        for times in (begins, ends):
+            times[:] = times[np.lexsort((times, clients))]
+        clients.sort()
+        is_first = np.ones(len(clients), dtype=bool)
+        is_first[1:] = (clients[1:] != clients[:-1]) | (begins[1:] > ends[:-1])
+        return clients[is_first], begins[is_first], ends[np.roll(is_first, -1)]
 
 
 class MembershipSchedule(Availability):
@@ -236,17 +247,6 @@ class MembershipSchedule(Availability):
                 f"the membership schedule (joins, leaves, crashes) names clients {unknown[:10]}, but num_clients="
                 f"{num_clients} has clients 0 to {num_clients - 1}: correct the schedule or raise num_clients."
             )
-
-
-def merge_intervals(intervals: list[tuple[float, float]]) -> list[tuple[float, float]]:
-    """The same times as sorted intervals that neither overlap nor touch."""
-    merged: list[tuple[float, float]] = []
-    for begin, end in sorted(intervals):
-        if merged and begin <= merged[-1][1]:
-            merged[-1] = merged[-1][0], max(merged[-1][1], end)
-        else:
-            merged.append((begin, end))
-    return merged
 
 
 def by_round(setting: str, clients_of_round: dict[int, Any] | None) -> dict[int, list[int]]:

@@ -5,16 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from functools import cache
+from itertools import islice, takewhile
 from pathlib import Path
 
+import numpy as np
+
 from lightning_fed.files.client_ids import as_id, client_numbers, compare_ids
-from lightning_fed.files.encodings import read_lines
-from lightning_fed.files.numbers import NumberFormat, is_number
+from lightning_fed.files.encodings import Lines
+from lightning_fed.files.numbers import is_number, number_error
 from lightning_fed.files.rows import (
     BLANKS,
     LOOKAHEAD,
     SEPARATORS,
+    QuoteError,
     Row,
     check_width,
     column_name,
@@ -31,12 +35,10 @@ class TableLine:
     Attributes:
         where: setting, file and line, for errors.
         values: the number in each column.
-        texts: the field of each column.
     """
 
     where: str
     values: dict[str, float]
-    texts: dict[str, str | None]
 
     def error(self, problem: str) -> ValueError:
         """An error about this line; ``problem`` says what is wrong and how to fix it."""
@@ -57,10 +59,41 @@ class TableLine:
         return int(value)
 
 
+@dataclass(frozen=True)
+class NumberTable:
+    """The R rows of a table; iterating gives its lines.
+
+    Attributes:
+        where: setting and file, for errors.
+        lines: the line number of each row, ``[R]``.
+        values: the numbers of each column, ``[R]``.
+        ids: the number for which each id in the file stands.
+    """
+
+    where: str
+    lines: np.ndarray
+    values: dict[str, np.ndarray]
+    ids: dict[int | float | str, float]
+
+    def line(self, row: int) -> TableLine:
+        values = {column: float(values[row]) for column, values in self.values.items()}
+        return TableLine(f"{self.where}, line {self.lines[row]}", values)
+
+    def __iter__(self) -> Iterator[TableLine]:
+        return map(self.line, range(len(self.lines)))
+
+    def clients(self, column: str, num_clients: int) -> np.ndarray:
+        """:meth:`TableLine.client` of all rows, ``[R]``."""
+        values = self.values[column]
+        if (wrong := (values < 0) | (values >= num_clients) | (values != values.round())).any():
+            self.line(wrong.argmax()).client(column, num_clients)
+        return values.astype(np.int32)
+
+
 def read_table(
     setting: str, path: str, columns: Sequence[str], *, id_columns: Sequence[str] = (), num_clients: int = 0
-) -> Iterator[TableLine]:
-    """The lines of a CSV file with a header, without titles, comments and empty rows.
+) -> NumberTable:
+    """A CSV file with a header, without titles, comments and empty rows.
 
     Args:
         setting: the constructor argument that names the file, for errors.
@@ -73,51 +106,67 @@ def read_table(
     Raises:
         ValueError: if the file or a column is missing, a line has too many fields, or a field is not a number.
     """
+    from pyarrow import chunked_array
+
+    from lightning_fed.files.columns import decimal_marks, factorize, read_columns, read_numbers
+
     where = f"{setting}={str(path)!r}"
     if not Path(path).is_file():
         raise ValueError(f"{where} is not a file: give the path of a CSV file with {','.join(columns)}.")
-    lines = read_lines(Path(path), where)
+    lines = Lines(Path(path), where)
     separator, header = _find_header(lines, columns, where)
     places = {column: find_column(header, [column], where) or 0 for column in columns}
     warn_of_unused_columns(header, places.values(), where)
-    records: dict[int, dict[str, str | None]] = {}
-    for row in split_rows(lines, separator, where):
-        if row.line < header.line and len(row.fields) >= len(columns) and all(map(is_number, row.fields)):
+    for row in takewhile(lambda row: row.line < header.line, split_rows(lines, separator, where)):
+        if len(row.fields) >= len(columns) and all(map(is_number, row.fields)):
             raise ValueError(f"{where}, line {row.line}: there are data above the header. Move the header to the top.")
-        if row.line > header.line and not row.is_comment:
+
+    def is_data(row: Row) -> bool:
+        if not row.is_comment:
             check_width(row, header, where)
-            fields = dict(enumerate(row.fields))
-            records[row.line] = {column: fields.get(place) for column, place in places.items()}
-    numbers = NumberFormat((text or "" for record in records.values() for text in record.values()), separator)
-    clients = _clients_by_id({record[name] or "" for record in records.values() for name in id_columns}, num_clients)
-    for number, record in records.items():
-        line = TableLine(f"{where}, line {number}", {}, record)
-        for column, text in record.items():
-            if column in id_columns and text in clients:
-                line.values[column] = clients[text]
-            elif column in id_columns and text and not is_number(text):
+        return not row.is_comment
+
+    fields, line_numbers = read_columns(lines, separator, header, is_data)
+    texts = {column: fields[place] for column, place in places.items()}
+    marks = cache(lambda: decimal_marks(texts.values()))
+    clients = _clients_by_id({text for name in id_columns for text in texts[name].unique().to_pylist()}, num_clients)
+    table = NumberTable(where, line_numbers, {}, {})
+    for column, text in texts.items():
+        if column in id_columns:
+            codes, ids = factorize(text)
+            if clients:
+                distinct = np.array([clients[each] for each in ids], dtype=np.float64)
+            else:
+                distinct = read_numbers(chunked_array([ids], text.type), marks, separator)[0]
+            table.ids.update(zip(map(as_id, ids), distinct.tolist()))
+            table.values[column] = distinct[codes]
+        else:
+            table.values[column] = read_numbers(text, marks, separator)[0]
+        if (wrong := np.isnan(table.values[column])).any():
+            line, field = table.line(wrong.argmax()), text[wrong.argmax()].as_py()
+            if column in id_columns and field and not is_number(field):
                 raise line.error(
-                    f"{column}={text!r} is not a client. Use the numbers 0 to {num_clients - 1}, or exactly "
+                    f"{column}={field!r} is not a client. Use the numbers 0 to {num_clients - 1}, or exactly "
                     f"num_clients={num_clients} different names."
                 )
-            else:
-                line.values[column] = numbers.read(text, f"{line.where}: {column}")
-        yield line
+            raise number_error(field or None, f"{line.where}: {column}")
+    return table
 
 
 def check_table_ids(setting: str, path: str, columns: Sequence[str], num_id_columns: int, ids: Sequence[str]) -> None:
     """Compare the ids in a table's first ``columns`` with those of the data's clients; see ``compare_ids``."""
     named = columns[:num_id_columns]
-    lines = read_table(setting, path, columns, id_columns=named, num_clients=len(ids))
-    clients = {as_id(line.texts[name] or ""): line.client(name, len(ids)) for line in lines for name in named}
-    compare_ids(f"{setting}={str(path)!r}", clients, ids)
+    table = read_table(setting, path, columns, id_columns=named, num_clients=len(ids))
+    for name in named:
+        table.clients(name, len(ids))
+    compare_ids(table.where, {value: int(client) for value, client in table.ids.items()}, ids)
 
 
-def _find_header(lines: Sequence[str], columns: Sequence[str], where: str) -> tuple[str, Row]:
+def _find_header(lines: Lines, columns: Sequence[str], where: str) -> tuple[str, Row]:
     """The separator, and the first row that names all columns."""
     line, missing = 1, [*columns]
     for separator in (*SEPARATORS, BLANKS):
-        with suppress(ValueError):  # quotes need not match under the wrong separator
+        with suppress(QuoteError):  # quotes need not match under the wrong separator
             for row in islice(split_rows(lines, separator, where), LOOKAHEAD):
                 names = {*map(column_name, row.fields)}
                 absent = [column for column in columns if column not in names]

@@ -1,0 +1,189 @@
+"""A table of records in memory. Its errors name columns and lines, never values. R = rows."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from difflib import get_close_matches
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from torch.utils.data import Dataset
+
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.files.columns import decimal_marks, factorize, matches, read_numbers
+from lightning_fed.files.rows import column_name, is_missing_id
+
+MISSING_NUMBER = r"(?i)^(|na|n/a|n\.a\.|#n/a|<na>|nan|null|none|\\N|[?.\x{2013}\x{2014}-])$"
+NUMBER_WITH_UNIT = r"^[(+-]?\p{Sc}?[\pZ-]?\pN[\pN.,'\x{2019}\pZ]*[%\p{Sc})]?$"
+DATE = r"^(\d{4}[-/.]\d\d?[-/.]\d\d?|\d\d?[-/. ](\d\d?|\pL{3,9})[-/. ]\d{2,4}|\pL{3,9}\.? \d\d?, \d{4})($|[ T])"
+
+
+class Table(Dataset[dict[str, Any]]):
+    """A dataset whose samples map column names to values. Methods also find a column in another case.
+
+    Args:
+        columns: by name.
+        where: names the table in messages.
+        lines: the line of each row in a text file, ``[R]``.
+        separator: of a CSV file, whose columns are all text; empty for formats that have types.
+    """
+
+    def __init__(
+        self, columns: Mapping[str, pa.ChunkedArray], where: str, lines: np.ndarray | None = None, separator: str = ""
+    ) -> None:
+        self.columns, self.where, self.lines, self.separator = dict(columns), where, lines, separator
+        if not self.columns or not len(self):
+            raise ValueError(f"{where} has no rows. Give it a header and one row per sample.")
+
+    @property
+    def column_names(self) -> list[str]:
+        return [*self.columns]
+
+    def __len__(self) -> int:
+        return len(next(iter(self.columns.values())))
+
+    def __getitem__(self, index: int) -> dict[str, Any]:
+        cells = ((name, values[index]) for name, values in self._values.items())
+        return {name: _plain(cell.as_py()) if isinstance(cell, pa.Scalar) else cell for name, cell in cells}
+
+    def find(self, name: str) -> str | None:
+        """The table's spelling of a column name; None if there is no such column."""
+        if name in self.columns:
+            return name
+        found = [each for each in self.columns if _folded(each) == _folded(name)]
+        return found[0] if len(found) == 1 else None
+
+    def require(self, name: str) -> str:
+        """As :meth:`find`, but raises a ValueError if there is no such column."""
+        if (found := self.find(name)) is not None:
+            return found
+        if self.separator and not self._has_header():
+            fix = "Check the name, and that the file begins with a header that names every column."
+        elif close := get_close_matches(name, self.columns, n=1):
+            fix = f"Did you mean {close[0]!r}?"
+        else:
+            fix = f"Its columns are {', '.join(self.column_names[:20])}{', ..' * (len(self.columns) > 20)}."
+        raise ValueError(f"{self.where} has no column {name!r}. {fix}")
+
+    def _has_header(self) -> bool:
+        """False if the names may be a record: one is a number, or occurs again in its column."""
+        return not any(
+            re.match(r"[+-]?\d", name) or pc.index(self.text(name), name).as_py() >= 0 for name in self.columns
+        )
+
+    def locate(self, name: str, rows: np.ndarray) -> str:
+        """The start of a message about some rows, bool ``[R]``, of a column."""
+        first, others = int(rows.argmax()), int(rows.sum()) - 1
+        place = f"row {first} (from 0)" if self.lines is None else f"line {self.lines[first]}"
+        return f"{self.where}, {place}{f' and {others} more' * bool(others)}: column {name!r}"
+
+    def reject(self, name: str, rows: np.ndarray, problem: str) -> None:
+        """Raise a ValueError if any of the rows, bool ``[R]``, is marked."""
+        if rows.any():
+            raise ValueError(f"{self.locate(name, rows)} {problem}")
+
+    def text(self, name: str) -> pa.ChunkedArray:
+        """A column as text, which is empty where a value is missing."""
+        column = self.columns[self.require(name)]
+        if self.separator:
+            return column
+        if pa.types.is_floating(column.type):
+            column = pc.if_else(pc.is_nan(column), None, column)
+        try:
+            return pc.utf8_trim_whitespace(column.cast(pa.string())).fill_null("")
+        except pa.ArrowException:
+            raise ValueError(f"{self.where}: column {name!r} must hold one number or word per row.") from None
+
+    def is_numeric(self, name: str, rows: np.ndarray | slice = slice(None)) -> bool:
+        """Whether most values of a column in these rows are numbers, and none is a code such as ``007``."""
+        column = self.columns[self.require(name)]
+        if not pa.types.is_string(column.type) and not pa.types.is_large_string(column.type):
+            return _has_number_type(column)
+        text = self.text(name)
+        if matches(text, r"^0\d+$")[rows].any():
+            return False
+        numbers = matches(text, NUMBER_WITH_UNIT + r"|^[+\x{2212}-]?[.,]?\d[\d.,]*([eE][+-]?\d+)?$")
+        numbers = (numbers & ~matches(text, DATE))[rows].sum()
+        return bool(2 * numbers > (~matches(text, MISSING_NUMBER))[rows].sum())
+
+    def numbers(self, name: str, alternative: str = "") -> np.ndarray:
+        """A column as float64 ``[R]``, with NaN for missing values.
+
+        Raises:
+            ValueError: if a value is not a number, or is ambiguous. ``alternative`` is another fix for the first case.
+        """
+        column = self.columns[self.require(name)]
+        if _has_number_type(column) or pa.types.is_boolean(column.type):
+            return np.array(column.cast(pa.float64(), safe=False))
+        text = self.text(name)
+        numbers, ambiguous = read_numbers(text, lambda: self._decimal_marks, self.separator)
+        self.reject(
+            name,
+            ambiguous,
+            "has a mark before three digits, which may be decimals or thousands. Write the number without a thousands "
+            "separator, or with a fourth decimal.",
+        )
+        fix = f"Write a number without a unit, or leave the field empty{alternative}."
+        self.reject(name, np.isnan(numbers) & ~matches(text, MISSING_NUMBER), f"has text among its numbers. {fix}")
+        return numbers
+
+    @cached_property
+    def _decimal_marks(self) -> set[str]:
+        return decimal_marks(self.text(name) for name in self.columns if self.separator and self.is_numeric(name))
+
+    def groups(self, name: str) -> np.ndarray:
+        """A column of ids or labels ``[R]``: integers if all are, and otherwise text, so that ``007`` is not ``7``.
+
+        Raises:
+            ValueError: if a value is missing.
+        """
+        codes, values = factorize(self.text(name))
+        missing = np.array([*map(is_missing_id, values)])
+        self.reject(name, missing[codes], "has no value. Fill it in, or remove the row.")
+        if all(re.fullmatch(r"-?(0|[1-9]\d{0,17})([.,]00?)?", value) for value in values):
+            return np.array([int(re.split("[.,]", value)[0]) for value in values])[codes]
+        return np.array(values, dtype=object)[codes]
+
+    @cached_property
+    def _values(self) -> dict[str, Any]:
+        return {name: self._collatable(name) for name in self.columns}
+
+    def _collatable(self, name: str) -> Any:
+        """A column with values that ``default_collate`` accepts: int64, float32, bool, text or arrays."""
+        column = self.columns[name]
+        if pa.types.is_nested(column.type) or column.type in (pa.binary(), pa.large_binary()):
+            return column
+        if self.separator and self.is_numeric(name):
+            is_whole = matches(column, r"^-?\d{1,18}$").all()
+            try:
+                return np.asarray(column.cast(pa.int64())) if is_whole else self.numbers(name).astype(np.float32)
+            except ValueError as error:  # the module may not use this column
+                rank_zero_warn(f"{error} Until then, minibatches hold the column as text.")
+        if not _has_number_type(column) and not pa.types.is_boolean(column.type):
+            return self.text(name)
+        if column.null_count or pa.types.is_floating(column.type) or pa.types.is_decimal(column.type):
+            return self.numbers(name).astype(np.float32)
+        return np.asarray(column, dtype=bool if pa.types.is_boolean(column.type) else np.int64)
+
+
+def _folded(name: str) -> str:
+    return column_name(name).replace("_", "")
+
+
+def _has_number_type(column: pa.ChunkedArray) -> bool:
+    return any(test(column.type) for test in (pa.types.is_integer, pa.types.is_floating, pa.types.is_decimal))
+
+
+def _plain(cell: Any) -> Any:
+    """A list of numbers as an array; anything else as it is."""
+    try:
+        array = np.array(cell) if isinstance(cell, list) else None
+    except ValueError:  # lists of different lengths
+        return cell
+    if array is None or array.dtype.kind not in "fib":
+        return cell
+    return array.astype(np.float32) if array.dtype.kind == "f" else array

@@ -1,0 +1,212 @@
+"""Reads a table from a CSV, Parquet or JSON file, or from a DataFrame, an Arrow table or a list of records."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import filterfalse, islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet
+
+from lightning_fed.files.columns import BLOCK, read_columns
+from lightning_fed.files.encodings import Lines, check_file_size, read_chunks
+from lightning_fed.files.folders import list_folder
+from lightning_fed.files.rows import LOOKAHEAD, PARQUET_SUFFIXES, SEPARATORS, QuoteError, Row, check_width, split_rows
+from lightning_fed.files.table import Table
+
+Columns = dict[str, pa.ChunkedArray]
+
+
+def as_table(source: Any, name: str) -> Table:
+    """The table in a file or a Python object; ``name`` is the argument, for messages.
+
+    Raises:
+        ValueError: if it is not a table, naming the line of a file where possible.
+    """
+    if isinstance(source, Table):
+        return source
+    if isinstance(source, (str, os.PathLike)):
+        return _read_file(Path(source).expanduser(), f"{name}={os.fspath(source)!r}")
+    if hasattr(source, "with_format") and not isinstance(source, Mapping):  # Hugging Face
+        source = source.with_format("arrow")[:]
+    if isinstance(source, pd.DataFrame):
+        levels = [level for level in source.index.names if level is not None and level not in source.columns]
+        source = source.reset_index(levels) if levels else source
+        columns = [_column(values, str(column), name) for column, values in source.items()]
+        return Table(_by_name([*map(str, source.columns)], columns, name), name)
+    if hasattr(source, "__arrow_c_stream__"):
+        source = pa.table(source)
+        return Table(_by_name(source.column_names, source.columns, name), name)
+    with suppress(TypeError, LookupError):
+        if isinstance(source[0], Mapping):
+            return Table(_of_records((source[row] for row in range(len(source))), name), name)
+    raise ValueError(f"{name} is a {type(source).__name__}, not a table. Pass a path, a DataFrame or a list of dicts.")
+
+
+def _read_file(path: Path, where: str) -> Table:
+    suffix = path.suffix.lower()
+    if not path.exists():
+        raise ValueError(f"{where} does not exist. Give the path of a CSV, Parquet or JSON Lines file.")
+    if suffix in PARQUET_SUFFIXES:
+        return read_parquet(path, where)
+    if path.is_dir():
+        if not (files := [file for file in list_folder(path)[0] if file.suffix.lower() == ".json"]):
+            raise ValueError(f"{where} is a folder without LEAF's JSON files. Give the path of one table.")
+        return Table(_joined([_read_json(file, f"{where}, {file.name}").columns for file in files], where), where)
+    if suffix in (".xlsx", ".xls", ".ods", ".gz", ".zip"):
+        raise ValueError(f"{where}: {suffix} files are not supported. Save the table as CSV or Parquet.")
+    if suffix == ".json":
+        return _read_json(path, where)
+    return (_read_json_lines if suffix in (".jsonl", ".ndjson") else _read_csv)(Lines(path, where))
+
+
+def read_parquet(path: Path, where: str) -> Table:
+    """A Parquet file or folder, without the unnamed index that pandas stores."""
+    try:
+        table = pyarrow.parquet.read_table(path, use_threads=False)
+    except (pa.ArrowException, OSError):
+        raise ValueError(f"{where} cannot be read as Parquet. Check that the file is complete.") from None
+    return as_table(table.select([name for name in table.column_names if not name.startswith("__index_level_")]), where)
+
+
+def _read_csv(lines: Lines) -> Table:
+    where = lines.where
+    separator, header = _find_header(lines)
+
+    def is_data(row: Row) -> bool:
+        if _is_comment(row):
+            return False
+        check_width(row, header, where)
+        if row.width < len(header.fields):
+            raise ValueError(
+                f"{where}, line {row.line}: {row.width} fields, but line {header.line} has {len(header.fields)} "
+                "columns. Complete the row, or remove it."
+            )
+        return True
+
+    columns, numbers = read_columns(lines, separator, header, is_data)
+    table = Table(_by_name(header.fields, columns, f"{where}, line {header.line}"), where, numbers, separator)
+    first = columns[0][-1].as_py()
+    if (
+        first.casefold() in ("total", "totals", "sum", "grand total")
+        and columns[0].index(first).as_py() == len(table) - 1
+    ):
+        raise ValueError(f"{where}, line {numbers[-1]}: the last row is a total, not a sample. Remove it.")
+    return table
+
+
+def _is_comment(row: Row) -> bool:
+    """A row that begins with an id such as ``#12`` is not one."""
+    return row.is_comment and (len(row.fields) == 1 or row.fields[0].startswith("# "))
+
+
+def _find_header(lines: Lines) -> tuple[str, Row]:
+    """The separator that splits most rows, and the first row that is more than a title."""
+    samples: dict[str, list[Row]] = {separator: [] for separator in SEPARATORS}
+    for separator, rows in samples.items():
+        with suppress(QuoteError):  # quotes need not match under the wrong separator
+            rows.extend(islice(filterfalse(_is_comment, split_rows(lines, separator, lines.where)), LOOKAHEAD))
+    if not any(samples.values()):
+        raise ValueError(f"{lines.where} has no rows. Give it a header and one row per sample.")
+
+    def regular_rows(separator: str) -> int:
+        return max(Counter(row.width for row in samples[separator] if row.width > 1).values(), default=0)
+
+    separator = max(filter(samples.get, SEPARATORS), key=regular_rows)
+    rows = samples[separator]
+    width = Counter(len(row.fields) for row in rows).most_common(1)[0][0]
+    return separator, next((row for row in rows if 2 * sum(map(bool, row.fields)) > width), rows[0])
+
+
+def _read_json_lines(lines: Lines) -> Table:
+    def record(line: str, number: int) -> dict[str, Any]:
+        with suppress(json.JSONDecodeError):
+            if isinstance(found := json.loads(line), dict):
+                return found
+        raise ValueError(f"{lines.where}, line {number}: this is not a JSON object. Write one object per line.")
+
+    numbers = np.fromiter((number for number, line in enumerate(lines, 1) if line.strip()), np.int32)
+    records = (record(line, number) for number, line in enumerate(lines, 1) if line.strip())
+    return Table(_of_records(records, lines.where), lines.where, numbers)
+
+
+def _read_json(path: Path, where: str) -> Table:
+    """LEAF's format, as the columns ``x``, ``y`` and ``user``; a list of records; or JSON Lines."""
+
+    def compact(entry: dict[str, Any]) -> dict[str, Any]:  # only one user's samples are Python objects at a time
+        is_user = is_leaf and all(isinstance(entry.get(key), list) for key in "xy")
+        return {key: _column(entry[key], key, where) for key in "xy"} if is_user else entry
+
+    check_file_size(path, where)
+    text = "".join(read_chunks(path, where))
+    is_leaf = '"user_data"' in text and text[:100].lstrip().startswith("{")
+    try:
+        content = json.loads(text, object_hook=compact)
+    except json.JSONDecodeError as error:
+        if error.msg == "Extra data":
+            return _read_json_lines(Lines(path, where))
+        raise ValueError(f"{where}, line {error.lineno}: invalid JSON ({error.msg}).") from None
+    del text
+    if isinstance(content, list) and all(isinstance(record, dict) for record in content):
+        return Table(_of_records(content, where), where)
+    if not is_leaf or not isinstance(content.get("user_data"), dict):
+        raise ValueError(f"{where} must hold a list of objects, or LEAF's object with the key 'user_data'.")
+    parts = []
+    for user, data in content["user_data"].items():
+        if not (isinstance(data, dict) and isinstance(data.get("x"), pa.ChunkedArray)) or len(data["x"]) != len(
+            data["y"]
+        ):
+            raise ValueError(f"{where}: user {user!r} must have two lists of equal length, 'x' and 'y'.")
+        parts.append({**data, "user": _column([user] * len(data["x"]), "user", where)})
+    return Table(_joined(parts, where), where)
+
+
+def _of_records(records: Iterable[Mapping[str, Any]], where: str) -> Columns:
+    parts, remaining = [], iter(records)
+    while block := [*islice(remaining, BLOCK // 10)]:
+        names = dict.fromkeys(name for record in block for name in record)
+        parts.append({str(name): _column([record.get(name) for record in block], name, where) for name in names})
+    return _joined(parts, where)
+
+
+def _column(values: Any, name: str, where: str) -> pa.ChunkedArray:
+    """Python values as a column; a mix of numbers and words becomes text."""
+    with suppress(pa.ArrowException, OverflowError, TypeError):
+        return pa.table({name: pa.array(values, from_pandas=True)})[name]
+    values = [value.tolist() if hasattr(value, "tolist") else value for value in values]
+    with suppress(pa.ArrowException, OverflowError, TypeError):
+        return pa.chunked_array([pa.array(values, from_pandas=True)])
+    if not all(map(pd.api.types.is_scalar, values)):
+        raise ValueError(f"{where}: column {name!r} must hold numbers, text or arrays. For others, write a Dataset.")
+    return pa.chunked_array([[None if pd.isna(value) else str(value) for value in values]], pa.string())
+
+
+def _joined(parts: Sequence[Columns], where: str) -> Columns:
+    columns, sizes = {}, [len(next(iter(part.values()), ())) for part in parts]
+    for name in dict.fromkeys(name for part in parts for name in part):
+        pieces = [pa.table({name: part.get(name, pa.nulls(size))}) for part, size in zip(parts, sizes)]
+        try:
+            columns[name] = pa.concat_tables(pieces, promote_options="permissive")[name]
+        except pa.ArrowException:
+            columns[name] = _column([value for piece in pieces for value in piece[name].to_pylist()], name, where)
+    return columns
+
+
+def _by_name(names: Sequence[str], columns: Sequence[pa.ChunkedArray], where: str) -> Columns:
+    """Without unnamed columns, such as the index that pandas writes."""
+    places: dict[str, int] = {}
+    for place, name in enumerate(names):
+        if name and places.setdefault(name, place) != place:
+            raise ValueError(
+                f"{where}: columns {places[name] + 1} and {place + 1} have the same name. Give the table a header with "
+                "distinct names."
+            )
+    return {name: columns[place] for name, place in places.items()}
