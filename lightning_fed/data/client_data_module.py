@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Sized
 from functools import cached_property
+from os import PathLike
 from typing import Any, NamedTuple
 
 import numpy as np
 from torch.utils.data import DataLoader, Dataset, Subset
 
-from lightning_fed._lightning import LightningDataModule, rank_zero_info
+from lightning_fed._lightning import LightningDataModule, rank_zero_info, rank_zero_warn
 from lightning_fed.checks import (
     check_arrays,
     check_callables,
@@ -21,11 +22,15 @@ from lightning_fed.checks import (
     check_numbers,
     given,
 )
-from lightning_fed.data.federated_dataset import FederatedDataset, Numbering, check_samples
-from lightning_fed.data.labels import as_labels, column_of, labels_of, one_for_each
+from lightning_fed.data.federated_dataset import FederatedDataset, Numbering
+from lightning_fed.data.labels import as_labels, column_of, has_column, labels_of, one_for_each
 from lightning_fed.data.shifts import ConceptShift, Shift
+from lightning_fed.data.sources import check_sources, open_source
 from lightning_fed.partition import IID, ByColumn, ByDomain, Partitioner, label_counts
-from lightning_fed.partition.natural_clients import NaturalShards
+from lightning_fed.partition.natural_clients import NaturalShards, count_groups, rows_by_value
+
+# The parser of configs tries the members in order. `open_source` builds a dict, which may also name a function.
+Source = str | dict[str, Any] | Dataset[Any] | Sized | PathLike | None
 
 
 class Splits(NamedTuple):
@@ -48,17 +53,19 @@ class Splits(NamedTuple):
 class ClientDataModule(LightningDataModule):
     """Partitions a map-style dataset across clients.
 
-    Validation and test sets are common to all clients. For data that are downloaded or built, override
-    :meth:`splits` (and ``prepare_data``) instead of passing data sets. Those of HuggingFace are taken too:
-    ``with_format("torch")`` makes tensors of their columns.
+    Validation and test sets are split by the client column if they have it, and are otherwise common to all clients.
+    For data that are downloaded or built, override :meth:`splits` (and ``prepare_data``) instead of passing datasets.
 
     Args:
-        train: the training set.
+        train: the training set: a map-style or Hugging Face dataset, a DataFrame, an Arrow table, or the path of a CSV,
+            Parquet, JSON Lines or LEAF file. In a config, also the ``class_path`` and ``init_args`` of a class or
+            function that makes one.
         val: the validation set, if any.
         test: the test set, if any.
-        num_clients: number of clients; must equal the strategy's.
+        num_clients: number of clients; must equal the strategy's. By default, one per value of the client column.
+        client_column: the column that names each sample's client; short for ``partitioner=ByColumn(...)``.
         partitioner: assigns samples to clients; None means IID.
-        labels: the integer class of each training sample, ``[S]``, or the column of the data that holds it. None: found
+        labels: the class of each training sample, ``[S]``, or the column of the data that holds it. None: found
             by :func:`labels_of`, if the partitioner needs them.
         batch_size: samples in a client's minibatch.
         eval_batch_size: samples in a minibatch of validation, test and prediction.
@@ -75,11 +82,12 @@ class ClientDataModule(LightningDataModule):
 
     def __init__(
         self,
-        train: Dataset[Any] | None = None,
-        val: Dataset[Any] | None = None,
-        test: Dataset[Any] | None = None,
+        train: Source = None,
+        val: Source = None,
+        test: Source = None,
         *,
-        num_clients: int,
+        num_clients: int | None = None,
+        client_column: str | None = None,
         partitioner: Partitioner | None = None,
         labels: Sequence[int] | np.ndarray | str | None = None,
         batch_size: int = 20,
@@ -91,7 +99,18 @@ class ClientDataModule(LightningDataModule):
         collate_fn: Callable[[list[Any]], Any] | None = None,
     ) -> None:
         super().__init__()
-        check_num_clients(num_clients)
+        if client_column is not None:
+            check_names(client_column=client_column)
+            if partitioner is not None:
+                raise ValueError(f"client_column={client_column!r} and partitioner both assign clients. Remove one.")
+            partitioner = ByColumn(client_column)
+        if num_clients is not None:
+            check_num_clients(num_clients)
+            self.num_clients = num_clients
+        elif not isinstance(partitioner, ByColumn):
+            raise ValueError(
+                "num_clients=None needs a column that names the clients. Set client_column or num_clients."
+            )
         check_counts(batch_size=batch_size, eval_batch_size=eval_batch_size)
         check_counts(0, num_workers=num_workers, seed=seed)
         check_numbers("[0, 1)", client_eval_split=client_eval_split)
@@ -102,8 +121,9 @@ class ClientDataModule(LightningDataModule):
         else:
             check_arrays(**given(labels=labels))
         check_callables(**given(collate_fn=collate_fn))
-        check_samples(**given(train=train, val=val, test=test))
-        self.num_clients = num_clients
+        check_sources(**given(train=train, val=val, test=test))
+        self.counts_clients = num_clients is None  # a strategy without num_clients then takes this module's
+        self._validates_by_id = num_clients is None or client_column is not None
         self.partitioner = partitioner if partitioner is not None else IID()
         self.batch_size = batch_size
         self.eval_batch_size = eval_batch_size
@@ -112,7 +132,7 @@ class ClientDataModule(LightningDataModule):
         self.drop_last = drop_last
         self.seed = seed
         self.collate_fn = collate_fn
-        self._given = train, val, test
+        self._given: tuple[Any, ...] = train, val, test
         self._given_labels = labels
 
     def splits(self) -> Splits:
@@ -128,16 +148,31 @@ class ClientDataModule(LightningDataModule):
 
     @cached_property
     def datasets(self) -> Splits:
-        """What :meth:`splits` returned."""
-        return self.splits()
+        """What :meth:`splits` returned, with tables read."""
+        splits = self.splits()
+        return Splits(*(open_source(getattr(splits, name), name) for name in Splits._fields))
+
+    @cached_property
+    def client_column(self) -> str | None:
+        """The column that names each sample's client, if any."""
+        return self.partitioner.column if isinstance(self.partitioner, ByColumn) else None
+
+    @cached_property
+    def num_clients(self) -> int:
+        """The given number of clients, or else that of the values in the client column."""
+        return count_groups(f"column {self.client_column!r}", self._client_values)
+
+    @cached_property
+    def _client_values(self) -> np.ndarray:
+        return column_of(self.datasets.train, column_to_read(self.partitioner) or "")
 
     @cached_property
     def train_dataset(self) -> FederatedDataset:
         """The training set with ``client_indices`` and, if clients hold samples out, ``client_eval_indices``."""
         train, unaugmented = self.datasets.train, self.datasets.train_for_evaluation
         labels = self.labels if self.partitioner.needs_labels or self._given_labels is not None else None
-        if (column := column_to_read(self.partitioner)) is not None:
-            values = column_of(train, column)
+        if column_to_read(self.partitioner) is not None:
+            values = self._client_values
         else:
             values = np.zeros(len(train), dtype=np.int64) if labels is None else labels  # type: ignore[arg-type]
         shards = self.partitioner(values, self.num_clients, self.seed)
@@ -192,18 +227,73 @@ class ClientDataModule(LightningDataModule):
             collate_fn=self.collate_fn,
         )
 
+    @cached_property
+    def _val_by_client(self) -> Dataset[Any] | None:
+        return self._by_client(self.datasets.val)
+
+    @cached_property
+    def test_dataset(self) -> Dataset[Any] | None:
+        """The test set, as a ``FederatedDataset`` if it is split by the client column."""
+        return self._by_client(self.datasets.test)
+
+    def _by_client(self, dataset: Any) -> Dataset[Any] | None:
+        column = self.client_column
+        if dataset is None or column is None or hasattr(dataset, "client_indices"):
+            return dataset
+        if not has_column(dataset, column):
+            return dataset
+        try:
+            values = column_of(dataset, column)
+        except ValueError as error:
+            rank_zero_warn(f"{error} Until then, this evaluation set is common to all clients.")
+            return dataset
+        rows = rows_by_value(values)
+        if (train := self.train_dataset).client_ids is not None:
+            return FederatedDataset(dataset, rows)
+        # Each client holds several values.
+        shards = zip(train.client_indices, train.client_eval_indices or train.client_indices)
+        owner = {
+            str(value): client
+            for client, parts in enumerate(shards)
+            for value in {*self._client_values[np.concatenate(parts)].tolist()}
+        }
+        if not owner.keys() >= {*map(str, rows)}:
+            return dataset
+        rows = rows_by_value(np.array([owner[str(value)] for value in values.tolist()]))
+        return FederatedDataset(dataset, [rows.get(client, []) for client in range(self.num_clients)])
+
+    def convert_datasets(self, convert: Callable[[Any, str], Dataset[Any]]) -> None:
+        """Replace each dataset with ``convert(dataset, name)``, which has the same samples in another form.
+
+        :meta private:
+        """
+        if isinstance(self.partitioner, Shift):
+            raise ValueError(f"{type(self.partitioner).__name__} does not apply to tables. Use another partitioner.")
+        partitioned = self.train_dataset
+        named = zip(self.datasets, ("train", "val", "test"))
+        converted: list[Any] = [None if dataset is None else convert(dataset, name) for dataset, name in named]
+        self.datasets = Splits(*converted)
+        partitioned.dataset, partitioned._labels, self._given_labels = self.datasets.train, None, None
+        vars(partitioned).pop("labels", None)
+        for name in ("labels", "_val_by_client", "test_dataset"):
+            vars(self).pop(name, None)
+
     def val_dataloader(self) -> DataLoader[Any] | list[DataLoader[Any]]:
         """Over the validation set, or else all that clients hold out; without either, Lightning does not validate."""
-        val = self.datasets.val
+        # With ByColumn and num_clients, personal models are validated on held-out samples even beside a validation set.
+        val = self.datasets.val if self.client_eval_split and not self._validates_by_id else self._val_by_client
         if val is None and self.client_eval_split and (held_out := self.train_dataset.client_eval_indices):
             val = Subset(self.train_dataset, samples) if (samples := np.concatenate(held_out).tolist()) else None
+            if val is not None and self._validates_by_id and (ids := self.train_dataset.client_ids):
+                rows = np.split(np.arange(len(samples)), np.cumsum([*map(len, held_out)])[:-1])
+                val = FederatedDataset(val, dict(zip(ids, rows)))
         return [] if val is None else self._evaluation_loader(val)
 
     def test_dataloader(self) -> DataLoader[Any]:
         """Over the test set."""
-        if self.datasets.test is None:
+        if self.test_dataset is None:
             raise ValueError(f"{type(self).__name__} has no test data: pass test=..., or do not call test or predict.")
-        return self._evaluation_loader(self.datasets.test)
+        return self._evaluation_loader(self.test_dataset)
 
     def predict_dataloader(self) -> DataLoader[Any]:
         """Over the test set."""

@@ -137,10 +137,11 @@ def check_samples(**datasets: Any) -> None:
     """
     for name, dataset in datasets.items():
         if isinstance(dataset, Mapping):
-            parts = ", ".join(map(str, dataset))
+            parts = ", ".join(map(str, [*dataset][:10]))
             raise ValueError(f"{name} is a {type(dataset).__name__} of several data sets: pass one of {parts}.")
         if isinstance(dataset, str) or not (hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")):
-            raise ValueError(f"{name}={dataset!r} must be a map-style dataset with __len__ and __getitem__.")
+            shown = repr(dataset) if dataset is None or np.isscalar(dataset) else f"<{type(dataset).__name__}>"
+            raise ValueError(f"{name}={shown} must be a map-style dataset with __len__ and __getitem__.")
 
 
 def checked_indices(name: str, indices: Indices, size: int) -> list[np.ndarray]:

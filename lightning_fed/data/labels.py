@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import reprlib
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
-from torch.utils.data import Dataset, Subset, TensorDataset
+from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
 
-from lightning_fed.files.values import as_array
+from lightning_fed.files.client_ids import client_numbers
+from lightning_fed.files.values import as_array, as_vector
 
 
 def labels_of(dataset: Dataset[Any]) -> np.ndarray:
@@ -23,7 +24,7 @@ def labels_of(dataset: Dataset[Any]) -> np.ndarray:
         int64 ``[S]``.
 
     Raises:
-        ValueError: if they are not one integer per sample.
+        ValueError: if they are not one class per sample.
     """
     name = type(dataset).__name__
     if isinstance(dataset, Subset):
@@ -45,14 +46,15 @@ def labels_of(dataset: Dataset[Any]) -> np.ndarray:
 
 def labels_in_batches(batches: Iterable[Any], source: str) -> np.ndarray:
     """The same for the samples of some minibatches; ``source`` names them in errors."""
-    parts = [[_if_flat(element, 1) for element in _elements(batch)] for batch in batches]
+    parts = [[_if_flat(element, 1) for element in _elements(batch, 1)] for batch in batches]
     columns = [None if any(part is None for part in column) else np.concatenate(column) for column in zip(*parts)]
-    return as_labels(columns[label_position(columns, source)], source)
+    # Clients that have different classes would number words differently.
+    return as_labels(columns[label_position(columns, source)], source, allows_words=False)
 
 
 def scalar_columns(samples: Iterable[Any]) -> list[list[Any]]:
     """The values at each position of some samples, counted from the end; None for those that are not scalars."""
-    rows = [[_if_flat(element, 0) for element in reversed(_elements(sample))] for sample in samples]
+    rows = [[_if_flat(element, 0) for element in reversed(_elements(sample, 0))] for sample in samples]
     return [list(column) for column in zip(*rows)][::-1] or [[]]
 
 
@@ -86,8 +88,12 @@ def label_position(columns: Sequence[Any], source: str) -> int:
     return -1
 
 
-def _elements(sample: Any) -> Sequence[Any]:
-    return sample if isinstance(sample, (tuple, list)) else [label_of(sample)]
+def _elements(sample: Any, ndim: int) -> Sequence[Any]:
+    """Those of a sample (``ndim=0``) or a minibatch (1). The last loses a trailing dimension of size one."""
+    elements = [*sample] if isinstance(sample, (tuple, list)) else [label_of(sample)]
+    if elements and getattr(elements[-1], "shape", ())[ndim:] == (1,):
+        elements[-1] = elements[-1][..., 0]
+    return elements
 
 
 def _if_flat(value: Any, ndim: int) -> np.ndarray | None:
@@ -100,6 +106,19 @@ def _if_flat(value: Any, ndim: int) -> np.ndarray | None:
     except (TypeError, ValueError):  # a type that NumPy lacks, or entries of different shapes
         return None
     return array if array.ndim == ndim else None
+
+
+def has_column(dataset: Any, column: str) -> bool:
+    """Whether :func:`column_of` finds this column."""
+    if isinstance(dataset, Subset):
+        return has_column(dataset.dataset, column)
+    if hasattr(dataset, "column_names") and hasattr(dataset, "groups"):
+        return dataset.find(column) is not None
+    if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__") or not len(dataset):
+        return False
+    if hasattr(dataset, "column_names"):
+        return column in dataset.column_names
+    return isinstance(sample := dataset[0], Mapping) and column in sample
 
 
 def column_of(dataset: Any, column: str) -> np.ndarray:
@@ -117,6 +136,8 @@ def column_of(dataset: Any, column: str) -> np.ndarray:
         values: np.ndarray = column_of(dataset.dataset, column)[np.asarray(dataset.indices)]
         return values
     is_table = hasattr(dataset, "column_names")
+    if is_table and hasattr(dataset, "groups"):
+        return dataset.groups(column)
     columns = dataset.column_names if is_table else dataset[0] if isinstance(dataset[0], Mapping) else ()
     if column not in columns:
         way_out = f"name one of {', '.join(columns)}" if columns else "its samples are not mappings"
@@ -125,6 +146,7 @@ def column_of(dataset: Any, column: str) -> np.ndarray:
         values = dataset.select_columns(column).with_format("numpy")[:][column]
     else:
         values = np.asarray([dataset[sample][column] for sample in range(len(dataset))])
+    values = values[:, 0] if values.shape[1:] == (1,) else values
     listed = values.tolist()
     if listed and isinstance(listed[0], (list, dict, np.ndarray)):
         raise ValueError(f"column {column!r} holds a {type(listed[0]).__name__} per sample, not one value.")
@@ -140,16 +162,33 @@ def label_of(sample: Any) -> Any:
     return sample[-1] if isinstance(sample, (tuple, list)) else None
 
 
-def as_labels(labels: Any, source: str) -> np.ndarray:
-    """An int64 array ``[S]``; refuses anything else, naming its source."""
-    array = as_array(labels)
-    if array.ndim != 1 or array.dtype.kind not in "iub":
-        raise ValueError(
-            f"{source}: {reprlib.repr(labels)} has shape {array.shape} and type {array.dtype}, but a partition by "
-            "label needs one integer per sample. Pass labels=..., or use a partitioner that needs none (IID, "
-            "QuantitySkew, ByAttribute, ByColumn)."
-        )
-    return np.asarray(array, dtype=np.int64)
+def as_labels(labels: Any, source: str, *, allows_words: bool = True) -> np.ndarray:
+    """Classes as int64 ``[S]``, from a vector or a column vector. Words are numbered in their sorted order.
+
+    Raises:
+        ValueError: naming the source, for anything else, such as measurements or file names.
+    """
+    array = as_vector(labels)
+    if array.ndim == 1 and array.dtype.kind in "iub":
+        return np.asarray(array, dtype=np.int64)
+    if array.ndim == 1 and array.size and array.dtype.kind in "fUS":
+        values, positions = np.unique(array, return_inverse=True)
+        if array.dtype.kind == "f":
+            if (values == values.round()).all() and np.abs(values).max() < 2 * len(values):
+                return array.astype(np.int64)
+        elif allows_words and len(values) < len(array) and not any(map(_is_no_class, values.tolist())):
+            numbers = client_numbers(values.tolist())
+            return np.array([numbers[word] for word in values.tolist()], dtype=np.int64)[positions]
+    raise ValueError(
+        f"{source}: the values have shape {array.shape} and type {array.dtype}, but a partition by label needs "
+        f"{'a class name or ' * allows_words}one integer per sample. Pass labels=..., or use a partitioner that needs "
+        "none (IID, QuantitySkew, ByAttribute, ByColumn)."
+    )
+
+
+def _is_no_class(word: str | bytes) -> bool:
+    """Whether it is a missing value or a measurement in text form."""
+    return re.fullmatch(r"|nan|-?\d*[.,]\d+", str(word)) is not None
 
 
 def one_for_each(labels: Any, num_samples: int) -> np.ndarray:

@@ -302,6 +302,9 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         model.trainer._accelerator_connector.use_distributed_sampler = False
         if model.trainer.state.fn == TrainerFn.FITTING:
             self.optimizers = []  # those of an earlier fit
+        data = model.trainer.datamodule  # type: ignore[attr-defined]
+        if getattr(data, "counts_clients", False) and self.federation.policy.data != "own":
+            self._num_clients = self._num_clients or data.num_clients
         self.federation.extensions = self._extensions()
         Companion.accompany(model.trainer, self.fit)
 

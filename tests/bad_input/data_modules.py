@@ -68,6 +68,7 @@ CATALOGUE: Catalogue = {
             "val": ("digits", 3),
             "test": ("digits", 3),
             "labels": ("", 3),
+            "client_column": ("", 3),
             "collate_fn": optional(FUNCTION),
             **CLIENTS,
         },

@@ -97,7 +97,10 @@ def test_labels_are_found_without_opening_the_rest() -> None:
         (lambda: {"partitioner": ByColumn("author")}, "no column 'author': name one of x, kind, writer"),
         (lambda: {"partitioner": Dirichlet()}, "no column 'label': name one of x, kind, writer"),
         (lambda: {"partitioner": Dirichlet(), "labels": "class"}, "no column 'class': name one of x, kind, writer"),
-        (lambda: {"partitioner": Dirichlet(), "labels": "writer"}, "column 'writer': .* one integer per sample"),
+        (
+            lambda: {"train": table(3), "partitioner": Dirichlet(), "labels": "writer"},  # no word occurs twice
+            "column 'writer': .* one integer per sample",
+        ),
         (lambda: {"partitioner": ByColumn("x")}, "column 'x' holds a list per sample"),
         (lambda: {"partitioner": ByColumn("kind")}, "column 'kind' has 4 different values, too few for num_clients=5"),
         (lambda: {"train": samples(9), "partitioner": ByColumn("x")}, "TensorDataset has no column 'x': its samples"),

@@ -1,0 +1,54 @@
+"""Turns the ``train``, ``val`` and ``test`` arguments of a data module into datasets."""
+
+from __future__ import annotations
+
+import os
+import pkgutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from lightning_fed.data.federated_dataset import check_samples
+
+
+def check_sources(**sources: Any) -> None:
+    """Raise a ValueError for a value that cannot become a dataset. A file may still be made by ``prepare_data``."""
+    for name, source in sources.items():
+        if isinstance(source, (str, os.PathLike)):
+            if not source or not (Path(source).suffix or Path(source).expanduser().exists()):
+                raise ValueError(f"{name}={source!r} must be a map-style dataset, a table or the path of one.")
+        elif not _is_call(source) and not _is_frame(source):
+            check_samples(**{name: source})
+
+
+def open_source(source: Any, name: str) -> Any:
+    """The dataset for a path, a DataFrame, an Arrow table or a config's ``class_path``; other values pass through."""
+    if _is_call(source):
+        source = _call(source, name)
+        check_sources(**{name: source})
+        if hasattr(source, "with_format") and source.format["type"] is None:
+            source = source.with_format("torch")
+    if isinstance(source, (str, os.PathLike)) or _is_frame(source):
+        from lightning_fed.files.table_formats import as_table
+
+        return as_table(source, name)
+    return source
+
+
+def _is_call(source: Any) -> bool:
+    return isinstance(source, Mapping) and "class_path" in source
+
+
+def _is_frame(source: Any) -> bool:
+    return hasattr(type(source), "__arrow_c_stream__") and hasattr(type(source), "columns")
+
+
+def _call(config: Mapping[str, Any], name: str) -> Any:
+    if unknown := sorted(config.keys() - {"class_path", "init_args", "dict_kwargs"}):
+        raise ValueError(f"{name} has the keys {unknown} beside class_path. Move them under init_args.")
+    try:
+        function = pkgutil.resolve_name(config["class_path"])
+    except (ImportError, AttributeError, ValueError) as error:
+        raise ValueError(f"{name}: class_path={config['class_path']!r} cannot be imported ({error}).") from None
+    arguments = {**(config.get("init_args") or {}), **(config.get("dict_kwargs") or {})}
+    return function(**{key: _call(value, key) if _is_call(value) else value for key, value in arguments.items()})
