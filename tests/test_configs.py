@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:Lightn
 CONFIGS = Path(__file__).parents[1] / "configs"
 SMALL = ("DigitsDataModule", "ModularArithmeticDataModule", "TextDataModule")
 ON_A_CPU = sorted(path.name for path in CONFIGS.glob("*.yaml") if any(data in path.read_text() for data in SMALL))
-OTHERS = sorted({path.name for path in CONFIGS.glob("*.yaml")} - set(ON_A_CPU))
+OTHERS = sorted({path.name for path in CONFIGS.glob("*.yaml")} - {*ON_A_CPU, "table.yaml"})  # see test_tabular_model
 
 STRATEGIES = [getattr(lightning_fed, name) for name in lightning_fed.__all__ if name.endswith("Strategy")]
 CONFIGURED = "".join(path.read_text() for path in CONFIGS.glob("**/*.yaml"))

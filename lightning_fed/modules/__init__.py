@@ -32,6 +32,7 @@ from lightning_fed.modules.losses import (
 )
 from lightning_fed.modules.modular_classifier import ModularClassifier
 from lightning_fed.modules.networks import MLP, SmallConvNet
+from lightning_fed.modules.tabular_model import TabularModel
 
 __all__ = [
     "ALDRKL",
@@ -63,5 +64,6 @@ __all__ = [
     "SpectralDecoupling",
     "SpectralRegularization",
     "StableMaxCrossEntropy",
+    "TabularModel",
     "balanced_softmax",
 ]

@@ -60,6 +60,7 @@ from lightning_fed.modules import (
     SpectralDecoupling,
     SpectralRegularization,
     StableMaxCrossEntropy,
+    TabularModel,
 )
 from lightning_fed.modules.diffusion import (
     SIM,
@@ -151,6 +152,20 @@ WITHOUT_SETTINGS = (
 )
 CATALOGUE: Catalogue = {
     **{kind: Case() for kind in WITHOUT_SETTINGS},
+    TabularModel: Case(
+        {
+            "target": ("", 3, None),
+            "task": CHOICE,
+            "columns": ("age", {"age": "word"}, {"age": {"min": 1, "max": 0}}, {"sex": ["f", "f"]}),
+            "ignore": ("age", 3),
+            "hidden_size": COUNT,
+            "hidden_layers": COUNT_FROM_ZERO,
+            "optimizer": CHOICE,
+            "lr": NOT_NEGATIVE,
+            "weight_decay": NOT_NEGATIVE,
+        },
+        lambda: {"target": "outcome"},
+    ),
     ImageClassifier: Case(
         {
             "model": ("nowhere", 3, None),
