@@ -113,3 +113,8 @@ def test_validation_results_are_listed_by_client_id() -> None:
         ["Oslo", "10", ""],
         ["Rome", "20", "0.75"],
     ]
+    summary.held_out_metrics = {"val/acc/clients_mean": {"Bern": 0.5}}
+    summary.matrices = {"val/acc": {"Oslo": {"Rome": 0.25}, "Rome": {"Rome": 0.75}}}
+    clients, crossed, *_ = federation_sections(summary)
+    assert clients.table[-1] == ["Bern", "held out", "0.5"]
+    assert crossed.plots[0].numbers == [["model of client", "Rome"], ["Oslo", "0.25"], ["Rome", "0.75"]]

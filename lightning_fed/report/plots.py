@@ -152,6 +152,22 @@ def heat_map(title: str, counts_NK: np.ndarray, x: str, y: str, *, ids: Sequence
     return Plot(title, figure, [head, *([ids[client], *map(str, counts_NK[client])] for client in shown)])
 
 
+def matrix(title: str, rows: dict[str, dict[str, float]], x: str, y: str) -> Plot:
+    """A heat map of values by the names of their row and column."""
+    from plotly.graph_objects import Heatmap
+
+    names, columns = [*rows], [*dict.fromkeys(name for row in rows.values() for name in row)]
+    values = [[row.get(name) for name in columns] for row in rows.values()]
+    figure = figure_of([Heatmap(z=values, colorscale="Viridis", colorbar={"thickness": 12, "outlinewidth": 0})], x, y)
+    figure.update_xaxes(showgrid=False, **ticks_of(columns))
+    figure.update_yaxes(showgrid=False, autorange="reversed", **ticks_of(names))
+    numbers = [
+        [names[place], *("" if value is None else written(value) for value in values[place])]
+        for place in spread(len(names), MOST_ROWS)
+    ]
+    return Plot(title, figure, [[y, *columns], *numbers])
+
+
 def raster(
     title: str, seen: np.ndarray, names: Sequence[str], per_column: int, x: str, y: str, *, ids: Sequence[str] = ()
 ) -> Plot:

@@ -13,7 +13,7 @@ from lightning_fed.callbacks.federation.federation_summary import FederationSumm
 from lightning_fed.comparison.results import AXES
 from lightning_fed.federation.checkpoints.manifest import Manifest, directories_for
 from lightning_fed.report.page import Page, Section
-from lightning_fed.report.plots import Line, Plot, Table, bars, curves, heat_map, network, raster, written
+from lightning_fed.report.plots import Line, Plot, Table, bars, curves, heat_map, matrix, network, raster, written
 from lightning_fed.report.run_folder import OF_A_CLIENT, RunFolder
 
 COSTS = {"bytes": AXES["bytes"], "virtual_seconds": AXES["virtual_seconds"]}
@@ -109,12 +109,15 @@ def federation_sections(summary: FederationSummary) -> Iterator[Section]:
     clients = ids[:SHOWN_CLIENTS] or range(min(summary.num_clients, SHOWN_CLIENTS))
     if summary.num_clients > SHOWN_CLIENTS:
         note = f"The first {SHOWN_CLIENTS:,} of {summary.num_clients:,} clients."
-    if summary.client_metrics:
+    if summary.client_metrics or summary.held_out_metrics:
         text = f"At the last validation. {note}".strip()
         yield Section("Client heterogeneity", text, table=client_table(summary), plots=[*client_bars(summary)])
     else:
         how = "With evaluate: both, clients' own models are evaluated too, and shown here."
         yield Section("Client heterogeneity", how)
+    if summary.matrices:
+        maps = [matrix(name, rows, "data of client", "model of client") for name, rows in summary.matrices.items()]
+        yield Section("Each client's model on each client's data", plots=maps)
     plots = [bars("Training samples of each client", clients, summary.samples[:SHOWN_CLIENTS], "client", "samples")]
     if summary.label_counts is not None:
         counts = np.array(summary.label_counts[:SHOWN_CLIENTS])
@@ -137,21 +140,28 @@ def federation_sections(summary: FederationSummary) -> Iterator[Section]:
 
 def client_table(summary: FederationSummary) -> Table:
     """The validation metrics of each client, by id; a client without validation data has empty cells."""
-    metrics, ids = summary.client_metrics, summary.client_ids
-    rows = [["client", "training samples", *(name.removesuffix("/clients_mean") for name in metrics)]]
+    own, held_out, ids = summary.client_metrics, summary.held_out_metrics, summary.client_ids
+    names = [*(own | held_out)]
+
+    def cells(metrics: dict[str, dict[str, float]], client: str) -> list[str]:
+        return [written(metrics[name][client]) if client in metrics.get(name, {}) else "" for name in names]
+
+    labels = [name.removesuffix("/clients_mean").replace("/global_model", " (global model)") for name in names]
+    rows = [["client", "training samples", *labels]]
     for number, samples in enumerate(summary.samples[:SHOWN_CLIENTS]):
-        cells = [written(values[str(number)]) if str(number) in values else "" for values in metrics.values()]
-        rows.append([ids[number] if ids else str(number), f"{samples:,}", *cells])
-    return rows
+        rows.append([ids[number] if ids else str(number), f"{samples:,}", *cells(own, str(number))])
+    others = [*dict.fromkeys(client for values in held_out.values() for client in values)]
+    return rows + [[client, "held out", *cells(held_out, client)] for client in others[:SHOWN_CLIENTS]]
 
 
 def client_bars(summary: FederationSummary) -> Iterator[Plot]:
     """Each metric by client, lowest first. Clients that never train get a plot of their own."""
     ids, first_new = summary.client_ids, summary.num_clients - summary.new_clients
     for name, values in summary.client_metrics.items():
-        metric, numbers = name.removesuffix("/clients_mean"), [*values]
+        metric, numbers = name.removesuffix("/clients_mean").removesuffix("/global_model"), [*values]
+        own = "the global model on each client" if name.endswith("/global_model") else "each client's own model"
         order = [numbers[place] for place in np.argsort([*values.values()], kind="stable")]  # NaN last
-        for whose, is_new in (("each client's own model", False), ("each new client's model", True)):
+        for whose, is_new in ((own, False), ("each new client's model", True)):
             if group := [client for client in order if (int(client) >= first_new) == is_new]:
                 labels = [ids[int(client)] for client in group] if ids else group
                 heights = [values[client] for client in group]
