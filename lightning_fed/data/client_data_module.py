@@ -232,15 +232,21 @@ class ClientDataModule(LightningDataModule):
         return self._by_client(self.datasets.val)
 
     @cached_property
-    def test_dataset(self) -> Dataset[Any] | None:
-        """The test set, as a ``FederatedDataset`` if it is split by the client column."""
+    def _test_by_client(self) -> Dataset[Any] | None:
         return self._by_client(self.datasets.test)
+
+    @cached_property
+    def test_dataset(self) -> Dataset[Any] | None:
+        """The test set if there is a client column, so that a strategy can check its clients before training."""
+        return None if self.client_column is None else self._test_by_client
 
     def _by_client(self, dataset: Any) -> Dataset[Any] | None:
         column = self.client_column
         if dataset is None or column is None or hasattr(dataset, "client_indices"):
             return dataset
         if not has_column(dataset, column):
+            if self._validates_by_id:
+                rank_zero_warn(f"An evaluation set has no column {column!r}, so it is common to all clients.")
             return dataset
         try:
             values = column_of(dataset, column)
@@ -275,7 +281,7 @@ class ClientDataModule(LightningDataModule):
         self.datasets = Splits(*converted)
         partitioned.dataset, partitioned._labels, self._given_labels = self.datasets.train, None, None
         vars(partitioned).pop("labels", None)
-        for name in ("labels", "_val_by_client", "test_dataset"):
+        for name in ("labels", "_val_by_client", "_test_by_client", "test_dataset"):
             vars(self).pop(name, None)
 
     def val_dataloader(self) -> DataLoader[Any] | list[DataLoader[Any]]:
@@ -291,9 +297,9 @@ class ClientDataModule(LightningDataModule):
 
     def test_dataloader(self) -> DataLoader[Any]:
         """Over the test set."""
-        if self.test_dataset is None:
+        if self._test_by_client is None:
             raise ValueError(f"{type(self).__name__} has no test data: pass test=..., or do not call test or predict.")
-        return self._evaluation_loader(self.test_dataset)
+        return self._evaluation_loader(self._test_by_client)
 
     def predict_dataloader(self) -> DataLoader[Any]:
         """Over the test set."""

@@ -48,6 +48,8 @@ def fit_input(table: Table, name: str, rows: np.ndarray, kind: str | None) -> En
         return None
     if values is not None:
         return _standardization(values)
+    if kind is None and matches(table.text(name), r"^-?\d[\d.,]* ?[\pL°][\pL/]*$")[rows].mean() > 0.5:
+        rank_zero_warn(f"Column {name!r} is read as categories. If it holds quantities, remove their unit.")
     return {"categories": sorted(_by_frequency(table, name, rows)[:MAX_CATEGORIES], key=id_order)}
 
 
@@ -130,10 +132,10 @@ def _by_frequency(table: Table, name: str, rows: np.ndarray, is_target: bool = F
     for code in sorted(np.flatnonzero(counts).tolist(), key=lambda code: (-counts[code], values[code])):
         first.setdefault(_key(values[code]), code)
     folded: dict[str, int] = {}
-    if similar := [code for key, code in first.items() if folded.setdefault(key.casefold(), code) != code]:
+    if similar := [code for key, code in first.items() if folded.setdefault(key.casefold().rstrip(".") or key, code) != code]:
         message = (
-            f"{table.locate(name, np.isin(codes, similar))} has a value that differs from another only in case. Use "
-            "one spelling, or list the categories in the model's columns."
+            f"{table.locate(name, np.isin(codes, similar))} has a value that differs from another only in case or a "
+            "final period. Use one spelling, or list the categories in the model's columns."
         )
         if is_target:
             raise ValueError(message)

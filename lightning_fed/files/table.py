@@ -182,7 +182,9 @@ def _plain(cell: Any) -> Any:
     """A list of numbers as an array; anything else as it is."""
     try:
         array = np.array(cell) if isinstance(cell, list) else None
-    except ValueError:  # lists of different lengths
+        if array is not None and array.dtype == object:
+            array = array.astype(np.float32)  # None becomes NaN
+    except (TypeError, ValueError):  # lists of different lengths, or of other objects
         return cell
     if array is None or array.dtype.kind not in "fib":
         return cell

@@ -154,8 +154,12 @@ class TabularModel(LightningModule):
         self._preprocessing, target = preprocessing, encodings["target"]
         self.classes = tuple(target.get("categories", ()))
         self._center, self._scale = target.get("center"), target.get("scale")
-        sizes = [sum(map(input_width, encodings["inputs"].values())), *self.hidden_sizes, len(self.classes) or 1]
-        layers = [layer for pair in pairwise(sizes) for layer in (nn.Linear(*pair), nn.ReLU())]
+        ends = np.cumsum([*map(input_width, encodings["inputs"].values())]).tolist()
+        sizes = [ends[-1], *self.hidden_sizes, len(self.classes) or 1]
+        layers: list[Any] = [layer for pair in pairwise(sizes) for layer in (nn.Linear(*pair), nn.ReLU())]
+        # Otherwise a number that is never missing in training would get a random effect when it is missing later.
+        indicators = [end - 1 for end, each in zip(ends, encodings["inputs"].values()) if "center" in each]
+        layers[0].weight.detach()[:, indicators] = 0
         self.network = nn.Sequential(*layers[:-1]).to(self.device).train(self.training)
 
     def _encoded(self, rows: Any, name: str, with_target: bool) -> Any:

@@ -131,7 +131,8 @@ def test_evaluation_sets_are_split_by_the_client_column(num_clients, expected):
         assert [rows.tolist() for rows in loader.dataset.client_indices] == expected
         assert loader.dataset.client_ids == (None if num_clients else ["7", "NA"])
     common = [{"dose": 1.0}]
-    assert ClientDataModule(FRAME, common, client_column="site").val_dataloader().dataset is common
+    with pytest.warns(UserWarning, match="no column 'site', so it is common"):
+        assert ClientDataModule(FRAME, common, client_column="site").val_dataloader().dataset is common
 
 
 def test_labels_may_be_words_or_a_column_vector():

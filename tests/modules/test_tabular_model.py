@@ -59,6 +59,8 @@ def test_a_checkpoint_alone_predicts_raw_rows():
     data = ClientDataModule(new, test=new, client_column="site")
     (tested,) = silent_trainer(FedAvgStrategy()).test(TabularModel("outcome"), data, "model.ckpt", verbose=False)
     assert tested["test/acc"] == pytest.approx(accuracy)
+    average = new.assign(age=inputs_of(model)["age"]["center"])
+    pd.testing.assert_frame_equal(loaded.predict(new.assign(age=None)), loaded.predict(average))
     with pytest.warns(UserWarning, match="column 'sex' has an unknown category"):
         pd.testing.assert_frame_equal(loaded.predict(new.assign(sex="x")), loaded.predict(new.assign(sex=None)))
 
