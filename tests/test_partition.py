@@ -154,7 +154,7 @@ def test_a_partitioner_of_ones_own():
     [
         (lambda: IID()(LABELS, 0, 0), "num_clients=0 must be at least 1"),
         (lambda: IID()(LABELS, 2, -1), "seed=-1"),
-        (lambda: IID()(LABELS[:, None], 2, 0), r"labels have shape \(2000, 1\)"),
+        (lambda: IID()(LABELS.reshape(-1, 2), 2, 0), r"labels have shape \(1000, 2\)"),
         (lambda: Dirichlet(0), "alpha=0 "),
         (lambda: QuantitySkew(float("nan")), "alpha=nan"),
         (lambda: Dirichlet(min_samples=-1), "min_samples=-1"),

@@ -179,8 +179,9 @@ def as_labels(labels: Any, source: str, *, allows_words: bool = True) -> np.ndar
         elif allows_words and len(values) < len(array) and not any(map(_is_no_class, values.tolist())):
             numbers = client_numbers(values.tolist())
             return np.array([numbers[word] for word in values.tolist()], dtype=np.int64)[positions]
+    shown = "the array" if array.ndim and array.size else f"{labels!r:.20}" if array.dtype != object else "the value"
     raise ValueError(
-        f"{source}: the values have shape {array.shape} and type {array.dtype}, but a partition by label needs "
+        f"{source}: {shown} has shape {array.shape} and type {array.dtype}, but a partition by label needs "
         f"{'a class name or ' * allows_words}one integer per sample. Pass labels=..., or use a partitioner that needs "
         "none (IID, QuantitySkew, ByAttribute, ByColumn)."
     )

@@ -132,7 +132,9 @@ def _by_frequency(table: Table, name: str, rows: np.ndarray, is_target: bool = F
     for code in sorted(np.flatnonzero(counts).tolist(), key=lambda code: (-counts[code], values[code])):
         first.setdefault(_key(values[code]), code)
     folded: dict[str, int] = {}
-    if similar := [code for key, code in first.items() if folded.setdefault(key.casefold().rstrip(".") or key, code) != code]:
+    if similar := [
+        code for key, code in first.items() if folded.setdefault(key.casefold().rstrip(".") or key, code) != code
+    ]:
         message = (
             f"{table.locate(name, np.isin(codes, similar))} has a value that differs from another only in case or a "
             "final period. Use one spelling, or list the categories in the model's columns."

@@ -102,7 +102,8 @@ def read_numbers(
     for chunk in column.chunks:
         distinct = chunk.dictionary_encode()
         point, comma = _readings(distinct.dictionary)[:, np.asarray(distinct.indices)]
-        values, unclear = np.where(np.isnan(point), comma, point), (point < comma) | (point > comma)
+        values: np.ndarray = np.where(np.isnan(point), comma, point)
+        unclear = (point < comma) | (point > comma)
         if unclear.any():
             marks = (decimal_marks([column]) or marks_of_file()) if marks is None else marks
             if len(marks) == 1:

@@ -138,7 +138,7 @@ CATALOGUE: Catalogue = {
             "client_indices": INDICES,
             "client_eval_indices": INDICES,
             "eval_dataset": ("digits", 3),
-            "labels": ("cat", 3, [], [0, 1], [1.5] * 10),
+            "labels": ("cat", 3, [], [0, 1], np.full(10, 1.5)),
         },
         valid=lambda: {
             "dataset": samples(10),

@@ -184,7 +184,7 @@ class AvailabilityTrace(Availability):
         table = read_table("path", self.path, TRACE_COLUMNS, id_columns=["client"], num_clients=num_clients)
         begins, ends = table.values["from"], table.values["to"]
         if (is_empty := begins >= ends).any():
-            row = is_empty.argmax()
+            row = int(is_empty.argmax())
             problem = f"from={begins[row]:g} is not before to={ends[row]:g}: an interval ends after it begins."
             raise table.line(row).error(problem)
         clients = table.clients("client", num_clients)

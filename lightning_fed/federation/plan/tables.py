@@ -149,7 +149,7 @@ def read_table(
                     f"{column}={field!r} is not a client. Use the numbers 0 to {num_clients - 1}, or exactly "
                     f"num_clients={num_clients} different names."
                 )
-            raise number_error(field, f"{line.where}: {column}")
+            raise number_error(field or None, f"{line.where}: {column}")
     return table
 
 
