@@ -21,6 +21,7 @@ from lightning_fed.files.numbers import PATTERNS, parse_number
 from lightning_fed.files.rows import BLANKS, Row, split_rows
 
 BLOCK = 10_000  # rows that are held as Python objects at once
+NUMBERS_AT_ONCE = 1 << 16
 Block = tuple[list[pa.Array], np.ndarray]
 
 
@@ -98,11 +99,14 @@ def read_numbers(
     A field such as ``1,500`` is read with the decimal mark of its column, or else by the rules of ``NumberFormat``.
     """
     numbers, ambiguous = np.empty(len(column)), np.empty(len(column), dtype=bool)
-    marks, start = None, 0
-    for chunk in column.chunks:
+    marks = None
+    for start in range(0, len(column), NUMBERS_AT_ONCE):
+        rows = slice(start, start + NUMBERS_AT_ONCE)
+        chunk = pa.concat_arrays(column[rows].chunks)
         distinct = chunk.dictionary_encode()
         point, comma = _readings(distinct.dictionary)[:, np.asarray(distinct.indices)]
-        values: np.ndarray = np.where(np.isnan(point), comma, point)
+        values = comma.copy()
+        np.copyto(values, point, where=~np.isnan(point))
         unclear = (point < comma) | (point > comma)
         if unclear.any():
             marks = (decimal_marks([column]) or marks_of_file()) if marks is None else marks
@@ -111,7 +115,6 @@ def read_numbers(
                 unclear[:] = False
             elif not marks and separator != ";":
                 unclear &= matches(chunk, ",")
-        rows = slice(start, start := start + len(chunk))
         numbers[rows], ambiguous[rows] = np.where(unclear, np.nan, values), unclear
     return numbers, ambiguous
 

@@ -151,7 +151,8 @@ def fit_at_site(site):
     def predictions(oldest):
         columns = {"age": {"min": 0, "max": oldest}, "sex": ["f", "m"], "outcome": ["ill", "well"]}
         model = TabularModel("outcome", columns=columns, ignore=["site", "dose"])
-        trainer_of(FedAvgStrategy(data="own"), 1).fit(model, ClientDataModule(patients(40, site), num_clients=1))
+        data = ClientDataModule(patients(40, site), num_clients=1, client_eval_split=0.2)
+        trainer_of(FedAvgStrategy(data="own"), 1).fit(model, data)
         return model.predict(patients(5))["p(ill)"].tolist()
 
     return predictions(100), error_of(predictions, 100 + site)
