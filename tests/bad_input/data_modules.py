@@ -68,6 +68,7 @@ CATALOGUE: Catalogue = {
             "val": ("digits", 3),
             "test": ("digits", 3),
             "labels": ("", 3),
+            "client_column": ("", 3),
             "collate_fn": optional(FUNCTION),
             **CLIENTS,
         },
@@ -137,7 +138,7 @@ CATALOGUE: Catalogue = {
             "client_indices": INDICES,
             "client_eval_indices": INDICES,
             "eval_dataset": ("digits", 3),
-            "labels": ("cat", 3, [], [0, 1], [1.5] * 10),
+            "labels": ("cat", 3, [], [0, 1], np.full(10, 1.5)),
         },
         valid=lambda: {
             "dataset": samples(10),
