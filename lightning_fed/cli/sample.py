@@ -36,6 +36,7 @@ from tqdm import tqdm
 
 from lightning_fed.callbacks.generators.sample_grid import write_grid
 from lightning_fed.checks import first_line
+from lightning_fed.cli.errors import ConciseParser
 from lightning_fed.cli.fid import frechet_distance, reference_images
 from lightning_fed.metrics import InceptionFeatures
 from lightning_fed.modules.diffusion.denoisers.denoiser import NO_CLASS_KEY
@@ -108,7 +109,7 @@ def _report_fid(options: argparse.Namespace, draw: Sampler, shape: torch.Size, d
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = ConciseParser(
         prog="lightning-fed sample", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--checkpoint", required=True, help="a checkpoint (.ckpt), or a folder of a diffusers pipeline")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import ExitStack
 from typing import Any
 
 from lightning_fed._lightning import LightningModule, Trainer
@@ -63,10 +63,6 @@ class Extension:
 
     def end_epoch(self, trainer: Trainer) -> None:
         """A training epoch has ended, and its logs have not been published yet."""
-
-    def saving(self) -> AbstractContextManager[None]:
-        """The context in which a checkpoint is written."""
-        return nullcontext()
 
     def end_training(self, trainer: Trainer) -> None:
         """Before the ``on_train_end`` of callbacks; the last extension is called first."""

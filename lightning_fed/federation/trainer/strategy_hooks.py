@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -154,10 +153,7 @@ class StrategyHooks(FederationFacts):
 
     @override
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
-        with ExitStack() as stack:
-            for extension in self.federation.extensions:
-                stack.enter_context(extension.saving())
-            self._checkpointing.save(self, checkpoint, filepath, storage_options)
+        self._checkpointing.save(self, checkpoint, filepath, storage_options)
         self.federation.align_parameters()
 
     @override
