@@ -19,6 +19,7 @@ from lightning_fed.attacks import (
     Silent,
 )
 from lightning_fed.compat.api import federation as _deprecated
+from lightning_fed.compat.api import strategy_registry as _strategy_registry
 from lightning_fed.federation.checkpoints.client_models import client_models, export_client
 from lightning_fed.federation.checkpoints.manifest import newest_complete_checkpoint
 from lightning_fed.federation.plan.availability import AlwaysOn, AvailabilityTrace, MembershipSchedule, RandomChurn
@@ -258,4 +259,5 @@ __all__ = [
 ]
 
 _deprecated.install()
+_strategy_registry.install()
 _lightning_mismatch.install()

@@ -7,8 +7,9 @@ import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import StrategyRegistry
 
-from lightning_fed import FedAdam
+from lightning_fed import FedAdam, FedAvgStrategy
 from lightning_fed.cli import FederatedCLI
+from lightning_fed.comparison.configs import read_config
 from lightning_fed.comparison.variants import read_variant
 from lightning_fed.configuration.strategy_names import strategy_config
 from lightning_fed.strategies import SHORT_NAMES
@@ -62,3 +63,21 @@ def test_a_name_with_options_keeps_its_objects(strategy):
 def test_a_variant_keeps_the_options_of_its_base(more, mu):
     made = read_variant("A", ["fedavg.yaml"], {**more, "trainer.strategy": "fedprox"}, {}).strategy
     assert (made.mu, made._settings["cohort_size"]) == (mu, 5)
+
+
+def test_a_variant_keeps_the_clients_and_cohort_of_its_base():
+    made = read_variant("A", ["fedavg.yaml"], {"trainer.strategy": "scaffold"}, {}).strategy
+    assert (made.num_clients, made._settings["cohort_size"]) == (20, 5)
+
+
+def test_a_released_name_is_stored_as_before_if_the_base_has_no_strategy():
+    base = '{"model": "ImageClassifier", "data": "DigitsDataModule"}'
+    assert read_config([base], {"trainer.strategy": "scaffold"}, "A")["trainer"]["strategy"] == "scaffold"
+
+
+def test_a_program_may_register_its_own_fedprox(monkeypatch):
+    monkeypatch.setitem(StrategyRegistry, "fedprox", StrategyRegistry["fedprox"])  # restores ours afterwards
+    StrategyRegistry.register("fedprox", FedAvgStrategy, mu=0.7)
+    assert StrategyRegistry.get("fedprox").mu == 0.7
+    with pytest.raises(ValueError, match="already present"):
+        StrategyRegistry.register("fedprox", FedAvgStrategy)

@@ -84,9 +84,12 @@ def parse_config(base: Sequence[str], changes: Mapping[str, Any], name: str) -> 
         ValueError: if ``lightning-fed fit`` would not take it.
     """
     config = nested(changes)
-    if isinstance(trainer := config.get("trainer"), dict) and strategy_config(trainer.get("strategy")):
-        trainer["strategy"] = {"class_path": trainer["strategy"]}  # which keeps the base's options
     try:
+        if isinstance(trainer := config.get("trainer"), dict) and strategy_config(trainer.get("strategy")):
+            short = trainer.pop("strategy")
+            has_options = isinstance(ParsingCLI([*base, json.dumps(config)]).config.fit.trainer.strategy, Namespace)
+            # A class path keeps the base's options. Without any, finished runs have stored the bare name.
+            trainer["strategy"] = {"class_path": short} if has_options else short
         return ParsingCLI([*base, json.dumps(config)])
     except ArgumentError as error:
         raise ValueError(f"{name!r} is not a valid config for `lightning-fed fit`: {error}") from error
