@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -32,6 +33,12 @@ def labels_in(batch: Any, key: int | str | None) -> Tensor:
         raise ValueError(
             f"This method needs each sample's class, but label_key={key!r} and the minibatch has integer vectors at "
             f"{integers}. Return class indices from the dataset, and pass their position or key as label_key."
+        )
+    if key is None and chosen[0] not in LABEL_KEYS and len(integers) > 1:
+        warnings.warn(
+            f"The minibatch has integers at {integers}, and those at {chosen[0]!r} are taken as the classes. Set "
+            "label_key to confirm or change that.",
+            stacklevel=1,
         )
     return found[chosen[0]]
 
