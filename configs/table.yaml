@@ -8,6 +8,8 @@ trainer:
   num_sanity_val_steps: 0
   strategy:
     class_path: lightning_fed.FedAvgStrategy
+    init_args:
+      optimizer_state: keep  # if Adam restarts every round, a class that only one site has may never be learned
   logger: {class_path: lightning.pytorch.loggers.CSVLogger, init_args: {save_dir: runs, name: table}}
   callbacks:
     - class_path: lightning_fed.callbacks.RoundProgressBar

@@ -25,7 +25,7 @@ from lightning_fed.checks import (
 from lightning_fed.data.federated_dataset import FederatedDataset, Numbering
 from lightning_fed.data.labels import as_labels, column_of, has_column, labels_of, one_for_each
 from lightning_fed.data.shifts import ConceptShift, Shift
-from lightning_fed.data.sources import check_sources, open_source
+from lightning_fed.data.sources import check_sources, drop_missing_rows, open_source
 from lightning_fed.partition import IID, ByColumn, ByDomain, Partitioner, label_counts
 from lightning_fed.partition.natural_clients import NaturalShards, count_groups, rows_by_value
 
@@ -64,6 +64,7 @@ class ClientDataModule(LightningDataModule):
         test: the test set, if any.
         num_clients: number of clients; must equal the strategy's. By default, one per value of the client column.
         client_column: the column that names each sample's client; short for ``partitioner=ByColumn(...)``.
+        drop_missing: columns of a file or DataFrame; rows without a value in one of them are skipped.
         partitioner: assigns samples to clients; None means IID.
         labels: the class of each training sample, ``[S]``, or the column of the data that holds it. None: found
             by :func:`labels_of`, if the partitioner needs them.
@@ -88,6 +89,7 @@ class ClientDataModule(LightningDataModule):
         *,
         num_clients: int | None = None,
         client_column: str | None = None,
+        drop_missing: list[str] | None = None,
         partitioner: Partitioner | None = None,
         labels: Sequence[int] | np.ndarray | str | None = None,
         batch_size: int = 20,
@@ -115,6 +117,7 @@ class ClientDataModule(LightningDataModule):
         check_counts(0, num_workers=num_workers, seed=seed)
         check_numbers("[0, 1)", client_eval_split=client_eval_split)
         check_flags(drop_last=drop_last)
+        check_kinds((list, tuple), **given(drop_missing=drop_missing))
         check_kinds(Partitioner, **given(partitioner=partitioner))
         if isinstance(labels, str):
             check_names(labels=labels)
@@ -134,6 +137,7 @@ class ClientDataModule(LightningDataModule):
         self.collate_fn = collate_fn
         self._given: tuple[Any, ...] = train, val, test
         self._given_labels = labels
+        self._drop_missing = [*map(str, drop_missing or ())]
 
     def splits(self) -> Splits:
         """The data sets; called once, in every process, after ``prepare_data``. Override it for data of your own."""
@@ -150,7 +154,8 @@ class ClientDataModule(LightningDataModule):
     def datasets(self) -> Splits:
         """What :meth:`splits` returned, with tables read."""
         splits = self.splits()
-        return Splits(*(open_source(getattr(splits, name), name) for name in Splits._fields))
+        opened = {name: open_source(getattr(splits, name), name) for name in Splits._fields}
+        return Splits(*(drop_missing_rows(dataset, name, self._drop_missing) for name, dataset in opened.items()))
 
     @cached_property
     def client_column(self) -> str | None:

@@ -38,7 +38,7 @@ def declared_encoding(declaration: Any) -> Encoding | None:
 
 def fit_input(table: Table, name: str, rows: np.ndarray, kind: str | None) -> Encoding | None:
     """The encoding of an input column, from these rows only; None, with a warning, if the column is not used."""
-    is_numeric = table.is_numeric(name, rows) if kind is None else kind == "number"
+    is_numeric = _holds_quantities(table, name, rows) if kind is None else kind == "number"
     values = _finite(table, name)[rows] if is_numeric else None
     if kind is None and (reason := _why_unused(table, name, rows, values)):
         rank_zero_warn(
@@ -51,6 +51,15 @@ def fit_input(table: Table, name: str, rows: np.ndarray, kind: str | None) -> En
     if kind is None and matches(table.text(name), r"^-?\d[\d.,]* ?[\pL°][\pL/]*$")[rows].mean() > 0.5:
         rank_zero_warn(f"Column {name!r} is read as categories. If it holds quantities, remove their unit.")
     return {"categories": sorted(_by_frequency(table, name, rows)[:MAX_CATEGORIES], key=id_order)}
+
+
+def _holds_quantities(table: Table, name: str, rows: np.ndarray) -> bool:
+    """Numbers beside many different codes such as ``PC 17599`` are codes too, if most of the values are distinct."""
+    if not table.is_numeric(name, rows):
+        return False
+    text = table.text(name)
+    codes = text.take(rows[matches(text, r"^\pL.*\d")[rows]])
+    return len(codes.unique()) <= FEW_VALUES or not _why_unused(table, name, rows, None)
 
 
 def _why_unused(table: Table, name: str, rows: np.ndarray, numbers: np.ndarray | None) -> str:
@@ -104,7 +113,7 @@ def fit_target(table: Table, name: str, rows: np.ndarray, kind: str | None) -> E
 
 
 def _require_target(table: Table, name: str, missing: np.ndarray) -> None:
-    table.reject(name, missing, "is the target, but has no value. Fill it in, or remove the row.")
+    table.reject_missing(name, missing, "is the target, but has no value")
 
 
 def _finite(table: Table, name: str) -> np.ndarray:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import pkgutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +33,17 @@ def open_source(source: Any, name: str) -> Any:
 
         return as_table(source, name)
     return source
+
+
+def drop_missing_rows(dataset: Any, name: str, columns: Sequence[str]) -> Any:
+    """A table without the rows that lack a value in one of the columns. Evaluation sets need not have them all."""
+    if dataset is None or not columns:
+        return dataset
+    from lightning_fed.files.table import Table
+
+    if not isinstance(dataset, Table):
+        raise ValueError(f"drop_missing needs a file or a DataFrame, but {name} is a dataset. Filter it yourself.")
+    return dataset.drop_missing([column for column in columns if name == "train" or dataset.find(column)])
 
 
 def _is_call(source: Any) -> bool:

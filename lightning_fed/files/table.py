@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+import shlex
+from collections.abc import Mapping, Sequence
 from difflib import get_close_matches
 from functools import cached_property
 from typing import Any
@@ -13,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from torch.utils.data import Dataset
 
-from lightning_fed._lightning import rank_zero_warn
+from lightning_fed._lightning import rank_zero_info, rank_zero_warn
 from lightning_fed.files.columns import decimal_marks, factorize, matches, read_numbers
 from lightning_fed.files.rows import column_name, is_missing_id
 
@@ -36,6 +37,7 @@ class Table(Dataset[dict[str, Any]]):
         self, columns: Mapping[str, pa.ChunkedArray], where: str, lines: np.ndarray | None = None, separator: str = ""
     ) -> None:
         self.columns, self.where, self.lines, self.separator = dict(columns), where, lines, separator
+        self._source_rows: np.ndarray | None = None  # for messages, after rows were dropped
         if not self.columns or not len(self):
             raise ValueError(f"{where} has no rows. Give it a header and one row per sample.")
 
@@ -78,6 +80,8 @@ class Table(Dataset[dict[str, Any]]):
     def locate(self, name: str, rows: np.ndarray) -> str:
         """The start of a message about some rows, bool ``[R]``, of a column."""
         first, others = int(rows.argmax()), int(rows.sum()) - 1
+        if self._source_rows is not None:
+            first = int(self._source_rows[first])
         place = f"row {first} (from 0)" if self.lines is None else f"line {self.lines[first]}"
         return f"{self.where}, {place}{f' and {others} more' * bool(others)}: column {name!r}"
 
@@ -85,6 +89,35 @@ class Table(Dataset[dict[str, Any]]):
         """Raise a ValueError if any of the rows, bool ``[R]``, is marked."""
         if rows.any():
             raise ValueError(f"{self.locate(name, rows)} {problem}")
+
+    def reject_missing(self, name: str, rows: np.ndarray, problem: str = "has no value") -> None:
+        """As :meth:`reject`, for rows that lack a required value."""
+        fix = f"Fill it in, or remove the row; for a data table, --data.drop_missing+={shlex.quote(name)} skips it."
+        self.reject(name, rows, f"{problem}. {fix}")
+
+    def is_missing(self, name: str) -> np.ndarray:
+        """The rows without a value, bool ``[R]``. Among words, ``none`` and ``-`` are values."""
+        text = self.text(name)
+        missing = matches(text, MISSING_NUMBER)
+        if not self.is_numeric(name):
+            missing = missing & ~matches(text, "(?i)^(none|-)$")
+        return missing
+
+    def drop_missing(self, names: Sequence[str]) -> Table:
+        """The rows that have a value in all these columns. Messages keep the line numbers of the source."""
+        keep = np.ones(len(self), dtype=bool)
+        for name in names:
+            codes, values = factorize(self.text(name))
+            keep &= ~(self.is_missing(name) | np.array([*map(is_missing_id, values)])[codes])
+        if keep.all():
+            return self
+        if not keep.any():
+            raise ValueError(f"{self.where}: drop_missing={[*names]} leaves no rows. List fewer columns.")
+        rank_zero_info(f"{self.where}: drop_missing skips {(~keep).sum()} of {len(self)} rows.")
+        columns = {name: column.filter(keep) for name, column in self.columns.items()}
+        table = Table(columns, self.where, self.lines, self.separator)
+        table._source_rows = np.flatnonzero(keep) if self._source_rows is None else self._source_rows[keep]
+        return table
 
     def text(self, name: str) -> pa.ChunkedArray:
         """A column as text, which is empty where a value is missing."""
@@ -142,9 +175,14 @@ class Table(Dataset[dict[str, Any]]):
             ValueError: if a value is missing.
         """
         codes, values = factorize(self.text(name))
-        missing = np.array([*map(is_missing_id, values)])
-        self.reject(name, missing[codes], "has no value. Fill it in, or remove the row.")
-        if all(re.fullmatch(r"-?(0|[1-9]\d{0,17})([.,]00?)?", value) for value in values):
+        self.reject_missing(name, np.array([*map(is_missing_id, values)])[codes])
+        words = [value for value in values if not re.fullmatch(r"-?(0|[1-9]\d{0,17})([.,]00?)?", value)]
+        if words == ["NA"] and len(values) > 1:
+            rank_zero_warn(
+                f"{self.locate(name, self.is_missing(name))} has NA among numbers, which counts as an id of its own. "
+                "If the value is missing, fill it in or skip such rows with drop_missing."
+            )
+        if not words:
             return np.array([int(re.split("[.,]", value)[0]) for value in values])[codes]
         return np.array(values, dtype=object)[codes]
 

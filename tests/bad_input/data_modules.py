@@ -69,6 +69,7 @@ CATALOGUE: Catalogue = {
             "test": ("digits", 3),
             "labels": ("", 3),
             "client_column": ("", 3),
+            "drop_missing": ("site", 3),
             "collate_fn": optional(FUNCTION),
             **CLIENTS,
         },

@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+import yaml
 from documentation import ROOT, example, execute
 from federations import silent_trainer
 from lightning.pytorch import seed_everything
@@ -34,13 +35,14 @@ def patients(size=120, seed=0):
     return pd.DataFrame({"site": site, "age": age, "dose": dose, "sex": sex, "outcome": outcome})
 
 
-def fit(*tables, epochs=1, strategy=None, start=None, target="outcome", **settings):
+def fit(*tables, epochs=1, strategy=None, start=None, target="outcome", drop_missing=None, **settings):
     seed_everything(0, verbose=False)
     model, trainer = (
         TabularModel(target, lr=0.02, **settings),
         silent_trainer(strategy or FedAvgStrategy(), max_epochs=epochs),
     )
-    trainer.fit(model, ClientDataModule(*tables, client_column="site", client_eval_split=0.2), ckpt_path=start)
+    data = ClientDataModule(*tables, client_column="site", client_eval_split=0.2, drop_missing=drop_missing)
+    trainer.fit(model, data, ckpt_path=start)
     return model
 
 
@@ -104,6 +106,44 @@ def test_ids_and_dates_are_left_out_and_codes_are_categories():
     assert all(any(f"{name!r} is not used" in str(each.message) for each in caught) for name in unused)
     assert [*inputs] == ["age", "sex", "ward", "zip"]
     assert (inputs["zip"], inputs["ward"]) == ({"categories": ["007", "7"]}, {"categories": ["1", "2"]})
+
+
+def test_ids_that_are_mostly_numbers_are_left_out():
+    rows = patients().assign(ticket=[str(900 - n) if n % 3 else f"PC {n}" for n in range(120)])
+    with pytest.warns(UserWarning, match="'ticket' is not used"):
+        assert [*inputs_of(fit(rows))] == ["age", "dose", "sex"]
+
+
+def test_drop_missing_equals_removing_the_rows():
+    rows = patients().assign(site=[1, 2, 3] * 40).replace("well", "none").astype(object)
+    rows.loc[2, "site"] = rows.loc[4, "outcome"] = None
+    rows.to_csv("rows.csv", na_rep="NA")
+    with pytest.warns(UserWarning, match="line 4: column 'site' has NA among numbers"):
+        assert ClientDataModule("rows.csv", client_column="site").num_clients == 4
+    model = fit("rows.csv", "rows.csv", drop_missing=["site", "outcome"])
+    assert torch.equal(model.network[0].weight, fit(rows.drop([2, 4])).network[0].weight)
+    assert len(model.trainer.datamodule.datasets.val) == 118
+    for source, columns, message in (
+        ("rows.csv", ["site"], r"line 6: column 'outcome'.*drop_missing\+=outcome"),
+        (rows, ["site"], "row 4 .* column 'outcome'"),
+        (rows, ["sit"], "Did you mean 'site'"),
+        (rows.assign(age=np.nan), ["age"], "leaves no rows"),
+        (rows.to_dict("records"), ["site"], "needs a file or a DataFrame"),
+    ):
+        with pytest.raises(ValueError, match=message):
+            fit(source, drop_missing=columns)
+
+
+def test_the_shipped_strategy_learns_a_class_that_only_one_site_has():
+    classes = np.repeat([0, 1, 0, 2, 0], [44, 124, 56, 68, 52])
+    inputs = np.array([[0, 0], [4, 6], [4, 0]])[classes] + np.random.default_rng(0).normal(size=(344, 2))
+    rows = pd.DataFrame(inputs, columns=["x", "y"])
+    rows = rows.assign(site=np.repeat([0, 1, 2], [168, 124, 52]), outcome=np.array([*"abc"])[classes])
+    config = yaml.safe_load((ROOT / "configs/table.yaml").read_text())
+    seed_everything(0, verbose=False)
+    trainer = silent_trainer(FedAvgStrategy(**config["trainer"]["strategy"]["init_args"]), max_epochs=30)
+    trainer.fit(model := TabularModel("outcome"), ClientDataModule(rows, client_column="site", batch_size=32))
+    assert (model.predict(rows[classes == 2]).outcome == "c").mean() > 0.5
 
 
 def test_integer_targets():
