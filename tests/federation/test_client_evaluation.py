@@ -10,7 +10,7 @@ from ranks import run_ranks
 from torch.utils.data import DataLoader
 from torchmetrics import MeanAbsoluteError, MeanSquaredError, MetricCollection, R2Score
 
-from lightning_fed import DittoStrategy, FedAvgStrategy, GossipStrategy, LocalTrainingStrategy
+from lightning_fed import DittoStrategy, FedAvgStrategy, GossipStrategy, LocalTrainingStrategy, export_client
 from lightning_fed.callbacks import FederationMonitor
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
 from lightning_fed.data import ClientLoaders, FederatedDataset
@@ -81,6 +81,22 @@ def test_models_meet_their_own_data_also_from_a_checkpoint(data, tmp_path):
     later = silent_trainer(LocalTrainingStrategy(num_clients=3))
     later.test(Constant(), data("c"), ckpt_path=tmp_path / "run.ckpt", verbose=False)
     assert later.strategy.client_metrics()["error"] == {"c": 0}
+
+
+def test_a_client_is_exported_by_id_or_by_index(tmp_path):
+    trainer = silent_trainer(LocalTrainingStrategy(num_clients=2), max_epochs=1)
+    trainer.fit(Constant(), ClientLoaders({1: torch.full((2,), 10.0), 2: torch.full((2,), 20.0)}, batch_size=2))
+    trainer.save_checkpoint(tmp_path / "run.ckpt")
+
+    def exported(client):
+        export_client(tmp_path / "run.ckpt", client, tmp_path / "client.ckpt")
+        return Constant.load_from_checkpoint(tmp_path / "client.ckpt").value.item()
+
+    assert exported("1") == 10
+    with pytest.warns(UserWarning, match="Client 1 has the id '2'"):
+        assert exported(1) == 20
+    with pytest.raises(ValueError, match=r"Choose one of \['1', '2'\]"):
+        exported("3")
 
 
 def test_a_list_may_have_gaps():

@@ -107,6 +107,8 @@ def users_dataset(trainer: Trainer) -> Any:
 def data_name(trainer: Trainer, dataset: Any) -> str:
     """What a reader calls the data: ``"cifar10"``, ``"Digits"``."""
     module = trainer.datamodule  # type: ignore[attr-defined]
+    if type(module) is ClientDataModule and isinstance(module._given[0], (str, Path)):
+        return Path(module._given[0]).name
     if module is None or type(module) is ClientDataModule:
         return type(dataset).__name__
     return module.name or type(module).__name__.removesuffix("DataModule")

@@ -140,12 +140,12 @@ class ClientModels(Mapping[int, SavedModel]):
         return len(self._clients)
 
 
-def export_client(checkpoint: str | Path, client: int, path: str | Path, *, weights_only: bool = True) -> None:
+def export_client(checkpoint: str | Path, client: int | str, path: str | Path, *, weights_only: bool = True) -> None:
     """Save one client's model as an ordinary Lightning checkpoint, for ``load_from_checkpoint``.
 
     Args:
         checkpoint: path of a federated checkpoint, with its client directory beside it.
-        client: the client's index.
+        client: the client's index, or its id as a string.
         path: the file to write. It has no optimizer state and no other client's personal model.
         weights_only: see :func:`client_models`.
 
@@ -153,11 +153,17 @@ def export_client(checkpoint: str | Path, client: int, path: str | Path, *, weig
         ValueError: if the checkpoint has no model of this client, or ``path`` is a federated checkpoint.
     """
     models = ClientModels(checkpoint, weights_only=weights_only)
-    if client not in [*models]:
-        raise ValueError(f"{str(checkpoint)!r} has no model of client {client!r}. Choose one of {[*models][:20]}.")
+    ids = models._header.get("client_ids")
+    named = {ids[index]: index for index in models} if ids else {}
+    index = named.get(client) if isinstance(client, str) else client
+    if index is None or index not in [*models]:
+        choices = [*named] if named and isinstance(client, str) else [*models]
+        raise ValueError(f"{str(checkpoint)!r} has no model of client {client!r}. Choose one of {choices[:20]}.")
+    if named.get(str(client), index) != index:
+        rank_zero_warn(f"Client {index} has the id {ids[index]!r}. For the id {client}, pass the string '{client}'.")
     if directories_for(path_of(path)):
         raise ValueError(f"path={str(path)!r} is a federated checkpoint, which would be lost. Choose another file.")
-    model = models[client]
+    model = models[index]
     kept = {key: value for key, value in model.checkpoint.items() if key not in ("callbacks", "lr_schedulers")}
     DurableCheckpointIO().save_checkpoint({**kept, "state_dict": dict(model)}, str(path))
 
