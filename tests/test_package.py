@@ -57,11 +57,15 @@ def test_an_installed_wheel_runs_every_command_of_the_readme(tmp_path: Path) -> 
     program = environment / "bin" / "lightning-fed"
     run(program, "configs", cwd=tmp_path)
     assert len([*tmp_path.glob("configs/**/*.yaml")]) == len([*ROOT.glob("configs/**/*.yaml")])
+    rows = (f"{'ab'[row % 2]},{20 + row % 17},{'ill' if row % 3 else 'well'}" for row in range(40))
+    (tmp_path / "patients.csv").write_text("\n".join(["site,age,outcome", *rows]))
     for line in re.findall(r"^lightning-fed .*", (ROOT / "README.md").read_text(), re.MULTILINE):
         _, subcommand, *arguments = shlex.split(line, comments=True)
         run(program, subcommand, *arguments, *SHORTER[subcommand], cwd=tmp_path)
     for written in ("runs/comparison/report.html", "grid.png", "generator/model_index.json"):
         assert (tmp_path / written).is_file()
+    (report,) = tmp_path.glob("runs/table/**/report.html")
+    assert "on patients.csv" in report.read_text()
 
 
 def test_the_citation_is_of_this_version() -> None:
