@@ -48,4 +48,4 @@ def report(run: Runs, axes: Any) -> None:
             cells = (f"{curves[name][fitted]:.3g}, {curves[name][-1]:.3g}" for name in METRICS)
             print_row(decay, seed, int(curves["epoch"][fitted]), *cells)
             axes.plot(curves["epoch"][fitted], curves["nc1"][fitted], "k.")
-    axes.set(title="Neural collapse (dots: zero training error)", xlabel="epoch", ylabel="NC1", yscale="log")
+    axes.set(title="Neural collapse (dots: zero error)", xlabel="epoch", ylabel="NC1", yscale="log")
