@@ -11,6 +11,7 @@ from lightning_fed._lightning import Trainer
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.plan.phases import Phase
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
+from lightning_fed.strategies.layer_search import HEAD
 from lightning_fed.strategies.personalized.head import Head, Patterns
 from lightning_fed.strategies.personalized.instance_setup import PoolSettings, pooled_head
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
@@ -48,6 +49,8 @@ class FedInsStrategy(PersonalizedStrategy):
         self.pool_settings, self.key_weight = PoolSettings(pool_size, top_k, Head(head), layers), key_weight
 
     def prepare(self, module: nn.Module) -> None:
+        if self._resume is not None and HEAD in (stored := self._resume.header["settings"]):
+            self._settings[HEAD] = stored[HEAD]  # the pool is already restored, so no search records it
         self._pool = self.pool_settings.add_to(module, derive_seed(Stream.MODEL, self.seed))
         super().prepare(module)
 
