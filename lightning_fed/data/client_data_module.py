@@ -81,6 +81,10 @@ class ClientDataModule(LightningDataModule):
         ValueError: if a setting is out of range; when the data are first used, if they cannot be partitioned.
     """
 
+    # For data modules that earlier releases have pickled.
+    _validates_by_id = False
+    _drop_missing: Sequence[str] = ()
+
     def __init__(
         self,
         train: Source = None,

@@ -31,7 +31,7 @@ def labels_of(dataset: Dataset[Any]) -> np.ndarray:
         labels: np.ndarray = labels_of(dataset.dataset)[np.asarray(dataset.indices)]
         return labels
     if isinstance(dataset, TensorDataset):
-        place = label_position(dataset.tensors, name)
+        place = _class_position(dataset.tensors, name)
         return as_labels(dataset.tensors[place], f"{'the last tensor' if place == -1 else 'a tensor'} of {name}")
     for attribute in ("targets", "labels"):
         if hasattr(dataset, attribute):
@@ -41,7 +41,7 @@ def labels_of(dataset: Dataset[Any]) -> np.ndarray:
         return as_labels(column_of(dataset, column), f"column {column!r}")
     samples = range(len(dataset))  # type: ignore[arg-type]
     columns = scalar_columns(dataset[sample] for sample in samples)
-    return as_labels(columns[label_position(columns, name)], f"the labels read from {name}")
+    return as_labels(columns[_class_position(columns, name)], f"the labels read from {name}")
 
 
 def labels_in_batches(batches: Iterable[Any], source: str) -> np.ndarray:
@@ -49,7 +49,7 @@ def labels_in_batches(batches: Iterable[Any], source: str) -> np.ndarray:
     parts = [[_if_flat(element, 1) for element in _elements(batch, 1)] for batch in batches]
     columns = [None if any(part is None for part in column) else np.concatenate(column) for column in zip(*parts)]
     # Clients that have different classes would number words differently.
-    return as_labels(columns[label_position(columns, source)], source, allows_words=False)
+    return as_labels(columns[_class_position(columns, source)], source, allows_words=False)
 
 
 def scalar_columns(samples: Iterable[Any]) -> list[list[Any]]:
@@ -88,10 +88,24 @@ def label_position(columns: Sequence[Any], source: str) -> int:
     return -1
 
 
+def _class_position(columns: Sequence[Any], source: str) -> int:
+    """As :func:`label_position`, but floats or a column vector after integers are ambiguous: they may be weights."""
+    place = label_position(columns, source)
+    are_integers = [(flat := _if_flat(column, 1)) is not None and flat.dtype.kind in "iub" for column in columns[1:]]
+    if any(are_integers) and not are_integers[place]:
+        raise ValueError(
+            f"{source}: the last of a sample's {len(columns)} elements is not one integer, but an earlier one is, so "
+            "it is not clear which is the class. Pass labels=..., or return samples as mappings with the key 'label'."
+        )
+    return place
+
+
 def _elements(sample: Any, ndim: int) -> Sequence[Any]:
     """Those of a sample (``ndim=0``) or a minibatch (1). The last loses a trailing dimension of size one."""
     elements = [*sample] if isinstance(sample, (tuple, list)) else [label_of(sample)]
-    if elements and getattr(elements[-1], "shape", ())[ndim:] == (1,):
+    is_column = elements and getattr(elements[-1], "shape", ())[ndim:] == (1,)
+    # After a scalar, which may be the label, it may be a weight or a group.
+    if is_column and all(_if_flat(element, ndim) is None for element in elements[1:-1]):
         elements[-1] = elements[-1][..., 0]
     return elements
 

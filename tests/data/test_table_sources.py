@@ -183,3 +183,17 @@ def test_readers_keep_no_python_object_per_row():
         peak = tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
         assert peak < 8 * Path(path).stat().st_size
+
+
+def test_a_column_after_the_label_is_not_taken_for_it():
+    x, y = torch.zeros(4, 3), torch.arange(4) % 2
+    assert labels_of(list(zip(x, x, y[:, None]))).tolist() == [0, 1, 0, 1]
+    for dataset in (list(zip(x, y, torch.ones(4, 1))), TensorDataset(x, y, y[:, None]), TensorDataset(x, y, x[:, 0])):
+        with pytest.raises(ValueError, match="Pass labels="):
+            labels_of(dataset)
+
+
+def test_a_data_module_that_was_pickled_without_table_options_validates():
+    data = ClientDataModule(TensorDataset(torch.zeros(8, 3)), num_clients=2, client_eval_split=0.25)
+    del data._validates_by_id, data._drop_missing, data.counts_clients
+    assert len(data.val_dataloader().dataset) == 2
