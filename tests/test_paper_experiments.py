@@ -47,7 +47,7 @@ def test_heterogeneity_hurts_classic_feedback_and_not_econtrol(monkeypatch):
         (grokfast, grokfast.ADAMW[0], "step", 10),
         (dfedsam, {"noise": 0.2, "rho": 0.1, "gossip_steps": 4}, "bytes", 4 * 8 * 3 * 17_418 * 4),
         (modest, {"method": "FedAvg", "lr": 0.1}, "bytes", 5 * 2 * 13 * 55_050 * 4),
-        (sam, {"lr": 0.1, "rho": 0.1}, "step", 1080 // 64),
+        (sam, {"lr": 0.1, "rho": 0.1, "images": 5000, "epochs": 20}, "step", 1080 // 64),
         (neural_collapse, {"weight_decay": 5e-3}, "step", 9),
     ],
 )

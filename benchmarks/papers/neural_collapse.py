@@ -20,25 +20,25 @@ from lightning_fed.callbacks import NeuralCollapseMonitor
 
 SEEDS = {5e-3: (0, 1, 2), 5e-4: (0,)}
 METRICS = ("nc1", "nc2", "nc3", "nc4")
-PER_CLASS, EPOCHS, INTERVAL = 200, 150, 3
+INTERVAL = 3
 
 
-def train(seed: int, weight_decay: float) -> Curves:
+def train(seed: int, weight_decay: float, per_class: int = 200, epochs: int = 150, lr: float = 0.0679) -> Curves:
     seed_everything(seed, verbose=False)
-    pool, _ = subset(20 * PER_CLASS, seed)
-    chosen = torch.cat([torch.where(pool.tensors[1] == label)[0][:PER_CLASS] for label in range(10)])
+    pool, _ = subset(20 * per_class, seed)
+    chosen = torch.cat([torch.where(pool.tensors[1] == label)[0][:per_class] for label in range(10)])
     training = TensorDataset(*pool[chosen])
-    module = ConvClassifier(partial(StepLR, step_size=EPOCHS // 3), 0.0679, weight_decay, hidden_layers=2)
+    module = ConvClassifier(partial(StepLR, step_size=epochs // 3), lr, weight_decay, hidden_layers=2)
     monitor = NeuralCollapseMonitor(every_n_epochs=INTERVAL, plots=False)
     loaders = DataLoader(training, 128, shuffle=True), DataLoader(training, 250)  # validation gives the training error
-    curves = fit(module, *loaders, callbacks=[monitor], max_epochs=EPOCHS, check_val_every_n_epoch=INTERVAL)
+    curves = fit(module, *loaders, callbacks=[monitor], max_epochs=epochs, check_val_every_n_epoch=INTERVAL)
     return curves | {name: [dict(monitor.curves[name])[epoch] for epoch in curves["epoch"]] for name in METRICS}
 
 
-def report(run: Runs, axes: Any) -> None:
+def report(run: Runs, axes: Any, seeds_by_decay: dict[float, tuple[int, ...]] = SEEDS, **protocol: Any) -> None:
     print_row("Weight decay", "Seed", "First epoch without errors", *(f"{name} then, at the end" for name in METRICS))
-    for decay, seeds in SEEDS.items():
-        runs = [run(train, seed=seed, weight_decay=decay) for seed in seeds]
+    for decay, seeds in seeds_by_decay.items():
+        runs = [run(train, seed=seed, weight_decay=decay, **protocol) for seed in seeds]
         draw(axes, runs, "epoch", "nc1", f"weight decay {decay}")
         for seed, curves in zip(seeds, runs, strict=True):
             if 1 not in curves["val/acc"]:

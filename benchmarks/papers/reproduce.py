@@ -14,7 +14,17 @@ from matplotlib.figure import Figure
 from benchmarks.papers.runs import Runs
 from benchmarks.quiet import quieten
 
-EXPERIMENTS = ("grokfast", "econtrol", "dfedsam", "dfedsam_lenet", "modest", "sam", "neural_collapse")
+EXPERIMENTS = (
+    "grokfast",
+    "econtrol",
+    "dfedsam",
+    "dfedsam_lenet",
+    "modest",
+    "sam",
+    "sam_long",
+    "neural_collapse",
+    "neural_collapse_long",
+)
 
 
 def main() -> None:

@@ -20,21 +20,20 @@ from lightning_fed.callbacks import SharpnessAware
 SEEDS = (0, 1, 2, 3, 4)
 LEARNING_RATES = (0.01, 0.03, 0.1)
 RHOS = (0.05, 0.1, 0.2)
-IMAGES, EPOCHS = 5000, 20
 
 
-def train(seed: int, lr: float, rho: float = 0.0) -> Curves:
+def train(seed: int, lr: float, images: int, epochs: int, rho: float = 0.0) -> Curves:
     seed_everything(seed, verbose=False)
-    epochs, callbacks = (EPOCHS, [SharpnessAware(rho=rho)]) if rho else (2 * EPOCHS, [])
+    epochs, callbacks = (epochs, [SharpnessAware(rho=rho)]) if rho else (2 * epochs, [])
     module = ConvClassifier(partial(CosineAnnealingLR, T_max=epochs), lr, weight_decay=5e-4)
-    training, test = subset(IMAGES, seed)
+    training, test = subset(images, seed)
     loaders = DataLoader(training, 64, shuffle=True, drop_last=True), DataLoader(test, 250)
     return fit(module, *loaders, callbacks=callbacks, max_epochs=epochs, check_val_every_n_epoch=epochs)
 
 
-def report(run: Runs, axes: Any) -> None:
+def report(run: Runs, axes: Any, images: int = 5000, epochs: int = 20) -> None:
     def accuracy(**settings: Any) -> float:
-        return 100 * run(train, **settings)["val/acc"][-1]
+        return 100 * run(train, images=images, epochs=epochs, **settings)["val/acc"][-1]
 
     lr = max(LEARNING_RATES, key=lambda lr: accuracy(seed=TUNING_SEED, lr=lr))
     rho = max(RHOS, key=lambda rho: accuracy(seed=TUNING_SEED, lr=lr, rho=rho))
@@ -42,5 +41,5 @@ def report(run: Runs, axes: Any) -> None:
     sam = [accuracy(seed=seed, lr=lr, rho=rho) for seed in SEEDS]
     print_row("Learning rate", "rho", "SGD", "SAM", "Gain")
     print_row(lr, rho, spread(sgd, ".2f"), spread(sam, ".2f"), paired_difference(sam, sgd))
-    axes.plot([f"SGD, {2 * EPOCHS} epochs", f"SAM, {EPOCHS} epochs"], [sgd, sam], "o-", color="C0", linewidth=1)
+    axes.plot([f"SGD, {2 * epochs} epochs", f"SAM, {epochs} epochs"], [sgd, sam], "o-", color="C0", linewidth=1)
     axes.set(title="SAM, paired by seed", ylabel="test accuracy (%)", xmargin=0.3)

@@ -1,0 +1,10 @@
+"""Neural collapse with a long terminal phase: 351 epochs on 100 images per class, with the learning rate 0.02.
+
+The lower rate should let training errors vanish before its first drop. All else is the protocol of `neural_collapse`.
+"""
+
+from functools import partial
+
+from benchmarks.papers import neural_collapse
+
+report = partial(neural_collapse.report, seeds_by_decay={5e-3: (0, 1, 2)}, per_class=100, epochs=351, lr=0.02)
