@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from elastic_ranks import PING_TIMEOUT, ElasticRanks, Gates
+from elastic_ranks import PING_TIMEOUT, ElasticRanks, Gates, wait_until
 from exchange_contract import TOLERANCE, check_mixing, check_server
 from marks import each_value
 from torch import Tensor
@@ -336,6 +336,23 @@ def test_ranks_without_a_link_to_the_leader_go_on(links: list[tuple[int, int]], 
         np.testing.assert_allclose(history[last], means_of({0, 1, 2}) + last, rtol=0, atol=1e-12)  # all again
     if len(going_on) == 2:
         np.testing.assert_allclose(results[2][8], means_of(going_on) + 8, rtol=0, atol=1e-12)
+
+
+def average_after_a_complaint_about_another_leader():
+    with exchange_on_this_rank() as exchange:
+        if exchange.host == 0:
+            wait_until(lambda: 2 in exchange._server._wanted)
+        if exchange.host == 2:  # as if rank 1 had led, and rank 2 had not yet seen rank 0 take over
+            exchange._server._want((0, 0), leader=1)
+            exchange.events.wait_for(lambda: not exchange.takes_part(0), 2.0)
+        exchange.begin_round(0, [])
+        return exchange.average(own(exchange, common_rows(NUM_CLIENTS, WIDTH)), np.ones(NUM_CLIENTS)).numpy()
+
+
+def test_a_new_leader_waits_for_a_rank_that_could_not_reach_its_predecessor():
+    with ElasticRanks(3, average_after_a_complaint_about_another_leader) as ranks:
+        for average in ranks.results().values():
+            np.testing.assert_allclose(average, means_of({0, 1, 2}), rtol=0, atol=1e-12)
 
 
 def mix_over(links: list[tuple[int, int]]) -> list[np.ndarray]:

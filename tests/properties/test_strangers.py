@@ -133,7 +133,7 @@ HEADERS = {
     "average": {"ranks": [0, 1]},
     "model": {"results": {}},
     "logs": {"entries": {"loss": {"value": 1.0, "reduction": "mean", "weight": 2.0}}},
-    "want": {},
+    "want": {"leader": 0},
     "settled": {},
 }
 

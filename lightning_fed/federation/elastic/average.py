@@ -129,7 +129,7 @@ class ElasticServer:
             self._wants += 1
             self._wanted_from |= asked
         for rank in sorted(asked):
-            self.network.note(rank, {"kind": "want", "step": step})
+            self.network.note(rank, {"kind": "want", "step": step, "leader": leader})
 
     def _await_average(self, step: Step, leader: int) -> None:
         """Wait until there is an average, or a reason to ask for it again, but not too long to see who leads."""
@@ -216,7 +216,8 @@ class ElasticServer:
     def _on_want(self, message: Received) -> None:
         self._wanted[message.sender] = step_of(message)
         self._grant()
-        if self.survivors.is_leader:  # until something comes from there, nothing is waited for
+        # A leader does not wait for a rank that cannot reach it. But the sender may mean a leader that has died since.
+        if self.survivors.is_leader and message.header["leader"] == self.network.rank:
             self.mail.suspects.add(message.sender)
 
     def _answered(self, message: Received) -> bool:
