@@ -7,7 +7,11 @@ One machine::
 
     lightning-fed launch --ranks 4 -- lightning-fed fit --config experiment.yaml --trainer.devices 4
 
-Sites with their own data (``data="own"``), here of 1, 1 and 2 ranks; each site runs one of these::
+A site with its own data (``data="own"``) that connects to a hub::
+
+    lightning-fed launch --roster roster.yaml --identity north -- python train.py
+
+Sites that connect to each other directly, here of 1, 1 and 2 ranks; each site runs one of these::
 
     lightning-fed launch --sites 1,1,2 --site 0 --port 29400 -- python train.py
     lightning-fed launch --sites 1,1,2 --site 1 --store hub:29400 -- python train.py
@@ -40,16 +44,18 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from types import FrameType
 
 from lightning_fed.cli.errors import ConciseParser
+from lightning_fed.federation.elastic.addresses import INTERFACE_VARIABLE, interface_with
 from lightning_fed.federation.elastic.secret import Signatures, SignedStore, drawn_secret
 from lightning_fed.federation.elastic.store import STORE_VARIABLE, connect_store
 from lightning_fed.federation.elastic.store_host import host_store, listen
 from lightning_fed.federation.extensions.sites.groups import SITES_VARIABLE, parse_sites
 from lightning_fed.federation.plan.layout import Layout
+from lightning_fed.hub.membership import read_membership
 
 SECONDS_BETWEEN_LOOKS = 0.1
 # After a signal that asks ranks to end, as torchrun waits.
@@ -67,10 +73,11 @@ class Launcher:
         command: what each rank runs.
         ranks: the ranks of this machine.
         num_ranks: ranks on all machines.
-        address: host and port of the store.
+        address: host and port of the store; None if the ranks need none.
         restarts: how often a rank is started again after a crash.
         grace_period: seconds between a signal that asks ranks to end and their kill.
         sites: the number of ranks of each site, if the ranks of this machine are one; they fail and restart together.
+        variables: further environment variables of the ranks.
     """
 
     def __init__(
@@ -78,17 +85,18 @@ class Launcher:
         command: list[str],
         ranks: range,
         num_ranks: int,
-        address: tuple[str, int],
+        address: tuple[str, int] | None,
         restarts: int,
         *,
         grace_period: float = SECONDS_TO_END,
         sites: tuple[int, ...] = (),
+        variables: Mapping[str, str] | None = None,
     ) -> None:
         self.command, self.ranks, self.num_ranks, self.address = command, ranks, num_ranks, address
         self.restarts_left = dict.fromkeys(ranks, restarts)
         self.run_id = uuid.uuid4().hex
         self.restarts, self.grace_period, self.sites = restarts, grace_period, sites
-        self.secret = drawn_secret() if len(ranks) == num_ranks else {}
+        self.variables = {**(drawn_secret() if len(ranks) == num_ranks else {}), **(variables or {})}
         self.running: dict[int, subprocess.Popen] = {}
         self.succeeded: list[int] = []
         self._patience = float("inf")  # when ranks that have been asked to end are killed
@@ -146,24 +154,19 @@ class Launcher:
 
     def _environment(self, rank: int) -> dict[str, str]:
         """What torchrun sets, as far as Lightning and torch read it, and where the store is."""
-        host, port = self.address
         layout = Layout(len(self.sites), self.num_ranks, site_ranks=self.sites) if self.sites else None
         return {
             "OMP_NUM_THREADS": "1",
             **os.environ,
-            **self.secret,
+            **self.variables,
             **({SITES_VARIABLE: ",".join(map(str, self.sites))} if self.sites else {}),
-            STORE_VARIABLE: f"{host}:{port}",
-            "MASTER_ADDR": host,
-            "MASTER_PORT": str(port),
+            **(_store_variables(*self.address) if self.address else {}),
             "RANK": str(rank),
             "LOCAL_RANK": str(rank - self.ranks.start),
             "GROUP_RANK": str(rank // len(self.ranks) if layout is None else layout.host_of_rank(rank)),
             "WORLD_SIZE": str(self.num_ranks),
             "LOCAL_WORLD_SIZE": str(len(self.ranks)),
             "TORCHELASTIC_RUN_ID": self.run_id,
-            # A default process group, should there be one, is made through the launcher's store as well.
-            "TORCHELASTIC_USE_AGENT_STORE": "True",
             "TORCHELASTIC_MAX_RESTARTS": str(self.restarts),
             "TORCHELASTIC_RESTART_COUNT": str(self.restarts - self.restarts_left[rank]),
         }
@@ -184,6 +187,16 @@ class Launcher:
                 process.wait()
 
 
+def _store_variables(host: str, port: int) -> dict[str, str]:
+    return {
+        STORE_VARIABLE: f"{host}:{port}",
+        "MASTER_ADDR": host,
+        "MASTER_PORT": str(port),
+        # A default process group, should there be one, is made through the launcher's store as well.
+        "TORCHELASTIC_USE_AGENT_STORE": "True",
+    }
+
+
 def main(argv: list[str] | None = None) -> int:
     """Run the launcher.
 
@@ -194,6 +207,8 @@ def main(argv: list[str] | None = None) -> int:
         the exit code: 0 if at least one rank of this machine succeeded, or all ranks of this site.
     """
     settings = parse(sys.argv[1:] if argv is None else argv)
+    if settings.roster is not None:
+        return _launch_with_hub(settings)
     who = f"site {settings.site}" if settings.sites else "this machine"
     store = None
     if settings.store is None:
@@ -244,12 +259,36 @@ def main(argv: list[str] | None = None) -> int:
     return 0 if succeeded >= (len(mine) if settings.sites else 1) else 1
 
 
+def _launch_with_hub(settings: argparse.Namespace) -> int:
+    """Run one site of a roster. Several ranks meet on the loopback interface; a single one listens nowhere."""
+    mine, membership = settings.of_this_machine, settings.membership
+    store = host_store(listen("127.0.0.1")) if len(mine) > 1 else None
+    variables = membership.environment()
+    if loopback := interface_with("127.0.0.1"):
+        variables |= dict.fromkeys([INTERFACE_VARIABLE, "NCCL_SOCKET_IFNAME"], loopback)
+    launcher = Launcher(
+        settings.command,
+        mine,
+        settings.ranks,
+        None if store is None else ("127.0.0.1", store.port),
+        settings.restarts,
+        grace_period=settings.grace_period,
+        sites=settings.sites,
+        variables=variables,
+    )
+    succeeded = launcher.run()
+    _say(f"{succeeded} of {len(mine)} ranks succeeded")
+    return 0 if succeeded == len(mine) else 1
+
+
 def parse(argv: list[str]) -> argparse.Namespace:
     """Read the command line; ends the program with a message if it makes no sense."""
     parser = ConciseParser("lightning-fed launch", description="Launch fault-tolerant ranks.")
     size = parser.add_mutually_exclusive_group(required=True)
     size.add_argument("--ranks", type=int, help="total number of ranks on all machines; 0 hosts only the store")
     size.add_argument("--sites", metavar="N,N,...", help="number of ranks of each site, for data='own'")
+    size.add_argument("--roster", metavar="FILE", help="roster of sites that connect to a hub, for data='own'")
+    parser.add_argument("--identity", metavar="NAME", help="this site's key and certificate, without the extension")
     parser.add_argument("--site", type=int, help="number of this site, from 0")
     parser.add_argument("--restarts", type=int, default=0, help="maximum restarts per rank after a crash (default: 0)")
     parser.add_argument("--port", type=int, default=0, help="port of the store hosted here (default: any free port)")
@@ -272,6 +311,8 @@ def parse(argv: list[str]) -> argparse.Namespace:
         parser.error("--start-timeout must be positive, --grace-period must not be negative, and both must be finite")
     if not 0 <= settings.port <= LAST_PORT:
         parser.error(f"--port {settings.port} must be from 0 to {LAST_PORT}")
+    if settings.roster is not None or settings.identity is not None:
+        _read_roster(parser, settings)
     if settings.store is not None and settings.listen is not None:
         parser.error("--listen is for the machine that hosts the store, and --store for the others")
     if (settings.sites is None) != (settings.site is None) or (settings.sites and settings.ranks_of_this_machine):
@@ -303,6 +344,20 @@ def parse(argv: list[str]) -> argparse.Namespace:
                 "sites of unequal size use --sites"
             )
     return settings
+
+
+def _read_roster(parser: argparse.ArgumentParser, settings: argparse.Namespace) -> None:
+    """Set ``membership``, and the values of ``--sites`` and ``--site`` that follow from it."""
+    if settings.roster is None or settings.identity is None:
+        parser.error("--roster and --identity must be given together")
+    for name in ("site", "store", "listen", "port", "ranks_of_this_machine"):
+        if getattr(settings, name) != parser.get_default(name):
+            parser.error(f"--{name.replace('_', '-')} is for direct connections; remove it when using --roster")
+    try:
+        membership = settings.membership = read_membership(settings.roster, settings.identity)
+    except (ImportError, ValueError) as error:
+        parser.error(str(error))
+    settings.sites, settings.site = ",".join(str(site.ranks) for site in membership.roster.sites), membership.site
 
 
 def _address(text: str) -> tuple[str, int]:

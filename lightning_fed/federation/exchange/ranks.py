@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from lightning_fed.federation.clients.logs import LogEntry, Logs
 from lightning_fed.federation.exchange.process_groups import FOREVER, SiteGroups, communication_device
+from lightning_fed.hub.membership import site_name
 
 Result = TypeVar("Result")
 
@@ -84,7 +85,7 @@ class Ranks:
 
     def name(self, rank: int) -> str:
         """What messages call a rank."""
-        return f"site {self.site_of[rank]} (rank {rank})" if self.are_sites else f"rank {rank}"
+        return f"{site_name(self.site_of[rank])} (rank {rank})" if self.are_sites else f"rank {rank}"
 
     @property
     def is_global_zero(self) -> bool:

@@ -47,6 +47,7 @@ from lightning_fed.federation.launch.ray_workers import join_ray
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.trainer.connection import Connection
 from lightning_fed.federation.trainer.launchers import InProcessLauncher, SingleRankLauncher, adapted
+from lightning_fed.hub.membership import current_membership
 
 Value = TypeVar("Value")
 SCALARS = (str, bool, int, float, type(None))
@@ -251,8 +252,14 @@ class FederationProcesses(DDPStrategy):
 
     @override
     def setup_environment(self) -> None:
+        uses_hub = current_membership() is not None
+        if uses_hub and self.federation.policy.data != "own":
+            raise ValueError(
+                "This program was launched with --roster, where each site trains on its own data. Pass data='own' to "
+                f"{type(self).__name__}, or run it without --roster to simulate the sites."
+            )
         if self.federation.policy.data == "own" and self.world_size > 1 and not self._site_ranks:
-            if self.is_elastic:
+            if self.is_elastic and not uses_hub:
                 required_store_address()
             self.set_world_ranks()
             self._site_ranks = Connection(self).site_start().site_ranks(self._num_clients, self.ranks_per_client)

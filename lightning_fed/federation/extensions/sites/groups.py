@@ -22,6 +22,7 @@ from lightning_fed.federation.elastic.secret import SECRET_VARIABLE
 from lightning_fed.federation.elastic.store import connect_store, is_loopback, store_address
 from lightning_fed.federation.exchange.process_groups import SiteGroups, destroy_groups, groups_of_single_site
 from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.hub.membership import current_membership
 
 SITES_VARIABLE = "LIGHTNING_FED_SITES"  # the number of ranks of each site, such as "1,1,2"
 FAILURE_KEY = "lightning_fed/first failure"
@@ -80,6 +81,8 @@ class SiteStart:
         Raises:
             ConnectionError: if the machines differ in size, and one has not started.
         """
+        if membership := current_membership():
+            return tuple(site.ranks for site in membership.roster.sites)
         if declared := os.environ.get(SITES_VARIABLE):
             return parse_sites(declared)
         by_machine = ranks_per_client == self.local_size if ranks_per_client > 1 else num_clients != self.world_size
