@@ -69,12 +69,15 @@ def pytest_collection_finish() -> None:
     # Ranks fork from a server that has done the slow imports. Set after collection: benchmarks set a list on import.
     multiprocessing.set_forkserver_preload(
         [
+            "diffusers.loaders.lora_base",
+            "diffusers.models.autoencoders",
             "lightning_fed.callbacks",
             "lightning_fed.data",
             "lightning_fed.modules.diffusion",
             "pytest",
             "s3fs",  # Lightning imports it to check any checkpoint folder
             "sklearn.datasets",
+            "timm",
             "torch.distributed.algorithms.ddp_comm_hooks",
             "torch.distributed.checkpoint",
         ]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Literal
 
-import timm
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.optim import SGD, AdamW, Optimizer
@@ -198,6 +197,8 @@ def create_network(
         if image_size is not None:
             raise ValueError(any_size)
         return OF_ANY_SIZE[name](num_classes, in_channels)
+    import timm
+
     if not timm.is_model(name):
         raise ValueError(
             f"model={name!r} is unknown: use 'small_convnet', 'mlp', 'lenet', 'fedavg_cnn', 'resnet18_cifar', "

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from itertools import pairwise
 
-import timm
 from torch import Tensor, nn
 
 from lightning_fed.checks import check_counts
@@ -136,6 +135,8 @@ def resnet18_cifar(num_classes: int = 10, in_channels: int = 3) -> nn.Module:
         num_classes: size of the output.
         in_channels: channels of the images.
     """
+    import timm
+
     network = timm.create_model("resnet18", num_classes=num_classes, in_chans=in_channels)
     network.conv1 = nn.Conv2d(in_channels, 64, kernel_size=3, padding=1, bias=False)
     network.maxpool = nn.Identity()

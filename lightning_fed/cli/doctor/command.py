@@ -56,7 +56,7 @@ def main(argv: list[str]) -> int:
     if cluster.rank == 0:
         print(describe_environment(cluster), flush=True)
     if report is not None:
-        from lightning_fed.cli.doctor.full import CHECKS, HardwareCheck, run_checks  # imports timm, which is slow
+        from lightning_fed.cli.doctor.full import CHECKS, HardwareCheck, run_checks
 
         checks = {"basic checks": HardwareCheck(partial(run_basic_checks, options), cluster.devices), **CHECKS}
         return run_checks(checks, cluster, describe_environment(cluster), report, options.verbose)

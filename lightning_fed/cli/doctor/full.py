@@ -101,7 +101,7 @@ def start_method(cluster: Cluster) -> str:
     """A fork server saves the imports of each check, but CUDA would fail if one of them had initialized it."""
     if cluster.accelerator != "cpu" or sys.platform != "linux":
         return "spawn"
-    multiprocessing.set_forkserver_preload([__name__])
+    multiprocessing.set_forkserver_preload([__name__, "timm"])
     return "forkserver"
 
 

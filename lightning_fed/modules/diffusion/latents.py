@@ -5,10 +5,9 @@ Shapes: B = samples, C, H, W = channels, height and width of an image, c, h, w =
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
-from diffusers import AutoencoderKL
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
@@ -16,6 +15,9 @@ from lightning_fed.checks import check_kinds
 from lightning_fed.data.tensor_file import TensorSamples
 from lightning_fed.modules.diffusion.denoisers.conditions import joined
 from lightning_fed.modules.diffusion.diffusion_module import check_pixels
+
+if TYPE_CHECKING:
+    from diffusers import AutoencoderKL
 
 
 @torch.no_grad()
@@ -78,6 +80,8 @@ class LatentDataset(Dataset[tuple[Any, ...]]):
     """
 
     def __init__(self, samples: Dataset[Any], autoencoder: AutoencoderKL) -> None:
+        from diffusers import AutoencoderKL
+
         check_kinds(Dataset, samples=samples)
         check_kinds(AutoencoderKL, autoencoder=autoencoder)
         _scale_and_shift(autoencoder)

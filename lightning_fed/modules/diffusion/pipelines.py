@@ -6,9 +6,8 @@ import copy
 import json
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import diffusers
 import torch
 
 from lightning_fed.modules.diffusion.denoisers.adapters import merged_copy
@@ -18,6 +17,9 @@ from lightning_fed.modules.diffusion.denoisers.fourier import FOURIER_KEY
 from lightning_fed.modules.diffusion.denoisers.noise import karras_positions, karras_sigmas
 from lightning_fed.modules.diffusion.denoisers.parametrisations import DDPM, Parametrisation
 from lightning_fed.modules.diffusion.schedulers import GRID, scheduler_of
+
+if TYPE_CHECKING:
+    import diffusers
 
 # Networks that need other parts, and the parametrisations that their pipelines can draw with: that of DiTs takes a step
 # from the scaled image, and only those of SD3 and Flux do without an initial scale.
@@ -53,6 +55,8 @@ def pipeline_of(denoiser: EDMDenoiser, base: Base | None = None, renoisings: int
         ValueError: if there is no scheduler for the denoiser, or no pipeline for its network: diffusers would draw
             other images, or none.
     """
+    import diffusers
+
     network: Any = denoiser.network
     name = type(network).__name__
     if base is None and type(network) is not diffusers.UNet2DModel:
@@ -96,6 +100,8 @@ def _exported_network(denoiser: EDMDenoiser) -> Any:
 
 
 def _with_parts_of(base: Base, denoiser: EDMDenoiser, scheduler: Any) -> Any:
+    import diffusers
+
     name = type(denoiser.network).__name__
     if denoiser.parametrisation not in PIPELINES.get(name, ()):
         raise ValueError(

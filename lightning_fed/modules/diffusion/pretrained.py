@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import diffusers
 import torch
 from torch import nn
 
@@ -216,11 +215,15 @@ def _network_and_settings(source: Any, setting: str) -> tuple[nn.Module, dict[st
 
 def _model_class(name: Any) -> Any:
     """The class of diffusers' models with this name, or None."""
+    import diffusers
+
     model: Any = getattr(diffusers, name, None) if isinstance(name, str) else None
     return model if isinstance(model, type) and issubclass(model, diffusers.ModelMixin) else None
 
 
 def _from_config(config: Mapping[str, Any], setting: str) -> nn.Module:
+    import diffusers
+
     name, model = config.get("_class_name"), _model_class(config.get("_class_name"))
     if model is None:
         near = difflib.get_close_matches(str(name), [name for name in dir(diffusers) if name.endswith("Model")], n=2)
@@ -245,6 +248,8 @@ def _from_config(config: Mapping[str, Any], setting: str) -> nn.Module:
 
 def _from_diffusers(source: str, setting: str) -> tuple[nn.Module, dict[str, Any]]:
     """Of a pipeline only the network is loaded, after a look at the scheduler: the others may be large."""
+    import diffusers
+
     if Path(source).is_dir() and not any(Path(source, name).is_file() for name in ("model_index.json", "config.json")):
         raise ValueError(
             f"{setting}={source!r} is not a diffusers folder: it has neither model_index.json (a pipeline) nor "
@@ -299,6 +304,8 @@ def _subfolder(source: str, part: str, kind: Any) -> str | None:
 
 
 def _pretrained(source: str, class_name: Any, setting: str, part: str | None = None) -> nn.Module:
+    import diffusers
+
     model = _model_class(class_name)
     if model is None:
         raise ValueError(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import diffusers
 import torch
 
 from lightning_fed.modules.diffusion.denoisers.conditions import network_config
@@ -135,6 +134,8 @@ def scheduler_of(denoiser: EDMDenoiser, renoisings: int = 0) -> Any:
     Raises:
         ValueError: if there is none.
     """
+    import diffusers
+
     name, betas = denoiser.parametrisation, denoiser.betas
     noise = {"sigma_min": denoiser.sigma_min, "sigma_max": denoiser.sigma_max, "sigma_data": denoiser.sigma_data}
     # Diffusers makes its classes when they are first used, unseen by type checkers.

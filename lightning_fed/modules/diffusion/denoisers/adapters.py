@@ -11,9 +11,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from diffusers.loaders.lora_base import LORA_ADAPTER_METADATA_KEY, LORA_WEIGHT_NAME_SAFE
-from diffusers.loaders.peft import PeftAdapterMixin
-from diffusers.utils import recurse_remove_peft_layers
 from safetensors import safe_open
 from safetensors.torch import load, save_file
 from torch import nn
@@ -93,6 +90,9 @@ def save_adapter(network: nn.Module, folder: str | Path) -> None:
     Raises:
         ValueError: if there is none, or diffusers could not load it, or ``folder`` is a file.
     """
+    from diffusers.loaders.lora_base import LORA_WEIGHT_NAME_SAFE
+    from diffusers.loaders.peft import PeftAdapterMixin
+
     if not (setting := adapter_setting(network)):
         raise ValueError(f"the network, {type(network).__name__}, has no adapter: use save_pretrained.")
     names, kinds = (
@@ -113,6 +113,8 @@ def save_adapter(network: nn.Module, folder: str | Path) -> None:
 
 def name_part(file: Path, part: str) -> None:
     """Say in an adapter's file which part of a pipeline it is for: ``load_lora_weights`` passes over all else."""
+    from diffusers.loaders.lora_base import LORA_ADAPTER_METADATA_KEY
+
     with safe_open(file, "pt") as opened:
         metadata = opened.metadata()
     settings, weights = (
@@ -124,6 +126,8 @@ def name_part(file: Path, part: str) -> None:
 
 def merged_copy(network: nn.Module) -> nn.Module:
     """A copy with plain weights, which draws the same images: adapters are added to the layers that they adapt."""
+    from diffusers.utils import recurse_remove_peft_layers
+
     check_not_sharded(network, "copying a network")
     network = copy.deepcopy(network)
     if hasattr(network, "peft_config"):

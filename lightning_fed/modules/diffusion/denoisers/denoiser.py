@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any
 
 import torch
-from diffusers.models.embeddings import LabelEmbedding
 from torch import Tensor, nn
 
 from lightning_fed.checks import check_choice, check_flags, check_kinds, check_numbers
@@ -96,6 +95,8 @@ class EDMDenoiser(nn.Module):
         parametrisation: Parametrisation = "edm",
         boundary: bool = False,
     ) -> None:
+        from diffusers.models.embeddings import LabelEmbedding
+
         super().__init__()
         check_kinds(nn.Module, network=network)
         check_numbers("(0, inf)", sigma_data=sigma_data, sigma_min=sigma_min, sigma_max=sigma_max)

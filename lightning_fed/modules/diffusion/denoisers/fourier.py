@@ -6,7 +6,6 @@ diffusers' ``time_embedding_type="fourier"`` has a fixed scale of 16, and also d
 from __future__ import annotations
 
 import torch
-from diffusers.models.embeddings import Timesteps
 from torch import Tensor, nn
 
 from lightning_fed.checks import check_numbers
@@ -33,6 +32,8 @@ class FourierFeatures(nn.Module):
 
 def add_fourier_features(network: nn.Module) -> None:
     """Replace the positional time embedding of a U-Net whose configuration has a Fourier scale."""
+    from diffusers.models.embeddings import Timesteps
+
     if (scale := network_config(network).get(FOURIER_KEY)) is None:
         return
     check_numbers("(0, inf)", _fourier_scale=scale)

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
-import diffusers
 import numpy as np
 import torch
 from torch import Tensor
@@ -48,6 +47,8 @@ def flow_sigmas(denoiser: EDMDenoiser, steps: int, shape: Sequence[int]) -> list
 
     Times t are evenly spaced from 1 on. A shift multiplies sigma; a dynamic one grows with the image's tokens.
     """
+    import diffusers
+
     config = network_config(denoiser.network)
     shifts = config.get(SHIFT_KEY, {})
     shift = shifts.get("shift", 1.0)

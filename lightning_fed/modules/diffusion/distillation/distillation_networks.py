@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import diffusers
 import torch
 from torch import Tensor, nn
 
@@ -126,6 +125,8 @@ def denoiser_from(
     Raises:
         ValueError: if it is none, or it is an object that a checkpoint could not hold.
     """
+    import diffusers
+
     if source == UNNAMED:
         raise ValueError(
             f"{setting} was given as an object, which checkpoints do not hold: give it again, "

@@ -8,11 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import diffusers
 import torch
-from diffusers.models.embeddings import TimestepEmbedding
 from torch import Tensor, nn
 from torch.optim import Adam
 
@@ -26,6 +24,9 @@ from lightning_fed.modules.diffusion.diffusion_module import CLASS_KEY, Batch, D
 from lightning_fed.modules.diffusion.generators.derivatives import check_forward_mode, derivative_along
 from lightning_fed.modules.diffusion.pretrained import load_denoiser, network_setting, read_checkpoint
 
+if TYPE_CHECKING:
+    import diffusers
+
 CLASSES = "num_class_embeds"
 
 
@@ -33,6 +34,8 @@ class DurationAndClass(nn.Module):
     """What a U-Net is told beside its time: how long a step is, and a class; takes the place of its class embedding."""
 
     def __init__(self, network: diffusers.UNet2DModel) -> None:
+        from diffusers.models.embeddings import TimestepEmbedding
+
         super().__init__()
         time: Any = network.time_embedding
         self.project = network.time_proj
@@ -86,6 +89,8 @@ def check_kind(network: nn.Module | Mapping[str, Any]) -> None:
     Raises:
         ValueError: naming the kind.
     """
+    import diffusers
+
     name = network.get("_class_name") if isinstance(network, Mapping) else type(network).__name__
     if name != "UNet2DModel" and isinstance(name, str) and isinstance(getattr(diffusers, name, None), type):
         raise ValueError(
@@ -198,6 +203,8 @@ class MeanFlow(DiffusionModule):
         self.remember(network=network_setting(self.denoiser), noise=self.noise, earlier_noise=self.earlier_noise)
 
     def on_fit_start(self) -> None:
+        import diffusers
+
         super().on_fit_start()
         network = self.denoiser.network
         check_forward_mode(network)
@@ -285,6 +292,8 @@ class MeanFlow(DiffusionModule):
 
     def to_export(self, average: bool) -> EDMDenoiser:
         """The one-step flow, with its time inputs fixed at 1."""
+        import diffusers
+
         flow_map = super().to_export(average)
         network: Any = merged_copy(flow_map.network)
         if not isinstance(network, diffusers.UNet2DModel) or flow_map.num_classes is not None:
