@@ -38,7 +38,7 @@ def run(*command: str | Path, cwd: Path) -> str:
 @pytest.mark.integration
 def test_an_installed_wheel_runs_every_command_of_the_readme(tmp_path: Path) -> None:
     source, built, environment = tmp_path / "source", tmp_path / "built", tmp_path / "environment"
-    for folder in ("lightning_fed", "configs"):
+    for folder in ("lightning_fed", "lightning_fed_command", "configs"):
         shutil.copytree(ROOT / folder, source / folder, symlinks=True)
     for file in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / file, source)

@@ -58,20 +58,15 @@ from lightning_fed.configuration.unknown_options import with_suggestion
 from lightning_fed.data import ClientDataModule
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import peek
+from lightning_fed_command import OWN_SUBCOMMANDS
 
-# Name, module whose `main` takes the rest of the command line, and what `lightning-fed --help` says.
-OWN_SUBCOMMANDS = {
-    "check": ("lightning_fed.cli.check", "Check that each client trains as if it were alone."),
-    "compare": ("lightning_fed.cli.compare", "Compare algorithms or settings over several seeds."),
-    "configs": ("lightning_fed.cli.configs", "Write the example configurations into ./configs."),
-    "doctor": ("lightning_fed.cli.doctor.command", "Check training, resuming and bandwidth on this hardware."),
-    "launch": ("lightning_fed.cli.launch", "Launch fault-tolerant ranks."),
-    "merge": ("lightning_fed.cli.merge", "Merge several models into one."),
-    "report": ("lightning_fed.cli.report", "Write an HTML report of a run or a comparison."),
-    "sample": ("lightning_fed.cli.sample", "Generate images with a trained model."),
-}
-
-
+SHORT_NAME_PACKAGES = (
+    "lightning_fed.callbacks",
+    "lightning_fed.data",
+    "lightning_fed.modules",
+    "diffusers.models.autoencoders",
+    "timm",
+)
 # Settings whose values are in no file that a run writes.
 SECRETS = ("api_key", "password", "token")
 
@@ -175,8 +170,8 @@ class FederatedCLI(LightningCLI):
         """Parse, with short names for the classes of this package; a strategy may be named without settings."""
         if (sys.argv[1:] if args is None else args) not in (["--help"], ["-h"], ["--version"]):
             # jsonargparse resolves a short class name only among the classes that are already imported.
-            for package in ("callbacks", "data", "modules"):
-                import_module(f"lightning_fed.{package}")
+            for package in SHORT_NAME_PACKAGES:
+                import_module(package)
         with without_deprecated_defaults():
             super().parse_arguments(parser, args)
             self._expand_strategy_name(parser)
