@@ -42,6 +42,10 @@ class Roster:
     def names(self) -> list[str]:
         return [site.name for site in self.sites]
 
+    @property
+    def summary(self) -> str:
+        return ", ".join(site.name + (f" ({site.ranks} ranks)" if site.ranks > 1 else "") for site in self.sites)
+
     @cached_property
     def digest(self) -> str:
         """A checksum of the members. It omits the address, since sites may reach the hub by different routes."""

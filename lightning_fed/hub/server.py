@@ -1,0 +1,142 @@
+"""Starts and stops nats-server as a federation's hub."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from filelock import FileLock, Timeout
+from nats.aio.msg import Msg
+
+from lightning_fed.hub.configuration import forbidden_subjects, write_configuration
+from lightning_fed.hub.errors import HubError
+from lightning_fed.hub.identity import Identity
+from lightning_fed.hub.link import Link
+from lightning_fed.hub.roster import Roster
+from lightning_fed.hub.status import Status, write_status
+from lightning_fed.hub.store import SHARED, Store
+
+SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin")  # not on an ordinary user's PATH
+START_SECONDS = 60.0
+PR_SET_PDEATHSIG = 1
+
+
+def find_server() -> str:
+    """Return the path of nats-server, or raise FileNotFoundError."""
+    if program := shutil.which("nats-server", path=os.pathsep.join([*os.get_exec_path(), *SYSTEM_FOLDERS])):
+        return program
+    raise FileNotFoundError(
+        "The hub needs nats-server 2.9 or later. Install it with `apt install nats-server`, or without root put the "
+        "program from https://github.com/nats-io/nats-server/releases on your PATH."
+    )
+
+
+def create_streams(link: Link) -> None:
+    """Create the stores of a roster and publish its digest, as the hub's identity."""
+    roster = link.roster
+    Store(link, roster.hub.name, "").create()
+    write_status(link, Status(roster=roster.digest, report={"sites": roster.summary}))
+    for owner in (SHARED, *roster.names):
+        Store(link, owner, "").create()
+
+
+class Server:
+    """A running nats-server with its streams. On Linux it dies with the thread that created it.
+
+    Its log is appended to ``hub.log`` in the directory, and with ``echo`` also printed.
+    """
+
+    def __init__(
+        self, roster: Roster, identity: Identity, directory: Path, host: str, port: int, echo: bool = False
+    ) -> None:
+        self._log_path, self._echo = directory / "hub.log", echo
+        self._ready, self._last_line = threading.Event(), ""
+        program = find_server()
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(FileLock(directory / "lock", timeout=2, thread_local=False))
+            except Timeout:
+                raise HubError(f"Another hub uses {directory}. Stop it, or pass another --directory.") from None
+            command = [program, "--config", str(write_configuration(roster, identity, directory, host, port))]
+            self.process = subprocess.Popen(
+                command, stderr=subprocess.PIPE, errors="replace", start_new_session=True, preexec_fn=_die_with_parent()
+            )
+            self._reader = threading.Thread(target=self._copy_log, name="hub log", daemon=True)
+            self._reader.start()
+            stack.callback(self._end_process)
+            self._await_start()
+            local = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
+            self.link = Link(replace(roster, host=local, port=port), identity, START_SECONDS)
+            stack.callback(self.link.close)
+            for name in roster.names:
+                for subject in forbidden_subjects(roster, name):
+                    self.link.run(self.link.subscribe, subject, self._log_forgery)
+            create_streams(self.link)
+            self._stack = stack.pop_all()
+
+    def close(self) -> None:
+        self._stack.close()
+
+    def log(self, text: str) -> None:
+        """Add a line of our own to the server's log."""
+        self._append(f"[{os.getpid()}] {time.strftime('%Y/%m/%d %H:%M:%S')} {text}\n")
+
+    def _await_start(self) -> None:
+        deadline = time.monotonic() + START_SECONDS
+        while not self._ready.wait(0.05):
+            if not self._reader.is_alive() or time.monotonic() > deadline:
+                raise HubError(f"nats-server did not start: {self._last_line.strip()}. See {self._log_path}.")
+
+    def _end_process(self) -> None:
+        self.process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            self.process.wait(5)
+        self.process.kill()
+        self.process.wait()
+        self._reader.join()
+
+    def _copy_log(self) -> None:
+        assert self.process.stderr is not None
+        with self.process.stderr as lines:
+            for line in lines:
+                self._last_line = line
+                self._append(line)
+                if "Server is ready" in line:
+                    self._ready.set()
+
+    def _append(self, line: str) -> None:
+        # The server would block if a full disk or a closed terminal stopped this thread.
+        with suppress(OSError), self._log_path.open("a") as file:
+            file.write(line)
+        if self._echo and "[INF]" not in line:
+            with suppress(OSError):
+                print(line, end="", flush=True)
+
+    async def _log_forgery(self, message: Msg) -> None:
+        _, site, subject = message.subject.split(".", 2)
+        self.log(f"[ERR] Refused the reply subject {subject!r} of {site}, which is under another name")
+
+
+def _die_with_parent() -> Callable[[], None] | None:
+    """Return what a child must call so that it does not keep the port after its parent was killed."""
+    prctl, parent = ctypes.CDLL(None).prctl if sys.platform == "linux" else None, os.getpid()
+    if prctl is None:
+        return None
+
+    def arrange() -> None:
+        prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        if os.getppid() != parent:
+            os._exit(1)
+
+    return arrange
