@@ -28,6 +28,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 Handler = Callable[[Msg], Awaitable[None]]
 
+THREAD_NAME = "lightning_fed hub"
 TICK = 0.25
 MAX_SILENT_SECONDS = 15  # after these, a connection is replaced although TCP has reported nothing
 UNSENT_BYTES = 2**19  # in the kernel; more would delay acknowledgements and notes
@@ -66,7 +67,8 @@ class Link:
         self._heard, self._uptime, self._downtime = time.monotonic(), 0.0, 0.0
         self._tasks: set[concurrent.futures.Future[None]] = set()
         self.loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self.loop.run_forever, name="hub", daemon=True)
+        self.loop.set_exception_handler(lambda loop, context: logger.debug("In the event loop: %s", context))
+        self._thread = threading.Thread(target=self.loop.run_forever, name=THREAD_NAME, daemon=True)
         self._thread.start()
         _open_links.add(self)
         self.spawn(self._count_downtime())
@@ -276,5 +278,7 @@ def _release_sockets() -> None:
                 os.dup2(null.fileno(), descriptor, inheritable=False)
 
 
+# asyncio warns of each write to a lost connection, which the link reports once.
+logging.getLogger("asyncio").addFilter(lambda record: record.threadName != THREAD_NAME)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_release_sockets)
