@@ -20,7 +20,7 @@ from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
 from lightning_fed.federation.exchange.process_groups import abort_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.extension import Extension
-from lightning_fed.federation.extensions.sites.groups import failure_of, name_failed_site
+from lightning_fed.federation.extensions.sites.failures import failure_of, name_failed_site
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.agreement import refuse, require_agreement
 from lightning_fed.federation.rounds.site_logs import SiteLogs

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import atexit
 import os
-import threading
 from collections import Counter
-from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -21,11 +19,9 @@ from lightning_fed.federation.elastic.rendezvous import Rendezvous, rendezvous
 from lightning_fed.federation.elastic.secret import SECRET_VARIABLE
 from lightning_fed.federation.elastic.store import connect_store, is_loopback, store_address
 from lightning_fed.federation.exchange.process_groups import SiteGroups, destroy_groups, groups_of_single_site
-from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.hub.membership import current_membership
 
 SITES_VARIABLE = "LIGHTNING_FED_SITES"  # the number of ranks of each site, such as "1,1,2"
-FAILURE_KEY = "lightning_fed/first failure"
 
 # The global ranks of each default process group made here: those of all sites or, with fault tolerance, of one.
 _members: WeakKeyDictionary[dist.ProcessGroup, range] = WeakKeyDictionary()
@@ -188,27 +184,3 @@ def _leave_group_unless(ranks: range) -> None:
     """Destroy the default process group if an earlier fit has made it for other ranks."""
     if dist.group.WORLD is not None and _members.get(dist.group.WORLD, ranks) != ranks:
         destroy_groups()
-
-
-def name_failed_site(ranks: Ranks, exception: BaseException) -> None:
-    """Tell the other sites that this one has failed, or add the name of one that has to a connection error."""
-    if not dist.is_initialized():
-        return
-    store = dist.distributed_c10d._get_default_store()
-    is_connection_error = isinstance(exception, RuntimeError) and "gloo" in str(exception).lower()
-
-    def ask() -> None:
-        with suppress(RuntimeError):  # the store may have ended with its host
-            if not is_connection_error:
-                store.compare_set(FAILURE_KEY, "", failure_of(ranks, exception))
-            elif store.check([FAILURE_KEY]):
-                exception.args = (f"{store.get(FAILURE_KEY).decode()} Then this rank lost the connection: {exception}",)
-
-    asking = threading.Thread(target=ask, name="failed site", daemon=True)  # a frozen store never answers
-    asking.start()
-    asking.join(5.0)
-
-
-def failure_of(ranks: Ranks, exception: BaseException) -> str:
-    """What other sites learn of an exception: its type, but not its message, which may quote data."""
-    return f"{ranks.name(ranks.global_rank)} has failed with {type(exception).__name__}; see its output."
