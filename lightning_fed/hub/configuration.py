@@ -62,7 +62,10 @@ def _hub_account(roster: Roster) -> dict[str, Any]:
     return {
         "jetstream": "enabled",
         "users": [{"user": roster.hub.name}],
-        "exports": [{"service": subject, "accounts": sites} for subject in services],
+        "exports": [
+            *({"service": subject, "accounts": sites} for subject in services),
+            {"stream": f"mail.{roster.hub.name}.*.probe", "accounts": sites},
+        ],
         "imports": [
             {"stream": {"account": _account(name), "subject": subject}, "prefix": f"from.{name}"}
             for name in roster.names
@@ -88,6 +91,7 @@ def _site_account(roster: Roster, name: str) -> dict[str, Any]:
         ],
         "imports": [
             *({"stream": {"account": _account(other), "subject": f"mail.{other}.{name}.*"}} for other in others),
+            {"stream": {"account": hub, "subject": f"mail.{roster.hub.name}.{name}.probe"}},
             *({"service": {"account": hub, "subject": remote}, "to": local} for local, remote in services.items()),
         ],
     }

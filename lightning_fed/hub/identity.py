@@ -10,7 +10,7 @@ from pathlib import Path
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
-from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
@@ -142,10 +142,19 @@ def expiry(certificate: str) -> datetime:
     return x509.load_pem_x509_certificate(certificate.encode()).not_valid_after_utc
 
 
+def fingerprint(certificate: str) -> str:
+    """A certificate's SHA-256 fingerprint, as ``openssl x509`` prints it."""
+    return x509.load_pem_x509_certificate(certificate.encode()).fingerprint(hashes.SHA256()).hex(":").upper()
+
+
+def has_expired(certificate: str) -> bool:
+    return expiry(certificate) < datetime.now(timezone.utc)
+
+
 def require_unexpired(name: str, certificate: str) -> None:
     """Raise ValueError if a certificate has expired."""
-    if (end := expiry(certificate)) < datetime.now(timezone.utc):
+    if has_expired(certificate):
         raise ValueError(
-            f"The certificate of {name} expired on {end:%Y-%m-%d}. Create a new one with "
+            f"The certificate of {name} expired on {expiry(certificate):%Y-%m-%d}. Create a new one with "
             f"`lightning-fed identity {name}`, and update the roster at the hub and all sites."
         )

@@ -74,8 +74,9 @@ def probe(link: Link, names: list[str], timeout: float) -> set[str]:
     async def note_answer(message: Msg) -> None:
         answered.add(message.subject.split(".")[1])
 
-    link.run(link.subscribe, f"mail.*.{link.identity.name}.present", note_answer)
     for name in names:
+        prefix = f"from.{name}." if link.identity.name == link.roster.hub.name else ""
+        link.run(link.subscribe, f"{prefix}mail.{name}.{link.identity.name}.present", note_answer)
         link.run(link.publish, f"mail.{link.identity.name}.{name}.probe", b"")
     deadline = time.monotonic() + timeout
     while not answered.issuperset(names) and time.monotonic() < deadline:
