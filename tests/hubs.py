@@ -2,14 +2,19 @@
 
 import socket
 import threading
+import time
 from contextlib import contextmanager, suppress
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 import pytest
 import yaml
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from lightning_fed.hub.connection import Connection
-from lightning_fed.hub.identity import create_identity, read_identity
+from lightning_fed.hub.identity import Identity, create_identity, read_identity
 from lightning_fed.hub.membership import read_membership
 from lightning_fed.hub.roster import read_roster
 from lightning_fed.hub.server import Server, find_server
@@ -184,3 +189,30 @@ def _close(*sockets):
         with suppress(OSError):
             one.shutdown(socket.SHUT_RDWR)
         one.close()
+
+
+def eventually(condition, seconds=60):
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, "the condition was not met in time"
+        time.sleep(0.02)
+
+
+def write_certificate(path, names, issuer=None, may_sign=False):
+    """Write an identity that `lightning-fed identity` would not, and return it. With an issuer it has the chain."""
+    key, now = Ed25519PrivateKey.generate(), datetime.now(timezone.utc)
+    subject, signer = (
+        x509.Name.from_rfc4514_string(f"CN={n}") for n in (names[0], issuer.name if issuer else names[0])
+    )
+    certificate = (
+        x509.CertificateBuilder(signer, subject, key.public_key(), x509.random_serial_number())
+        .not_valid_before(now - timedelta(days=1))
+        .not_valid_after(now + timedelta(days=1))
+        .add_extension(x509.BasicConstraints(may_sign, None), critical=True)
+        .add_extension(x509.SubjectAlternativeName(map(x509.DNSName, names)), critical=False)
+        .sign(issuer.key if issuer else key, None)
+    )
+    identity = Identity(names[0], path, certificate.public_bytes(Encoding.PEM).decode(), key)
+    identity.certificate_file.write_text(identity.certificate + (issuer.certificate if issuer else ""))
+    identity.key_file.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    return identity

@@ -89,6 +89,11 @@ class Connection:
     def is_connected(self) -> bool:
         return self._link.is_connected
 
+    @property
+    def uptime(self) -> float:
+        """A clock in seconds that stops while the hub is away."""
+        return self._link.uptime
+
     def store_of(self, site: int) -> Store:
         """The store that all may read and only that site may write."""
         return self._store(self.roster.names[site])
