@@ -14,12 +14,10 @@ import atexit
 import itertools
 import json
 import logging
-import math
 import queue
 import secrets
 import threading
 import time
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -29,10 +27,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_fed.federation.elastic.addresses import own_address
-from lightning_fed.federation.elastic.links import RECEIVER, SENDER, Inbox, Link, PeerLost, Received, pack
+from lightning_fed.federation.elastic.links import RECEIVER, SENDER, Link, PeerLost, Received, pack
 from lightning_fed.federation.elastic.secret import Signatures, SignedStore, asking_store, secret_of_run
-from lightning_fed.federation.elastic.store import connect_store
+from lightning_fed.federation.elastic.store import connect_store, is_loopback
 from lightning_fed.federation.elastic.threads import ReceiverThread, SenderThread
+from lightning_fed.federation.elastic.transport import Network
 from lightning_fed.federation.exchange.process_groups import FOREVER
 
 __all__ = ["PeerLost", "PeerNetwork", "Received"]
@@ -45,11 +44,8 @@ NOTE = {"sender": int, "header": dict, "number": int, "to": int, "generation": i
 SECONDS_BETWEEN_LOOKS = 0.5
 
 
-class PeerNetwork:
-    """One rank's connection to the other ranks of an elastic federation.
-
-    Messages to one rank arrive in the order in which they were sent, those of ``note`` and of ``send`` each among
-    themselves. A message that cannot be delivered is lost: what speaks over this network must bear that.
+class PeerNetwork(Network):
+    """A :class:`~lightning_fed.federation.elastic.transport.Network` of direct connections.
 
     Args:
         host: where the store is.
@@ -60,19 +56,12 @@ class PeerNetwork:
         send_timeout: seconds that a peer may take for one message.
         connect_timeout: seconds to wait for the store, and for a peer when a link to it is made.
 
-    Attributes:
-        inbox: what arrives, see :class:`Received` and :class:`PeerLost`.
-        incarnation: 1 in the first process of this rank, 2 after it was restarted, and so on.
-        signatures: of all that is sent.
-        store: a client for small reads and writes of the thread that made this object.
-        most_bytes: of tensors in one message; a larger one is refused before there is memory for it.
-        wire_bytes: of the tensors that this rank has handed to links so far.
-        has_linked: whether a link to or from another rank has ever been made.
-
     Raises:
         ConnectionError: if the store cannot be reached.
         ValueError: if the other ranks have another secret.
     """
+
+    store: SignedStore
 
     def __init__(
         self,
@@ -84,22 +73,17 @@ class PeerNetwork:
         send_timeout: float = 30.0,
         connect_timeout: float = 30.0,
     ) -> None:
-        if not 0 <= rank < num_ranks:
-            raise ValueError(f"rank {rank} of {num_ranks} ranks.")
-        self.rank, self.num_ranks = rank, num_ranks
-        self._others = {*range(num_ranks)} - {rank}
-        self.send_timeout, self.connect_timeout = send_timeout, connect_timeout
-        self.inbox: Inbox = queue.SimpleQueue()
+        super().__init__(rank, num_ranks, send_timeout, connect_timeout)
+        self._address, self._prefix = (host, port), prefix
         # A client serves one call at a time, so whoever may wait in it needs one alone. These two never wait.
         client = connect_store(host, port, connect_timeout)
         self._client = dist.PrefixStore(prefix, client)
         self._own_address = partial(own_address, host, client)
         self._own_address()  # tells the store's machine at which address others reach it
-        self.has_linked = False
+        self.needs_link_check = not is_loopback(host)
         self.signatures = Signatures(secret_of_run(), prefix)
         self.store = SignedStore(self._client.clone(), self.signatures)
         self.store.require_equal_secret(rank)
-        self.most_bytes = math.inf
         # For links, one after the other: each new connection to a store looks up names, which takes seconds where the
         # name server is slow. More are made when more links are made at once.
         self._idle_clients: queue.SimpleQueue[dist.Store] = queue.SimpleQueue()
@@ -107,11 +91,6 @@ class PeerNetwork:
             self._idle_clients.put(self._client.clone())
         self._counters = SignedStore(self._client, self.signatures)
         self.incarnation = self._counters.add(f"incarnation/{rank}", 1)
-        self._closed = False
-        self._lock = threading.Lock()
-        self._changed = threading.Condition(self._lock)
-        self.wire_bytes = 0
-        self._unsettled: Counter[int] = Counter()
         self._ping_numbers = itertools.count()
         self._answers: dict[int, set[int]] = {}
         self._accepted: dict[int, queue.SimpleQueue[str]] = {}
@@ -203,23 +182,6 @@ class PeerNetwork:
         finally:
             del self._answers[number]
 
-    def is_sending(self, rank: int) -> bool:
-        """Whether a message of ``send`` to a rank has been neither received nor lost so far."""
-        with self._lock:
-            return self._unsettled[rank] > 0
-
-    def flush(self, timeout: float) -> bool:
-        """Wait until each message of ``send`` has been received or lost.
-
-        Args:
-            timeout: seconds.
-
-        Returns:
-            whether that was so in time.
-        """
-        with self._changed:
-            return self._changed.wait_for(lambda: self._unsettled.total() == 0, timeout)
-
     def close(self) -> None:
         """End all threads and links, at once (what is not delivered is lost). May be called again."""
         with self._lock:
@@ -240,11 +202,9 @@ class PeerNetwork:
         for thread in threads:
             thread.join(max(deadline - time.monotonic(), 0))
 
-    def _check(self, rank: int) -> None:
-        if not 0 <= rank < self.num_ranks:
-            raise ValueError(f"there is no rank {rank} among {self.num_ranks} ranks.")
-        if self._closed:
-            raise RuntimeError("the network of this rank has been closed.")
+    def _open_subnetwork(self, name: str) -> Network:
+        prefix = f"{self._prefix}/{name}"
+        return PeerNetwork(*self._address, self.rank, self.num_ranks, prefix, self.send_timeout, self.connect_timeout)
 
     def _incarnation_of(self, rank: int) -> int:
         """The newest process of a rank; 1 if there has been none, whose mail then waits for the first."""
@@ -254,11 +214,6 @@ class PeerNetwork:
     def _post(self, rank: int, incarnation: int, text: str) -> None:
         place = f"mail/{rank}/{incarnation}"
         self._client.queue_push(place, self.signatures.sign_note(text, place))
-
-    def _settle(self, rank: int, messages: int) -> None:
-        with self._changed:
-            self._unsettled[rank] -= messages
-            self._changed.notify_all()
 
     # Links, on the thread of their sender or receiver.
 

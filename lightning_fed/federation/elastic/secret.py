@@ -214,9 +214,17 @@ class SignedStore:
                 f"{SECRET_FILE_VARIABLE}) to the same value on all machines, or on none."
             )
 
-    def value(self, key: str, read: Callable[[Any], T]) -> SharedValue[T]:
-        """One of the values, see there."""
+    def value(self, key: str, read: Callable[[Any], T], *, owner: int | None = None) -> SharedValue[T]:
+        """One of the values. All ranks have the same secret, so the owner cannot be enforced."""
         return SharedValue(self.client, self._signatures, key, read)
+
+    def seal(self, place: str, value: Any) -> Any:
+        """The value itself, since ranks have no keys of their own."""
+        return value
+
+    def unseal(self, rank: int, place: str, sealed: Any) -> Any:
+        """Inverse of :meth:`seal`."""
+        return sealed
 
     @asking_store()
     def add(self, key: str, amount: int) -> int:

@@ -92,6 +92,11 @@ def expect_return() -> None:
     _interrupted.add(os.getpid())
 
 
+def is_ending_normally() -> bool:
+    """At exit: whether neither an exception nor a signal has ended the program."""
+    return not hasattr(sys, "last_value") and os.getpid() not in _interrupted
+
+
 def next_fit_name(host: str, port: int, rank: int) -> str:
     """What the next fit of this process is called.
 
@@ -174,7 +179,7 @@ class Program:
         """At the end of the interpreter, but for one that an exception ends: another process may take its place."""
         self._over.set()
         self._pulse.join()
-        if not hasattr(sys, "last_value") and os.getpid() not in _interrupted:
+        if is_ending_normally():
             try:
                 self._has_ended(self.name).set(True)
                 self._store.add(f"{self.name}/ended", 1)
