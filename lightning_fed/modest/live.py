@@ -8,8 +8,8 @@ one CPU vector: parameters, then float buffers.
 from __future__ import annotations
 
 import logging
+import math
 import threading
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import fields
 from typing import Any
@@ -94,15 +94,17 @@ class LiveFederation(Environment):
         ranks = range(layout.num_hosts)
         # The newest round that has an aggregated model, and the rank that said so first.
         self._aggregated = self._store.value("aggregated", self._read_aggregated)
-        self._held = [self._store.value(f"holds/{rank}", integer(1, MOST_COUNT)) for rank in ranks]
-        self._told_bytes = [self._main_store.value(f"bytes/{rank}", self._counts_of(rank)) for rank in ranks]
+        self._held = [self._store.value(f"holds/{rank}", integer(1, MOST_COUNT), owner=rank) for rank in ranks]
+        self._told_bytes = [
+            self._main_store.value(f"bytes/{rank}", self._counts_of(rank), owner=rank) for rank in ranks
+        ]
         self._suspects: set[int] = set()
         self._counted: dict[str, int] = {}
         self._tasks: dict[int, dict[int, Tensor]] = {}
         self._outbox: dict[tuple[Any, ...], tuple[dict[str, Any], list[Tensor]]] = {}
         self._host_of = {client: host for host in range(layout.num_hosts) for client in layout.clients_of(host)}
-        self._quiet_since, self._last_signs = time.monotonic(), (0, 0, 0)
-        self._last_sign_given = 0.0
+        self._quiet_since, self._last_signs = self.network.clock(), (0, 0, 0)
+        self._last_sign_given = -math.inf
         everyone = np.ones(layout.num_clients, dtype=bool)
         self.nodes = {c: Node(c, View(everyone), rules, self, model) for c in layout.clients_of(self.host)}
         self.events.on("modest", self._arrived)
@@ -121,17 +123,31 @@ class LiveFederation(Environment):
         A client is named again until it has trained: who was told may have been a loader that Lightning has replaced.
         None when the round is over (an aggregated model of the next one exists), or the fit.
         """
+
+        def is_decided() -> bool:
+            return bool(self._tasks.get(round)) or self.progress > round or self._peers.is_stopped
+
         self.give_sign()
-        self.events.wait_for(lambda: bool(self._tasks.get(round)) or self.progress > round or self._peers.is_stopped)
+        with self.network.waiting() as report:
+            while not self.events.wait_for(is_decided, 1.0):
+                report(self._working_on(round))
         with self.events.changed:
             for old in [number for number in self._tasks if number < min(round, self.progress)]:
                 del self._tasks[old]
             return dict(self._tasks[round]) if self.progress <= round and not self._peers.is_stopped else None
 
+    def _working_on(self, round: int) -> set[int]:
+        """The other ranks that train or aggregate in a round, as far as this one can tell."""
+        ranks: set[int] = set()
+        for number, size in ((round, self.rules.sample_size), (round + 1, self.rules.num_aggregators)):
+            order = hash_order(self.layout.num_clients, number).tolist()
+            ranks.update([self._host_of[client] for client in order if not self.is_suspected(client)][:size])
+        return ranks - {self.host}
+
     def give_sign(self) -> None:
         """Tell the others, from time to time, that this rank is at work: the round is not stuck."""
-        if time.monotonic() - self._last_sign_given > self.rules.restart_timeout / LOOKS:
-            self._last_sign_given = time.monotonic()
+        if self.network.clock() - self._last_sign_given > self.rules.restart_timeout / LOOKS:
+            self._last_sign_given = self.network.clock()
             self._main_store.add("signs", 1)
 
     def trained(self, client: int, round: int, model: Tensor | None) -> None:
@@ -272,7 +288,7 @@ class LiveFederation(Environment):
     def _progressed(self, round: int) -> None:
         if round > self.progress:
             self.progress = round
-            self._quiet_since = time.monotonic()
+            self._quiet_since = self.network.clock()
 
     # ------------------------------------------------------------------------------------------------ start and restart
 
@@ -317,9 +333,9 @@ class LiveFederation(Environment):
             self._ask(self._suspects, lambda answered: self._suspects.difference_update(answered))
         signs = self._signs()
         if signs != self._last_signs:
-            self._last_signs, self._quiet_since = signs, time.monotonic()
-        elif time.monotonic() - self._quiet_since > self.rules.restart_timeout:
-            self._quiet_since = time.monotonic()
+            self._last_signs, self._quiet_since = signs, self.network.clock()
+        elif self.network.clock() - self._quiet_since > self.rules.restart_timeout:
+            self._quiet_since = self.network.clock()
             self._ask(range(self.network.num_ranks), self._restart)
         self.events.call_later(self.rules.restart_timeout / LOOKS, self._watch)
 

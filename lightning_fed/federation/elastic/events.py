@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 import queue
 import threading
-import time
 from collections.abc import Callable
 
-from lightning_fed.federation.elastic.network import PeerLost, PeerNetwork, Received
+from lightning_fed.federation.elastic.links import PeerLost, Received
+from lightning_fed.federation.elastic.transport import Network
+
+SHORTEST_WAIT = 0.01  # seconds; the network's clock may stand still just before a deadline
 
 
 class PeerTimer:
@@ -36,7 +39,7 @@ class PeerEvents(threading.Thread):
         changed: notified after every handled message, call or timer, and by a failure.
     """
 
-    def __init__(self, network: PeerNetwork) -> None:
+    def __init__(self, network: Network) -> None:
         super().__init__(name="peer-events", daemon=True)
         self.network = network
         self.failure: BaseException | None = None
@@ -80,7 +83,7 @@ class PeerEvents(threading.Thread):
     def call_later(self, seconds: float, callback: Callable[[], None]) -> PeerTimer:
         """Run something on this thread when so many seconds have passed; from this thread only."""
         timer = PeerTimer(callback)
-        heapq.heappush(self._timers, (time.monotonic() + seconds, next(self._count), timer))
+        heapq.heappush(self._timers, (self.network.clock() + seconds, next(self._count), timer))
         return timer
 
     def wait_for(self, condition: Callable[[], bool], timeout: float | None = None) -> bool:
@@ -88,7 +91,7 @@ class PeerEvents(threading.Thread):
 
         Args:
             condition: is evaluated while nothing is handled.
-            timeout: seconds; None for no limit.
+            timeout: seconds on the network's clock; None for no limit.
 
         Returns:
             whether it became true in time.
@@ -96,8 +99,12 @@ class PeerEvents(threading.Thread):
         Raises:
             RuntimeError: if a handler has failed.
         """
+        deadline = self.network.clock() + (math.inf if timeout is None else timeout)
         with self.changed:
-            met = self.changed.wait_for(lambda: self.failure is not None or condition(), timeout)
+            while not (met := self.failure is not None or condition()) and (wait := self._until(deadline)) != 0:
+                self.changed.wait(wait)
+        if isinstance(self.failure, ConnectionError):  # which names the cause and the fix
+            raise self.failure
         if self.failure is not None:
             raise RuntimeError(
                 f"rank {self.network.rank} cannot continue without its peers: {self.failure}"
@@ -118,16 +125,25 @@ class PeerEvents(threading.Thread):
                 self.failure = failure
                 self.changed.notify_all()
 
+    def _until(self, deadline: float) -> float | None:
+        """How long to wait before reading the clock again: 0 after the deadline, and None if there is none."""
+        if (remaining := deadline - self.network.clock()) <= 0:
+            return 0
+        return None if remaining == math.inf else max(remaining, SHORTEST_WAIT)
+
     def _handle_next(self) -> None:
         """One message; or one timer, if there is no message.
 
         Messages first: a process that was stopped for a while finds answers in its inbox that came in time.
         """
-        wait = max(self._timers[0][0] - time.monotonic(), 0) if self._timers else None
+        due = self._timers[0][0] if self._timers else math.inf
+        wait = self._until(due)
         try:
             message = self.network.inbox.get(timeout=wait) if wait != 0 else self.network.inbox.get_nowait()
         except queue.Empty:
             message = None
+        if self.network.clock() < due and message is None:  # in this order: a failed network's clock raises the cause
+            return
         with self.changed:
             if message is None:
                 timer = heapq.heappop(self._timers)[2]

@@ -10,7 +10,6 @@ A *step* is ``(round, number of the communication in the round)``, by which rank
 
 from __future__ import annotations
 
-import time
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from functools import reduce
@@ -162,31 +161,33 @@ class ElasticExchange(Exchange):
         arrived: dict[int, Received] = {}
         looked_at: set[int] = set()
         refused: set[int] = set()
-        news, next_look = set(waiting), time.monotonic() + self.mail.look_interval
-        while True:
-            with self.events.changed:
-                messages = dict(self.mail.messages.get(("rows", step), {}))
-                given_up = self.mail.suspects | self.mail.lost | absent | self.mail.beyond("rows", step)
-            for peer in messages.keys() - looked_at:
-                looked_at.add(peer)
-                if not self._are_rows(messages[peer], plan, rows_CP):
-                    self.network.signatures.refuse(f"parameters from rank {peer} that do not match the model")
-                    refused.add(peer)
-            for peer in sorted(waiting & news):
-                happened = self._pair(peer).settle(
-                    step, has_rows=peer in messages.keys() - refused, gives_up=peer in given_up | refused
-                )
-                if happened:
-                    arrived[peer] = messages[peer]
-                elif happened is False and peer not in self.mail.suspects:
-                    self.network.note(peer, {"kind": "alive"})
-                waiting = waiting if happened is None else waiting - {peer}
-            if not waiting:
-                return arrived
-            news = self.mail.await_news(next_look - time.monotonic())
-            if time.monotonic() >= next_look:
-                self.mail.look_after(waiting)
-                news, next_look = set(waiting), time.monotonic() + self.mail.look_interval
+        news, next_look = set(waiting), self.network.clock() + self.mail.look_interval
+        with self.network.waiting() as report:
+            while True:
+                with self.events.changed:
+                    messages = dict(self.mail.messages.get(("rows", step), {}))
+                    given_up = self.mail.suspects | self.mail.lost | absent | self.mail.beyond("rows", step)
+                for peer in messages.keys() - looked_at:
+                    looked_at.add(peer)
+                    if not self._are_rows(messages[peer], plan, rows_CP):
+                        self.network.signatures.refuse(f"parameters from rank {peer} that do not match the model")
+                        refused.add(peer)
+                for peer in sorted(waiting & news):
+                    happened = self._pair(peer).settle(
+                        step, has_rows=peer in messages.keys() - refused, gives_up=peer in given_up | refused
+                    )
+                    if happened:
+                        arrived[peer] = messages[peer]
+                    elif happened is False and peer not in self.mail.suspects:
+                        self.network.note(peer, {"kind": "alive"})
+                    waiting = waiting if happened is None else waiting - {peer}
+                if not waiting:
+                    return arrived
+                report(waiting)
+                news = self.mail.await_news(next_look - self.network.clock())
+                if self.network.clock() >= next_look:
+                    self.mail.look_after(waiting)
+                    news, next_look = set(waiting), self.network.clock() + self.mail.look_interval
 
     def _are_rows(self, message: Received, plan: MixingPlan, rows_CP: Tensor) -> bool:
         """Whether another rank has sent the rows that this one needs, and names none but its own clients."""
@@ -306,8 +307,8 @@ class ElasticExchange(Exchange):
         def is_complete() -> bool:
             return arrived().keys() >= others - self.mail.cut_off
 
-        deadline = time.monotonic() + self.network.send_timeout
-        while time.monotonic() < deadline and not self.events.wait_for(is_complete, self.mail.look_interval):
+        deadline = self.network.clock() + self.network.send_timeout
+        while self.network.clock() < deadline and not self.events.wait_for(is_complete, self.mail.look_interval):
             others &= self.network.ping(others, self.survivors.ping_timeout)
         with self.events.changed:
             return [*arrived().values()]
@@ -319,14 +320,14 @@ class ElasticExchange(Exchange):
         if not self.survivors.is_leader:
             self.network.send(self.survivors.leader, {"kind": "sum", "step": step, **own.header}, own.tensors)
             return []
-        deadline = time.monotonic() + self.survivors.ping_timeout
+        deadline = self.network.clock() + self.survivors.ping_timeout
         with self.events.changed:
             self.mail.forget_before("sum", step)
             sums = self.mail.messages.setdefault(("sum", step), {})
             missing = set(self._others) - sums.keys() - self.mail.suspects
         self.mail.look_after(missing)
         self.events.wait_for(
-            lambda: sums.keys() >= set(self._others) - self.mail.suspects, max(deadline - time.monotonic(), 0)
+            lambda: sums.keys() >= set(self._others) - self.mail.suspects, max(deadline - self.network.clock(), 0)
         )
         with self.events.changed:
             return [*sums.values()]

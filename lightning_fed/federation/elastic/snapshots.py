@@ -5,7 +5,6 @@ A rank that has missed rounds asks for them, since it cannot replay those. After
 
 from __future__ import annotations
 
-import time
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -15,10 +14,10 @@ import torch
 from torch import Tensor
 
 from lightning_fed.federation.elastic.events import PeerEvents
-from lightning_fed.federation.elastic.links import are_alike
-from lightning_fed.federation.elastic.network import PeerNetwork, Received
+from lightning_fed.federation.elastic.links import Received, are_alike
 from lightning_fed.federation.elastic.secret import MOST_COUNT, integer
 from lightning_fed.federation.elastic.survivors import Survivors
+from lightning_fed.federation.elastic.transport import Network
 from lightning_fed.federation.exchange.ranks import decode, encode
 
 
@@ -31,13 +30,13 @@ class Snapshots:
         leaders_results: those that came with the final model; they may arrive before this rank's fit ends.
     """
 
-    def __init__(self, network: PeerNetwork, events: PeerEvents, survivors: Survivors) -> None:
+    def __init__(self, network: Network, events: PeerEvents, survivors: Survivors) -> None:
         self.network, self.events, self.survivors = network, events, survivors
         self.own_model: Callable[[], list[Tensor]] = list
         self.own_results: dict[str, Any] = {}
         self.leaders_results: dict[str, Any] = {}
         read = partial(network.store.value, read=integer(0, MOST_COUNT))
-        self._rounds = [read(f"offered round/{rank}") for rank in range(network.num_ranks)]
+        self._rounds = [read(f"offered round/{rank}", owner=rank) for rank in range(network.num_ranks)]
         self._offered: tuple[int, Tensor] | None = None
         self._answers: dict[str, Any] = {}  # the newest of each kind
         self._final: list[Tensor] = []
@@ -76,9 +75,9 @@ class Snapshots:
     def _ask(self, kind: str, ranks: list[int], seconds: float) -> bool:
         """Ask one rank after the other, each while it answers pings, until one has sent a snapshot."""
         for rank in ranks:
-            deadline = time.monotonic() + seconds
+            deadline = self.network.clock() + seconds
             self.network.note(rank, {"kind": f"{kind}?"})
-            while time.monotonic() < deadline and self.network.ping([rank], self.survivors.ping_timeout):
+            while self.network.clock() < deadline and self.network.ping([rank], self.survivors.ping_timeout):
                 if self.events.wait_for(lambda: kind in self._answers, self.survivors.ping_timeout):
                     break
             if kind in self._answers:
@@ -87,6 +86,10 @@ class Snapshots:
 
     def final_model(self) -> list[Tensor]:
         """The leader's model at the end of the fit; waits for it, or sends it to all running ranks."""
+        with self.network.waiting() as report:
+            return self._await_final_model(report)
+
+    def _await_final_model(self, report: Callable[[list[int]], None]) -> list[Tensor]:
         while not self._final:
             self.survivors.update()
             if self.survivors.is_leader:
@@ -104,6 +107,7 @@ class Snapshots:
                 )
                 return self.own_model()
             else:
+                report([self.survivors.leader])
                 self.events.wait_for(lambda: bool(self._final), self.survivors.ping_timeout)
         return self._final
 
