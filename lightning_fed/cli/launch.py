@@ -36,16 +36,19 @@ but host one until it is told to end; under SLURM, whose ``srun`` starts the ran
 from __future__ import annotations
 
 import argparse
+import json
 import math
 import os
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import uuid
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
+from pathlib import Path
 from types import FrameType
 
 from lightning_fed.cli.errors import ConciseParser
@@ -55,6 +58,8 @@ from lightning_fed.federation.elastic.store import STORE_VARIABLE, connect_store
 from lightning_fed.federation.elastic.store_host import host_store, listen
 from lightning_fed.federation.extensions.sites.groups import SITES_VARIABLE, parse_sites
 from lightning_fed.federation.plan.layout import Layout
+from lightning_fed.federation.extensions.sites.hub_start import RUN_FILE_VARIABLE
+from lightning_fed.hub.errors import HubError
 from lightning_fed.hub.membership import read_membership
 
 SECONDS_BETWEEN_LOOKS = 0.1
@@ -62,6 +67,7 @@ SECONDS_BETWEEN_LOOKS = 0.1
 SECONDS_TO_END = 30.0
 # Without a sign of life for so long, the launchers of other machines count as gone.
 SECONDS_OF_SILENCE = 15.0
+SECONDS_TO_PUBLISH = 5.0
 LAST_PORT = 65535
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -115,6 +121,11 @@ class Launcher:
             for number, handler in before.items():
                 signal.signal(number, handler)
         return len(self.succeeded)
+
+    def run_again(self) -> None:
+        """Use a restart although all ranks have succeeded."""
+        self.restarts_left, self.succeeded = {rank: left - 1 for rank, left in self.restarts_left.items()}, []
+        self.run()
 
     @property
     def interrupted(self) -> bool:
@@ -276,9 +287,33 @@ def _launch_with_hub(settings: argparse.Namespace) -> int:
         sites=settings.sites,
         variables=variables,
     )
-    succeeded = launcher.run()
-    _say(f"{succeeded} of {len(mine)} ranks succeeded")
-    return 0 if succeeded == len(mine) else 1
+    with tempfile.TemporaryDirectory() as directory:
+        launcher.variables[RUN_FILE_VARIABLE] = str(run_file := Path(directory, "run"))
+        launcher.run()
+        while _is_needed_again(launcher, settings, run_file):
+            launcher.run_again()
+    _say(f"{len(launcher.succeeded)} of {len(mine)} ranks succeeded")
+    return 0 if len(launcher.succeeded) == len(mine) else 1
+
+
+def _is_needed_again(launcher: Launcher, settings: argparse.Namespace, run_file: Path) -> bool:
+    """Publish how the program has ended. With restarts left, wait whether another site has to resume."""
+    from lightning_fed.hub.completion import Completion  # needs the extra
+
+    try:
+        run, sessions = json.loads(run_file.read_bytes())
+    except (FileNotFoundError, ValueError):  # the program has joined no run, or only fault-tolerant ones
+        return False
+    has_succeeded = len(launcher.succeeded) == len(launcher.ranks)
+    stays = has_succeeded and not launcher.interrupted and all(launcher.restarts_left.values())
+    timeout = settings.start_timeout if stays else SECONDS_TO_PUBLISH
+    try:
+        with suppress(KeyboardInterrupt), closing(Completion(settings.membership, run, sessions, timeout)) as completion:
+            completion.publish(has_succeeded, may_return=launcher.interrupted)
+            return stays and completion.await_restart(_say)
+    except HubError as error:
+        _say(f"cannot confirm the end of the run with the other sites: {error}")
+    return False
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
@@ -296,7 +331,8 @@ def parse(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--store", type=_address, metavar="HOST:PORT", help="address of a store hosted elsewhere")
     parser.add_argument("--listen", metavar="ADDRESS", help="only address of the store hosted here, such as a VPN's")
     parser.add_argument(
-        "--start-timeout", type=float, default=60.0, metavar="SECONDS", help="time to reach --store (default: 60)"
+        "--start-timeout", type=float, metavar="SECONDS", help="time to reach --store (default: 60); with --roster and --restarts, time that a finished site waits for "
+"a crashed one (default: 600)"
     )
     parser.add_argument(
         "--grace-period",
@@ -307,6 +343,8 @@ def parse(argv: list[str]) -> argparse.Namespace:
     )
     parser.add_argument("command", nargs="*", metavar="-- COMMAND", help="command that each rank runs")
     settings = parser.parse_args(argv)
+    if settings.start_timeout is None:
+        settings.start_timeout = 60.0 if settings.roster is None else 600.0
     if not (0 < settings.start_timeout < math.inf and 0 <= settings.grace_period < math.inf):
         parser.error("--start-timeout must be positive, --grace-period must not be negative, and both must be finite")
     if not 0 <= settings.port <= LAST_PORT:

@@ -20,6 +20,7 @@ import torch.distributed as dist
 
 from lightning_fed._lightning import Callback, Checkpoint, Trainer, rank_zero_info
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.exchange.hub_group import hub_group
 from lightning_fed.federation.federation import Federation
 
 # How long a rank that has failed waits for the others to fail at the same place.
@@ -120,6 +121,10 @@ class Preemption:
 def all_are_at(place: str, fit: int) -> bool:
     """Whether all ranks have failed, at one place; every rank gets the same answer."""
     if not dist.is_initialized():
+        return False
+    if (group := hub_group()) is not None:  # sites have no common store
+        with suppress(ConnectionError):
+            return group.collective("control", "failed").all_send(place.encode(), SECONDS_TO_MEET)
         return False
     prefix = f"lightning_fed/failed in fit {fit}"
     keys = [f"{prefix}/{rank}" for rank in range(dist.get_world_size())]

@@ -11,9 +11,11 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from lightning_fed.federation.exchange.exchange import Exchange, SharedMessages
+from lightning_fed.federation.exchange.hub_group import sending
 from lightning_fed.federation.exchange.mixing import MixingPlan, columns_per_block, summed_columns
 from lightning_fed.federation.exchange.process_groups import background_group, communication_device
 from lightning_fed.federation.exchange.ranks import all_gather_single
+from lightning_fed.federation.exchange.waiting import blocked
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.topology.mixing_matrix import Matrix
 
@@ -60,6 +62,7 @@ class CollectiveExchange(Exchange):
     def _background(self) -> dist.ProcessGroup:
         return background_group(self.group, self._timeout)
 
+    @blocked()
     def sum(self, tensor: Tensor) -> Tensor:
         travelling = tensor.to(self._wire(self.group))
         dist.all_reduce(travelling, group=self.group)
@@ -69,6 +72,7 @@ class CollectiveExchange(Exchange):
         travelling = tensor.to(self._wire(self._background))
         work = dist.all_reduce(travelling, group=self._background, async_op=True)
 
+        @blocked()
         def receive() -> Tensor:
             assert work is not None
             work.wait()
@@ -106,7 +110,8 @@ class CollectiveExchange(Exchange):
         for messages, (_, weights, receive) in zip(others, along):
             receive(weighted_sum(messages, weights))
         mean = weighted_sum(received, factors).to(dtype)
-        return mean if is_whole else torch.cat(self._begin_swap([[mean] * hosts])()[0])[: len(message)]
+        with sending("average"):
+            return mean if is_whole else torch.cat(self._begin_swap([[mean] * hosts])()[0])[: len(message)]
 
     def begin_mean(
         self, rows_CP: Tensor, weights_N: np.ndarray, dtype: torch.dtype | None = None
@@ -185,6 +190,7 @@ class CollectiveExchange(Exchange):
 
         return SharedMessages(plan.columns, in_order)
 
+    @sending("model update")
     def _gather(self, messages_CB: Tensor) -> Callable[[], Tensor]:
         """Begin to give every host the messages of all; the result waits, and returns them ``[N, B]``."""
         sizes = [len(self.layout.clients_of(host)) for host in range(self.layout.num_hosts)]
@@ -193,6 +199,7 @@ class CollectiveExchange(Exchange):
         work = all_gather_single(everyone, mine, group=self.group, async_op=True)
         self.wire_bytes += messages_CB.numel() * (len(sizes) - 1)
 
+        @blocked()
         def receive() -> Tensor:
             work.wait()
             blocks = everyone.to(messages_CB.device).split(len(mine))
@@ -222,10 +229,12 @@ class CollectiveExchange(Exchange):
         return communication_device(self._device, group)
 
 
+@sending("model update")
 def begin(operations: list[dist.P2POp]) -> Callable[[], None]:
     """Begin to send and receive; the result waits until all has come."""
     works = dist.batch_isend_irecv(operations) if operations else []
 
+    @blocked()
     def wait() -> None:
         for work in works:
             work.wait()

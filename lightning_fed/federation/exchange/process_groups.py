@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
+from lightning_fed.federation.exchange.hub_group import BACKEND, hub_group
 from lightning_fed.federation.plan.layout import Layout
 
 FOREVER = timedelta(days=3650)
@@ -21,6 +22,8 @@ _subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[object, dist.ProcessGroup]
 
 def communication_device(device: torch.device, group: dist.ProcessGroup | None = None) -> torch.device:
     """The device on which a rank that trains on ``device`` passes tensors to the group's backend."""
+    if hub_group(group) is not None:
+        return torch.device("cpu")
     backend = str(dist.get_backend(group))
     if backend == dist.Backend.UNDEFINED:  # init_process_group was called without a backend
         backend = dist.get_backend_config(group)
@@ -71,10 +74,13 @@ def site_groups(layout: Layout, backend: str, timeout: timedelta | None) -> tupl
     """
     sites = [list(layout.ranks_of(site)) for site in range(layout.num_hosts)]
     known, key = _subgroups.setdefault(_default_group(), {}), ("first ranks", layout.site_ranks, timeout)
+    between_sites, relay_backend = "gloo" if hub_group() is None else BACKEND, "gloo"
+    if between_sites == BACKEND and [dist.get_rank()] in sites:
+        backend = relay_backend = BACKEND  # gloo would listen on a port even for a single rank
     if key not in known:
-        group = dist.new_group([ranks[0] for ranks in sites], timeout=timeout, backend="gloo")
+        group = dist.new_group([ranks[0] for ranks in sites], timeout=timeout, backend=between_sites)
         known[key] = cast(dist.ProcessGroup, group)
-    training, relay = _own_subgroup(sites, timeout, backend), _own_subgroup(sites, timeout, "gloo", "relay")
+    training, relay = _own_subgroup(sites, timeout, backend), _own_subgroup(sites, timeout, relay_backend, "relay")
     return known[key], SiteGroups(training, relay)
 
 

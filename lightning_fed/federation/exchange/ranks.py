@@ -12,7 +12,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from lightning_fed.federation.clients.logs import LogEntry, Logs
+from lightning_fed.federation.exchange.hub_group import hub_group, sending
 from lightning_fed.federation.exchange.process_groups import FOREVER, SiteGroups, communication_device
+from lightning_fed.federation.exchange.waiting import blocked
 from lightning_fed.hub.membership import site_name
 
 Result = TypeVar("Result")
@@ -108,9 +110,12 @@ class Ranks:
 
     def gather_sites(self, name: str, value: Any) -> dict[int, Any]:
         """The value of each site's first rank, by site; collective. ``name`` tells such calls apart."""
-        values = self.gather_plain(value if self.site.global_rank == 0 else None)
+        with sending(name):
+            values = self.gather_plain(value if self.site.global_rank == 0 else None)
         return {site: values[self.site_of.index(site)] for site in sorted({*self.site_of})}
 
+    @blocked()
+    @sending("control")
     def broadcast_bytes(self, content: bytes, source: int = 0) -> bytes:
         """The bytes of one rank; collective."""
         device, is_source = communication_device(self.device, self.group), self.global_rank == source
@@ -143,6 +148,7 @@ class Ranks:
         self._from_first(encode(("", result)))
         return result
 
+    @blocked()
     def _from_first(self, content: bytes) -> bytes:
         """The first rank's bytes. At a site that rank enforces the timeouts, and gloo raises if its process ends."""
         if self.relay is None:
@@ -155,6 +161,7 @@ class Ranks:
             self.relay.recv([ready], 0, 0).wait(FOREVER)
         return Ranks(self.global_rank, self.world_size, group=self.relay).broadcast_bytes(content)
 
+    @sending("client state")
     def gather_files(self, contents: dict[str, Any]) -> dict[str, Any]:
         """What all ranks would write into files, by their names; of an elastic federation this rank's alone.
 
@@ -179,8 +186,11 @@ class Ranks:
         """The same of a training epoch, of which the leader of an elastic federation hears from the others too."""
         return self.gather_logs(logs)
 
+    @blocked()
     def _gather_bytes(self, content: bytes) -> list[bytes]:
         """Those of all ranks. Few take a single message, many two."""
+        if (group := hub_group(self.group)) is not None:
+            return group.collective("control").gather_bytes(content)
         mine = torch.frombuffer(bytearray(content), dtype=torch.uint8)
         length = SHORT_TEXT
         while True:

@@ -21,6 +21,7 @@ from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.exchange.process_groups import destroy_groups, federation_groups, site_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.site_exchange import SiteExchange
+from lightning_fed.federation.extensions.sites.failures import watch_sites
 from lightning_fed.federation.extensions.sites.groups import SiteStart
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.agreement import SAME_PROGRAM, agree_on_seed, program_facts, require_agreement
@@ -94,9 +95,10 @@ class Connection:
         )
 
     def _meet_sites(self, layout: Layout, known: Exchange | None) -> None:
-        """Sites communicate over gloo, which works across any network and between CPUs and GPUs."""
+        """Sites communicate over gloo or a hub, which work across any network and between CPUs and GPUs."""
         site_of = [*map(layout.host_of_rank, range(self.world_size))]
         address = self.site_start().join_all(site_of)
+        watch_sites(self.rank, site_of, self.timeout.total_seconds())
         ranks = self._new_ranks(layout)
         with gloo_listening_at(address):
             first_ranks, own = site_groups(layout, self.strategy._get_process_group_backend(), self.timeout)

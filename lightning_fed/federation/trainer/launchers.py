@@ -12,12 +12,16 @@ import torch.distributed as dist
 
 from lightning_fed._lightning import PACKAGE, Trainer, _Launcher
 from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.exchange.hub_group import hub_group
 from lightning_fed.federation.exchange.process_groups import destroy_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.single_rank_group import init_single_rank_group
 from lightning_fed.federation.extensions.sites.extension import metrics_within
+from lightning_fed.federation.extensions.sites.hub_start import unlimited_barrier
 from lightning_fed.federation.trainer.checkpoint_folders import adapt_connector
+from lightning_fed.hub.membership import current_membership
 
+DATA_CONNECTOR = sys.modules[f"{PACKAGE}.trainer.connectors.data_connector"]
 RESULTS = "lightning_fed"  # among those that forked or spawned ranks return
 
 
@@ -47,8 +51,7 @@ class SingleRankLauncher(InProcessLauncher):
             # Synchronizing stacks or concatenates a metric's states, which code for one device does not expect.
             stack.enter_context(metrics_within(Ranks()))
             # Around `prepare_data`, Lightning would create a gloo group, which listens on the network.
-            data_connector = sys.modules[f"{PACKAGE}.trainer.connectors.data_connector"]
-            stack.enter_context(Patch(data_connector, "_InfiniteBarrier", nullcontext))
+            stack.enter_context(Patch(DATA_CONNECTOR, "_InfiniteBarrier", nullcontext))
             return function(*args, **kwargs)
 
 
@@ -72,7 +75,13 @@ def launch(launcher: _Launcher, function: Any, *args: Any, trainer: Trainer | No
 def run(trainer: Trainer, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     with Patches() as patches:
         adapt_connector(trainer, patches)
-        return function(*args, **kwargs)
+        if current_membership() is not None:
+            barrier = DATA_CONNECTOR._InfiniteBarrier
+            patches.set(DATA_CONNECTOR, "_InfiniteBarrier", lambda: unlimited_barrier() if hub_group() else barrier())
+        result = function(*args, **kwargs)
+    if (group := hub_group()) is not None:  # a forked process ends without running exit handlers
+        group.router.flush(group.router.timeout)
+    return result
 
 
 def collect_results(launcher: Any, trainer: Trainer) -> dict[str, Any]:

@@ -38,6 +38,7 @@ from lightning_fed.federation.elastic.store import required_store_address
 from lightning_fed.federation.exchange.mixing import full_precision_matmul
 from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
 from lightning_fed.federation.exchange.single_rank_group import has_single_rank_group
+from lightning_fed.federation.exchange.waiting import blocked
 from lightning_fed.federation.extensions.fault_tolerance.launcher import ElasticScriptLauncher
 from lightning_fed.federation.extensions.sites.groups import SITES_VARIABLE, devices_of_site
 from lightning_fed.federation.federation import Federation
@@ -277,6 +278,11 @@ class FederationProcesses(DDPStrategy):
         Connection(self).open(super().setup_distributed)
 
     # ---------------------------------------------------------------------------------------------- collective calls
+
+    @override
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        with blocked():
+            super().barrier(*args, **kwargs)
 
     @override
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:

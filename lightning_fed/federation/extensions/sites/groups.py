@@ -18,7 +18,9 @@ from lightning_fed.federation.elastic.addresses import gloo_listening_at, own_ad
 from lightning_fed.federation.elastic.rendezvous import Rendezvous, rendezvous
 from lightning_fed.federation.elastic.secret import SECRET_VARIABLE
 from lightning_fed.federation.elastic.store import connect_store, is_loopback, store_address
+from lightning_fed.federation.exchange.hub_group import hub_group, init_hub_group
 from lightning_fed.federation.exchange.process_groups import SiteGroups, destroy_groups, groups_of_single_site
+from lightning_fed.federation.extensions.sites.hub_start import connect_ranks
 from lightning_fed.hub.membership import current_membership
 
 SITES_VARIABLE = "LIGHTNING_FED_SITES"  # the number of ranks of each site, such as "1,1,2"
@@ -95,13 +97,16 @@ class SiteStart:
         return equal
 
     def join_all(self, site_of: list[int]) -> str | None:
-        """Make a gloo group of all ranks the default process group; returns the address at which this rank listens.
+        """Make all ranks the default process group; returns the address at which this rank's gloo groups listen.
 
         Raises:
             ConnectionError: naming the sites that have not started.
             ValueError: naming the sites that have another secret.
         """
         _leave_group_unless(range(self.world_size))
+        if current_membership() is not None:
+            self._join_through_hub(site_of)
+            return "127.0.0.1"
         if self.address is None:
             host = self.cluster.main_address
             mine = None if is_loopback(address := route_to(host)[0]) else address
@@ -145,14 +150,35 @@ class SiteStart:
         mine = "127.0.0.1" if len(ranks) <= self.local_size else None
         if not dist.is_initialized():
             assert self.address is not None
-            met, store = self._meet(f"site of rank {ranks.start}", ranks, at_least=60.0), self._connect()
-            if met.missing:
-                raise self._absence([f"rank {rank}" for rank in met.missing])
-            mine = mine or own_address(self.address[0], store)
-            prefixed = dist.PrefixStore(met.token, store)
-            self._initialize(backend, mine, ranks, timeout, store=prefixed)
+            store = self._meet_site(ranks)
+            mine = mine or own_address(self.address[0], self._connect())
+            self._initialize(backend, mine, ranks, timeout, store=store)
         with gloo_listening_at(mine):
             return groups_of_single_site(timeout)
+
+    def _join_through_hub(self, site_of: list[int]) -> None:
+        if (group := hub_group()) is not None:
+            if not group.router.is_closed:
+                return
+            destroy_groups()  # the program tries again after a lost connection
+        if dist.is_initialized():
+            raise ValueError(
+                "With --roster the strategy creates the default process group, but there already is one. Remove the "
+                "call of torch.distributed.init_process_group."
+            )
+        first = site_of.index(site_of[self.rank])
+        ranks = range(first, first + site_of.count(site_of[self.rank]))
+        store = self._meet_site(ranks) if len(ranks) > 1 else dist.HashStore()
+        router = connect_ranks(self.rank, ranks, site_of, store, self.seconds, self.timeout.total_seconds())
+        init_hub_group(router, store)
+        _register_group(range(self.world_size))
+
+    def _meet_site(self, ranks: range) -> dist.Store:
+        """Wait for the ranks of this site; returns a store without the keys of their earlier starts."""
+        met = self._meet(f"site of rank {ranks.start}", ranks, at_least=60.0)
+        if met.missing:
+            raise self._absence([f"rank {rank}" for rank in met.missing])
+        return dist.PrefixStore(met.token, self._connect())
 
     def _connect(self) -> dist.TCPStore:
         assert self.address is not None
@@ -175,9 +201,13 @@ class SiteStart:
         with gloo_listening_at(address):
             rank = ranks.index(self.rank)
             dist.init_process_group(backend, rank=rank, world_size=len(ranks), timeout=timeout, **where)
-        assert dist.group.WORLD is not None
-        _members[dist.group.WORLD] = ranks
-        atexit.register(destroy_groups)
+        _register_group(ranks)
+
+
+def _register_group(ranks: range) -> None:
+    assert dist.group.WORLD is not None
+    _members[dist.group.WORLD] = ranks
+    atexit.register(destroy_groups)
 
 
 def _leave_group_unless(ranks: range) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.federation.exchange.waiting import activity, report_round, say
 from lightning_fed.federation.extension import Extension
+from lightning_fed.federation.extensions.sites.failures import stop_watching
 from lightning_fed.federation.federation import Federation
 from lightning_fed.hub.membership import report_status
 
@@ -32,5 +33,6 @@ class SiteProgress(Extension):
         self._outcome = "failed" if isinstance(exception, Exception) else "interrupted"
 
     def teardown(self) -> None:
+        stop_watching()
         activity.round = None
         report_status(state=self._outcome)
