@@ -57,8 +57,8 @@ from lightning_fed.federation.elastic.secret import Signatures, SignedStore, dra
 from lightning_fed.federation.elastic.store import STORE_VARIABLE, connect_store
 from lightning_fed.federation.elastic.store_host import host_store, listen
 from lightning_fed.federation.extensions.sites.groups import SITES_VARIABLE, parse_sites
-from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.extensions.sites.hub_start import RUN_FILE_VARIABLE
+from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.hub.errors import HubError
 from lightning_fed.hub.membership import read_membership
 
@@ -308,7 +308,10 @@ def _is_needed_again(launcher: Launcher, settings: argparse.Namespace, run_file:
     stays = has_succeeded and not launcher.interrupted and all(launcher.restarts_left.values())
     timeout = settings.start_timeout if stays else SECONDS_TO_PUBLISH
     try:
-        with suppress(KeyboardInterrupt), closing(Completion(settings.membership, run, sessions, timeout)) as completion:
+        with (
+            suppress(KeyboardInterrupt),
+            closing(Completion(settings.membership, run, sessions, timeout)) as completion,
+        ):
             completion.publish(has_succeeded, may_return=launcher.interrupted)
             return stays and completion.await_restart(_say)
     except HubError as error:
@@ -331,8 +334,11 @@ def parse(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--store", type=_address, metavar="HOST:PORT", help="address of a store hosted elsewhere")
     parser.add_argument("--listen", metavar="ADDRESS", help="only address of the store hosted here, such as a VPN's")
     parser.add_argument(
-        "--start-timeout", type=float, metavar="SECONDS", help="time to reach --store (default: 60); with --roster and --restarts, time that a finished site waits for "
-"a crashed one (default: 600)"
+        "--start-timeout",
+        type=float,
+        metavar="SECONDS",
+        help="time to reach --store (default: 60); with --roster and --restarts, time that a finished site waits for "
+        "a crashed one (default: 600)",
     )
     parser.add_argument(
         "--grace-period",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -124,11 +125,14 @@ class Router:
             self._changed.notify_all()
 
     def _read_link(self, other: int) -> None:
-        cause = f"Rank {other} of {ended(self.site)}"
-        with suppress(OSError):
+        try:
             while (frame := unpack(content := self._links[other].receive())).key != CLOSED:
                 self._accept(frame, content)
             cause = cause_in(frame)
+        except ConnectionResetError:
+            cause = f"Rank {other} of {ended(self.site)}"
+        except (OSError, ValueError) as error:
+            cause = f"{site_name(self.site)} cannot forward a message: {error}"
         self._lose(range(len(self.site_of)) if other == self._first else [other], cause)
 
 
@@ -149,6 +153,12 @@ class Gateway(Router):
                 receivers = filter(connection.is_sending, self._running())
                 if all(connection.silence(site) > SILENT_SECONDS for site in receivers):
                     return
+
+    def close(self) -> None:
+        if not (self.cause or hasattr(sys, "last_value")):  # the site's other ranks may be in their last collective
+            with self._changed:
+                self._changed.wait_for(lambda: self._links.keys() <= self._lost.keys(), SILENT_SECONDS)
+        super().close()
 
     def _running(self) -> list[int]:
         return [site for site, session in self._run.sessions.items() if is_running(self._connection, site, session)]
