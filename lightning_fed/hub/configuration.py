@@ -2,7 +2,8 @@
 
 Sites publish to ``mail.<sender>.<receiver>.<purpose>`` and ``store.<owner>.>``. Permissions alone would not protect
 these: NATS does not check a request's reply subject, so a site could have the server publish under any name. Each site
-therefore has its own account, which only the subjects with its name can leave.
+therefore has its own account, which only the subjects with its name can leave, and the server prefixes them with
+``from.<sender>``. Replies under other names end at ``refused.<site>.>`` in the hub's account, where they are logged.
 """
 
 from __future__ import annotations
@@ -46,19 +47,17 @@ def write_configuration(roster: Roster, identity: Identity, directory: Path, hos
     return path
 
 
-def forbidden_subjects(roster: Roster, name: str) -> list[str]:
-    """Where the hub sees a site's attempts to publish under another name through a reply subject."""
-    others = [other for other in (roster.hub.name, *roster.names) if other != name]
-    return [f"from.{name}.{root}.{other}.>" for root in ("mail", "store") for other in others]
-
-
 def _account(name: str) -> str:
     return f"lightning-fed-{name}"
 
 
+def _import_from(name: str, subject: str) -> dict[str, Any]:
+    return {"stream": {"account": _account(name), "subject": subject}, "prefix": f"from.{name}"}
+
+
 def _hub_account(roster: Roster) -> dict[str, Any]:
     sites = [_account(name) for name in roster.names]
-    services = ("store.>", "$JS.API.STREAM.MSG.GET.*", "$JS.API.STREAM.PURGE.*")
+    services = ("store.>", "refused.>", "$JS.API.STREAM.MSG.GET.*", "$JS.API.STREAM.PURGE.*")
     return {
         "jetstream": "enabled",
         "users": [{"user": roster.hub.name}],
@@ -66,23 +65,22 @@ def _hub_account(roster: Roster) -> dict[str, Any]:
             *({"service": subject, "accounts": sites} for subject in services),
             {"stream": f"mail.{roster.hub.name}.*.probe", "accounts": sites},
         ],
-        "imports": [
-            {"stream": {"account": _account(name), "subject": subject}, "prefix": f"from.{name}"}
-            for name in roster.names
-            for subject in ("mail.>", "store.>")
-        ],
+        "imports": [_import_from(name, subject) for name in roster.names for subject in ("mail.>", "store.>")],
     }
 
 
 def _site_account(roster: Roster, name: str) -> dict[str, Any]:
     hub, others = _account(roster.hub.name), [other for other in roster.names if other != name]
-    operations = ("MSG.GET.*", f"PURGE.{SHARED}", f"PURGE.{name}")
+    operations = [f"MSG.GET.{owner}" for owner in (SHARED, roster.hub.name, *roster.names)]
+    operations += [f"PURGE.{owner}" for owner in (SHARED, name)]
     services = {f"api.STREAM.{operation}": f"$JS.API.STREAM.{operation}" for operation in operations}
     services |= {f"store.{owner}.>": f"store.{owner}.>" for owner in (SHARED, name)}
     permissions = {
         "publish": {"allow": [f"mail.{name}.*.*", "_INBOX.>", *services]},
-        "subscribe": {"allow": [f"mail.*.{name}.*", "_INBOX.>"]},
+        "subscribe": {"allow": [f"from.*.mail.*.{name}.*", f"mail.{name}.{name}.*", "_INBOX.>"]},
     }
+    foreign = [f"{root}.{other}.>" for root in ("mail", "store") for other in (roster.hub.name, *others)]
+    services |= {subject: f"refused.{name}.{subject}" for subject in foreign}
     return {
         "users": [{"user": name, "permissions": permissions}],
         "exports": [
@@ -90,8 +88,8 @@ def _site_account(roster: Roster, name: str) -> dict[str, Any]:
             *({"stream": subject, "accounts": [hub]} for subject in ("mail.>", "store.>")),
         ],
         "imports": [
-            *({"stream": {"account": _account(other), "subject": f"mail.{other}.{name}.*"}} for other in others),
-            {"stream": {"account": hub, "subject": f"mail.{roster.hub.name}.{name}.probe"}},
+            *(_import_from(other, f"mail.{other}.{name}.*") for other in others),
+            _import_from(roster.hub.name, f"mail.{roster.hub.name}.{name}.probe"),
             *({"service": {"account": hub, "subject": remote}, "to": local} for local, remote in services.items()),
         ],
     }

@@ -15,8 +15,6 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import Any
 
-from nats.aio.msg import Msg
-
 from lightning_fed.hub.audit import AuditLog
 from lightning_fed.hub.delivery import CHUNK_BYTES, Frame, pack_envelope
 from lightning_fed.hub.errors import HubError
@@ -69,7 +67,7 @@ class Connection:
             self.session = self._presence.session
             others = [site for site in range(len(self.roster.sites)) if site != self.site]
             self._peers = {site: Peer(link, site, self.session, self._inbox, self._audit) for site in others}
-            link.run(link.subscribe, f"mail.*.{membership.name}.data", self._handle)
+            link.run(link.listen, "data", self._handle)
             link.spawn(self._send_chunks())
             self._presence.start(list(self._peers.values()))
         except BaseException:
@@ -239,11 +237,10 @@ class Connection:
             self._audit.record(name, kind, data.nbytes)
         return data.cast("B") if data.nbytes else memoryview(b"")
 
-    async def _handle(self, message: Msg) -> None:
-        sender = message.subject.split(".")[1]
+    async def _handle(self, sender: str, data: bytes) -> None:
         for peer in self._peers.values():
             if peer.name == sender:
-                await peer.handle(message.data, self.max_message_bytes)
+                await peer.handle(data, self.max_message_bytes)
                 self._may_send.set()
 
     async def _send_chunks(self) -> None:

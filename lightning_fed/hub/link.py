@@ -139,6 +139,15 @@ class Link:
         if self._client.is_connected:
             await self._subscribe(subject, handler)
 
+    async def listen(self, purpose: str, handler: Callable[[str, bytes], Awaitable[None]]) -> None:
+        """Call a handler with the sender's name, as the server states it, and the data of each message to us."""
+        name = self.identity.name
+        for subject in (f"from.*.mail.*.{name}.{purpose}", f"mail.{name}.{name}.{purpose}"):
+            await self.subscribe(subject, lambda message: handler(message.subject.split(".")[1], message.data))
+
+    async def post(self, receiver: str, purpose: str, data: bytes = b"") -> None:
+        await self.publish(f"mail.{self.identity.name}.{receiver}.{purpose}", data)
+
     async def publish(self, subject: str, data: bytes) -> None:
         """Queue a message without suspending, or drop it if there is no connection."""
         if self._client.is_connected and not self.failure:

@@ -33,7 +33,6 @@ class Peer:
         self.outgoing = Outgoing(window_bytes(len(link.roster.sites)))
         self.incoming = Incoming(inbox, site, self.name, 0)
         self._link, self._own_session, self._inbox, self._audit = link, own_session, inbox, audit
-        self._subject = f"mail.{link.identity.name}.{self.name}.data"
         self._roster = bytes.fromhex(link.roster.digest)[:8]
         self._warnings: set[str] = set()
 
@@ -51,7 +50,7 @@ class Peer:
     async def transmit(self, frame: Frame, body: bytes = b"") -> None:
         if frame != Frame.NOTE:
             self._audit.count(self.name, "control", HEADER.size + len(body))
-        await self._link.publish(self._subject, self._header(frame) + body)
+        await self._link.post(self.name, "data", self._header(frame) + body)
 
     async def transmit_chunk(self) -> bool:
         """Send the next chunk if the window allows it, and return whether it did."""
@@ -61,7 +60,7 @@ class Peer:
         chunk = self.outgoing.next_chunk()
         if chunk.end <= furthest:
             self._audit.count(self.name, "retransmission", len(chunk.data))
-        await self._link.publish(self._subject, header + chunk.envelope + chunk.data)
+        await self._link.post(self.name, "data", header + chunk.envelope + chunk.data)
         return True
 
     async def handle(self, data: bytes, limit: int) -> None:

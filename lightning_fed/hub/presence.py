@@ -8,8 +8,6 @@ import threading
 import time
 from contextlib import suppress
 
-from nats.aio.msg import Msg
-
 from lightning_fed.hub.audit import AuditLog
 from lightning_fed.hub.delivery import Frame
 from lightning_fed.hub.errors import HubError, HubRefused
@@ -43,8 +41,8 @@ class Presence:
 
     def start(self, peers: list[Peer]) -> None:
         self._peers = peers
-        self._link.run(self._link.subscribe, f"mail.*.{self._name}.probe", self._answer_probe)
-        self._link.run(self._link.subscribe, f"mail.{self._name}.{self._name}.session", self._compare_session)
+        self._link.run(self._link.listen, "probe", self._answer_probe)
+        self._link.run(self._link.listen, "session", self._compare_session)
         self._link.spawn(self._send_heartbeats())
         self._reporter.start()
 
@@ -73,20 +71,19 @@ class Presence:
 
     async def _send_heartbeats(self) -> None:
         for beat in itertools.count(1):
-            await self._link.publish(f"mail.{self._name}.{self._name}.session", str(self.session).encode())
+            await self._link.post(self._name, "session", str(self.session).encode())
             for peer in self._peers:
                 await peer.transmit(Frame.HEARTBEAT)
             if beat % HEARTBEATS_PER_AUDIT == 0:
                 self._audit.record_totals()
             await asyncio.sleep(HEARTBEAT_SECONDS)
 
-    async def _answer_probe(self, message: Msg) -> None:
-        asker = message.subject.split(".")[1]
+    async def _answer_probe(self, asker: str, data: bytes) -> None:
         self._audit.count(asker, "control", 0)
-        await self._link.publish(f"mail.{self._name}.{asker}.present", b"")
+        await self._link.post(asker, "present")
 
-    async def _compare_session(self, message: Msg) -> None:
-        if int(message.data) > self.session:
+    async def _compare_session(self, sender: str, data: bytes) -> None:
+        if sender == self._name and int(data) > self.session:
             self._link.failure = HubRefused(
                 f"Another process has connected to the hub as {self._name}. Run one launcher per identity."
             )

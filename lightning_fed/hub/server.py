@@ -18,7 +18,7 @@ from pathlib import Path
 from filelock import FileLock, Timeout
 from nats.aio.msg import Msg
 
-from lightning_fed.hub.configuration import forbidden_subjects, write_configuration
+from lightning_fed.hub.configuration import write_configuration
 from lightning_fed.hub.errors import HubError
 from lightning_fed.hub.identity import Identity
 from lightning_fed.hub.link import Link
@@ -79,9 +79,7 @@ class Server:
             local = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
             self.link = Link(replace(roster, host=local, port=port), identity, START_SECONDS)
             stack.callback(self.link.close)
-            for name in roster.names:
-                for subject in forbidden_subjects(roster, name):
-                    self.link.run(self.link.subscribe, subject, self._log_forgery)
+            self.link.run(self.link.subscribe, "refused.>", self._log_forgery)
             create_streams(self.link)
             self._stack = stack.pop_all()
 
@@ -124,8 +122,8 @@ class Server:
                 print(line, end="", flush=True)
 
     async def _log_forgery(self, message: Msg) -> None:
-        _, site, subject = message.subject.split(".", 2)
-        self.log(f"[ERR] Refused the reply subject {subject!r} of {site}, which is under another name")
+        _, site, _, other, *_ = message.subject.split(".")
+        self.log(f"[ERR] Refused a reply subject with which {site} would send under the name of {other}.")
 
 
 def _die_with_parent() -> Callable[[], None] | None:

@@ -9,8 +9,6 @@ from dataclasses import asdict, dataclass, field
 from datetime import datetime, timezone
 from typing import Any
 
-from nats.aio.msg import Msg
-
 from lightning_fed.hub.link import Link
 from lightning_fed.hub.store import Store
 
@@ -71,13 +69,12 @@ def probe(link: Link, names: list[str], timeout: float) -> set[str]:
     """Return the sites whose process answers. This uses other subjects than a running site of the same identity."""
     answered: set[str] = set()
 
-    async def note_answer(message: Msg) -> None:
-        answered.add(message.subject.split(".")[1])
+    async def note_answer(sender: str, data: bytes) -> None:
+        answered.add(sender)
 
+    link.run(link.listen, "present", note_answer)
     for name in names:
-        prefix = f"from.{name}." if link.identity.name == link.roster.hub.name else ""
-        link.run(link.subscribe, f"{prefix}mail.{name}.{link.identity.name}.present", note_answer)
-        link.run(link.publish, f"mail.{link.identity.name}.{name}.probe", b"")
+        link.run(link.post, name, "probe")
     deadline = time.monotonic() + timeout
     while not answered.issuperset(names) and time.monotonic() < deadline:
         time.sleep(0.02)
