@@ -209,13 +209,14 @@ PRIVATE_ATTRIBUTES = {
         " _run"
     ),
     "callbacks.Callback": "_generate_state_key",
-    "callbacks.EarlyStopping": "_should_skip_check",
+    "callbacks.EarlyStopping": "_run_early_stopping_check _should_skip_check",
     "callbacks.LearningRateFinder": (
         "_attr_name _early_exit _early_stop_threshold _max_lr _min_lr _mode _num_training_steps _update_attr"
     ),
     "callbacks.ModelCheckpoint": (
         "_should_skip_saving_checkpoint _find_last_checkpoints _ModelCheckpoint__resolve_ckpt_dir "
-        "_save_topk_checkpoint _last_global_step_saved"
+        "_save_topk_checkpoint _last_global_step_saved _last_checkpoint_saved _enable_version_counter "
+        "_get_metric_interpolated_filepath_name _remove_checkpoint _should_remove_checkpoint"
     ),
     "callbacks.ThroughputMonitor": "_update",
     "cli.LightningCLI": "_parse_ckpt_path _parser _run_subcommand _set_seed",
@@ -223,7 +224,9 @@ PRIVATE_ATTRIBUTES = {
     "loggers.WandbLogger": (
         "_checkpoint_callbacks _experiment _id _logged_model_time _prefix _scan_and_log_checkpoints _wandb_init"
     ),
-    "loops._EvaluationLoop": "_combined_loader _data_source _logged_outputs",
+    "loops._EvaluationLoop": (
+        "_combined_loader _data_source _logged_outputs _max_batches _verify_dataloader_idx_requirement"
+    ),
     "loops._FitLoop": "_can_stop_early _combined_loader _data_fetcher _data_source _restarting",
     "loops._TrainingEpochLoop": (
         "_batches_that_stepped _broadcast_sigterm_tensor _build_kwargs _is_training_done _should_check_val_fx"

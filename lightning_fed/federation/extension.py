@@ -22,6 +22,9 @@ class Extension:
     def setup(self, trainer: Trainer, patches: Patches) -> None:
         """Adapt the Trainer, before the ``setup`` of callbacks and of the module."""
 
+    def load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """A fit resumes from a checkpoint."""
+
     def check_module(self, module: LightningModule) -> None:
         """Reject a module, after its ``configure_model``."""
 
@@ -63,6 +66,9 @@ class Extension:
 
     def end_epoch(self, trainer: Trainer) -> None:
         """A training epoch has ended, and its logs have not been published yet."""
+
+    def save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """Add optional keys with plain values to a checkpoint."""
 
     def end_training(self, trainer: Trainer) -> None:
         """Before the ``on_train_end`` of callbacks; the last extension is called first."""

@@ -56,8 +56,6 @@ def fit(site, difference, **options):
             validation_data = None
         case "two validation loaders":
             validation_data = [validation_data] * 2
-        case "empty validation":
-            validation_data = DataLoader(TensorDataset(torch.zeros(0, 4), torch.zeros(0)))
     trainer = trainer_of(kind(timeout=20.0, **options), num_sanity_val_steps=1, **settings)
     module = Net(**model)
     if difference == "schedule":
@@ -80,16 +78,15 @@ EVERYWHERE = {
     "epochs": "max_epochs=3",
     "model": r"tensor body\.0\.weight='\[7, 4\]",
     "classes": r"classes=\['0: dog', '1: fox'\]",
-    "no validation": "validation=False",
 }
 SHARED = {
+    "no validation": "validation=False",
     "size": "training samples=20.*data='own'",
     "content": "checksum.*data='own'",
     "batch size": "batch_size=2",
 }
 COLLECTIVE = {"learning rate": r"optimizer lr=\[0\.2\]"}
 SITES = {
-    "empty validation": "empty evaluation loader",
     "two validation loaders": "evaluation loaders=2",
     "schedule": r"'T_max': 5.*estimated_stepping_batches",
 }

@@ -50,7 +50,7 @@ def simulate(name, options, model, sizes):
     trainer.fit(module, training, ClientLoaders(validation_loader))
     personal = trainer.strategy.federation.policy.own_parameters  # of which a site's module has its own
     shared = {key: value for key, value in weights_of(module).items() if not any(fnmatch(key, p) for p in personal)}
-    return shared, metrics_of(trainer)
+    return shared, metrics_of(trainer) | {"clients": trainer.strategy.client_metrics.get("val/loss", {})}
 
 
 def assert_simulated(ranks, cases, model, sizes):
@@ -60,6 +60,8 @@ def assert_simulated(ranks, cases, model, sizes):
             found = {key: results[number][0][key] for key in weights}
             assert not weights or distance(found, weights) < 1e-6, (name, rank)
             assert results[number][1]["val/loss"] == pytest.approx(metrics["val/loss"], abs=1e-6), (name, rank)
+            for client, value in metrics["clients"].items():
+                assert results[number][1][f"val/loss/site_{client}"] == pytest.approx(value, abs=1e-6), (name, rank)
 
 
 def train_elastic(site, cases, model):
@@ -119,7 +121,7 @@ def score(site, on_peer_loss):
 def test_each_sites_value_and_the_weighted_mean(on_peer_loss, tmp_path):
     ranks = run_sites((1, 1, 2), tmp_path, score, on_peer_loss)
     weights, metrics, tested, epochs = ranks[0]
-    assert epochs == 2 and all(rank[3] <= 3 for rank in ranks)
+    assert epochs == 2 and all(rank[3] == 2 for rank in ranks)
     module = Net()
     module.load_state_dict({name: torch.tensor(weights[name]).view_as(t) for name, t in module.state_dict().items()})
     expected = {"val/loss": [], "val/auroc": [], "val/acc": []}
@@ -134,7 +136,7 @@ def test_each_sites_value_and_the_weighted_mean(on_peer_loss, tmp_path):
     assert metrics["val/count"] == sum(SAMPLES) // 2  # of the last epoch alone
     assert {f"train/loss/site_{site}" for site in range(3)} <= metrics.keys()
     whole = np.average(expected["val/loss"], weights=SAMPLES)
-    assert tested["test/loss"] == pytest.approx(whole if on_peer_loss == "raise" else expected["val/loss"][0], abs=1e-6)
+    assert tested["test/loss"] == pytest.approx(whole, abs=1e-6)
 
 
 class Stacking(Net):

@@ -138,6 +138,7 @@ class ClientLogs:
     _batch: Any = None
     _clients: Sequence[int] = ()
     _suffix: str = ""
+    _is_padding: bool = False
     batch_size: int | None = field(default=None, init=False)
     also_into: Logs | None = field(default=None, init=False)
 
@@ -151,14 +152,18 @@ class ClientLogs:
         """Discard what steps log from now on."""
         self._caught = self.ignored
 
-    def capture(self, batch: Any, suffix: str = "", clients: Sequence[int] = ()) -> ClientLogs:
+    def capture(
+        self, batch: Any, suffix: str = "", clients: Sequence[int] = (), *, is_padding: bool = False
+    ) -> ClientLogs:
         """A context that catches ``self.log`` while a step runs.
 
         Args:
             batch: the step's, of one client.
             suffix: the data loader's.
             clients: whose step it is, if that of clients.
+            is_padding: another rank has the same batch, so its numbers do not count for the epoch.
         """
+        self._is_padding = is_padding
         self._batch, self._suffix, self._clients, self.batch_size = batch, suffix, clients, None
         return self
 
@@ -216,7 +221,7 @@ class ClientLogs:
             scalar = scalar.reshape(()) if scalar.numel() == 1 else scalar
             scalars = scalar.expand(len(self._clients)).unbind() if len(self._clients) > 1 else [scalar]
             self._step_values.setdefault(name, ({}, entry))[0].update(zip(self._clients or (-1,), scalars))
-        if on_epoch:
+        if on_epoch and (isinstance(value, Metric) or not self._is_padding):
             self.entries[name] = entry
             if isinstance(value, Metric):
                 entry.metric_attribute = metric_attribute or self._attribute_of(value)

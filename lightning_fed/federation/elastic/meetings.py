@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import itertools
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
-from lightning_fed.federation.elastic.network import PeerNetwork
+from lightning_fed.federation.elastic.transport import Network
 
-POLL_SECONDS = 0.01
+POLL_SECONDS, MAX_POLL_SECONDS = 0.01, 0.5
 END_OF_ROUND = 2**62  # the Trainer step at which a round's communication counts as taking place
+END_OF_FIT = END_OF_ROUND - 1  # so nobody waits there for a site that goes on to communicate
+
+Outcome = tuple[list[int], list[tuple[int, Any]]]  # a meeting's position, and each site with its value
 
 
 class Entry(NamedTuple):
@@ -44,12 +50,15 @@ class Meetings:
         position: tells this site's round and Trainer step.
     """
 
-    def __init__(self, network: PeerNetwork, ping_timeout: float) -> None:
+    def __init__(self, network: Network, ping_timeout: float) -> None:
         self.network, self.ping_timeout = network, ping_timeout
         self.position: Callable[[], tuple[int, int]] = lambda: (0, 0)
-        self._entries = [network.store.value(f"meetings/{site}", read_entry) for site in range(network.num_ranks)]
+        self._entries = [
+            network.store.value(f"meetings/{site}", read_entry, owner=site) for site in range(network.num_ranks)
+        ]
         self._mine = Entry(network.incarnation, [-1, 0], {}, [[-1, 0], {}])
         self._silent: dict[int, Entry | None] = {}  # failed sites, and their last entries
+        self._outcomes: dict[str, Outcome] = {}  # the newest known, by meeting
 
     def advance(self, round: int, step: int) -> None:
         """Tell the others that this site will come to no meeting before a position."""
@@ -58,29 +67,89 @@ class Meetings:
             self._mine = Entry(self.network.incarnation, [round, step], {}, earlier)
             self._entries[self.network.rank].set(self._mine)
 
-    def gather(self, name: str, value: Any) -> dict[int, Any]:
-        """The values of the sites that come to this meeting, by site, in order."""
+    def gather(self, name: str, value: Any, *, among: Iterable[int] | None = None) -> dict[int, Any]:
+        """The values of the sites that come to this meeting, by site, in order; a late site may see more of them."""
+        return self._collect(self._enter(name, value), among, math.inf)
+
+    def agree(
+        self, name: str, value: Any, *, among: Iterable[int] | None = None, timeout: float = math.inf
+    ) -> dict[int, Any]:
+        """As :meth:`gather`, but all get what the first to finish has seen; nothing if a later meeting replaced it."""
         self.advance(*self.position())
-        position, values = self._mine.position, self._mine.values
+        store, position = self.network.store, self._mine.position
+        key = self._enter(name, store.seal(f"{name} {position}", value))
+        found = self._collect(key, among, timeout)
+        mine = position, [(site, found[site]) for site in self._unseal(name, (position, [*found.items()]))]
+        shared, known = store.value(f"outcomes/{key}", partial(self._read_outcome, name)), self._outcomes.get(key)
+        while known is None or known[0] < position:
+            known = self._outcomes[key] = shared.compare_set(known, mine)
+        return self._unseal(name, known) if known[0] == position else {}
+
+    def failed_sites(self) -> dict[int, int]:
+        """The round in which each site was when it was last found silent."""
+        return {site: entry.position[0] for site, entry in self._silent.items() if entry is not None}
+
+    def await_return(self, sites: Iterable[int], timeout: float) -> None:
+        """Wait until failed sites have been restarted, or have moved on."""
+        awaited = self._silent.keys() & sites
+        start = self.network.clock()
+        with self.network.waiting(timeout, "start_timeout") as report:
+            while self.network.clock() - start < timeout and (
+                awaited := {site for site in awaited if self._entries[site].get() == self._silent[site]}
+            ):
+                report(awaited)
+                time.sleep(MAX_POLL_SECONDS)
+
+    def _enter(self, name: str, value: Any) -> str:
+        """Publish this site's value; returns the name with a number that is unique at this position."""
+        self.advance(*self.position())
+        values = self._mine.values
         name = next(key for number in itertools.count() if (key := f"{name} {number}") not in values)
         values[name] = value
         self._entries[self.network.rank].set(self._mine)
-        found, awaited = {self.network.rank: value}, {*range(self.network.num_ranks)} - {self.network.rank}
+        return name
+
+    def _collect(self, name: str, among: Iterable[int] | None, timeout: float) -> dict[int, Any]:
+        position, found = self._mine.position, {self.network.rank: self._mine.values[name]}
+        awaited = set(range(self.network.num_ranks) if among is None else among) - found.keys()
         next_ping = time.monotonic() + self.ping_timeout / 2
-        while awaited:
-            entries = {site: self._entries[site].get() for site in awaited}
-            for site, entry in entries.items():
-                if entry is not None and name in entry.at(position):
-                    found[site] = entry.at(position)[name]
-                if site in found or (site in self._silent and self._silent[site] == entry) or self._skips(entry):
-                    awaited.remove(site)
-            if awaited and time.monotonic() > next_ping:
-                silent = awaited - self.network.ping(awaited, self.ping_timeout)
-                self._silent |= {site: entries[site] for site in silent}
-                next_ping = time.monotonic() + self.ping_timeout / 2
-            elif awaited:
-                time.sleep(POLL_SECONDS)
+        start = self.network.clock()
+        with self.network.waiting(timeout, "start_timeout") as report:
+            while awaited:
+                entries = {site: self._entries[site].get() for site in awaited}
+                for site, entry in entries.items():
+                    if entry is not None and name in entry.at(position):
+                        found[site] = entry.at(position)[name]
+                    if site in found or (site in self._silent and self._silent[site] == entry) or self._skips(entry):
+                        awaited.remove(site)
+                report(awaited)
+                if (waited := self.network.clock() - start) > timeout:
+                    self._silent |= {site: entries[site] for site in awaited}
+                elif awaited and time.monotonic() > next_ping:
+                    silent = awaited - self.network.ping(awaited, self.ping_timeout)
+                    self._silent |= {site: entries[site] for site in silent}
+                    next_ping = time.monotonic() + self.ping_timeout / 2
+                elif awaited:
+                    time.sleep(min(POLL_SECONDS + waited / 20, MAX_POLL_SECONDS))
         return dict(sorted(found.items()))
+
+    def _unseal(self, name: str, outcome: Outcome) -> dict[int, Any]:
+        """The values that are really those of their sites."""
+        (position, pairs), values = outcome, {}
+        for site, sealed in pairs:
+            with suppress(TypeError, ValueError):
+                values[site] = self.network.store.unseal(site, f"{name} {position}", sealed)
+        return values
+
+    def _read_outcome(self, name: str, value: Any) -> Outcome:
+        """What the store holds; raises a TypeError or ValueError if it is something else."""
+        (round, step), pairs = value
+        outcome = [round, step], pairs
+        if not all(type(number) is int for number in (round, step, *dict(pairs))):
+            raise TypeError("a malformed outcome")
+        if not pairs or len(self._unseal(name, outcome)) < len(pairs):
+            raise ValueError("an outcome with values that the sites have not reported")
+        return outcome
 
     def _skips(self, entry: Entry | None) -> bool:
         """Whether a site is past this position, or at a meeting that this site has not come to."""

@@ -9,17 +9,18 @@ from typing import Any, NoReturn
 
 import torch
 
-from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.logs import LogEntry, Logs
 from lightning_fed.federation.elastic.addresses import INTERFACE_VARIABLE
+from lightning_fed.federation.elastic.connecting import open_network
+from lightning_fed.federation.elastic.evaluations import Evaluations, close_evaluations, open_evaluations
 from lightning_fed.federation.elastic.events import PeerEvents
+from lightning_fed.federation.elastic.links import Received
 from lightning_fed.federation.elastic.meetings import Meetings
-from lightning_fed.federation.elastic.network import PeerNetwork, Received
-from lightning_fed.federation.elastic.secret import SECRET_VARIABLE, secret_of_run
+from lightning_fed.federation.elastic.report_history import ReportHistory
 from lightning_fed.federation.elastic.snapshots import Snapshots
-from lightning_fed.federation.elastic.store import is_loopback, next_fit_name, required_store_address
 from lightning_fed.federation.elastic.survivors import Survivors
 from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.hub.membership import site_name
 
 # How long ranks wait at first for those that start more slowly, and how often they look.
 START_TIMEOUT = 60.0
@@ -55,26 +56,14 @@ class Peers:
         minimum: int | None = None,
         global_rank: int | None = None,
     ) -> None:
-        address = required_store_address()
-        if not (secret_of_run() or is_loopback(address[0])):
-            rank_zero_warn(
-                f"Anyone who can reach {address[0]}:{address[1]} can take part in this run. To authenticate peers, "
-                f"set {SECRET_VARIABLE} on all machines (docs/guides/security.md)."
-            )
-        self.network = PeerNetwork(
-            *address,
-            rank=rank,
-            num_ranks=num_ranks,
-            prefix=f"lightning_fed/{next_fit_name(*address, rank if global_rank is None else global_rank)}",
-            send_timeout=message_timeout,
-        )
+        close_evaluations()
+        self.network = open_network(rank, num_ranks, global_rank, message_timeout, start_timeout)
         self.are_sites, self.start_timeout, self.minimum = global_rank is not None, start_timeout, minimum
         self.events = PeerEvents(self.network)
         self.survivors = Survivors(self.network, ping_timeout)
         self.snapshots = Snapshots(self.network, self.events, self.survivors)
         self.meetings = Meetings(self.network, ping_timeout)
         self._refusal = self.network.store.value("refusal", str.strip)  # empty once ranks train
-        self._is_remote = not is_loopback(address[0])
         self._running: set[int] = set()  # as far as known; empty before the start
         self.has_started = self._was_stopped = False
         self.events.on("stop", lambda message: self._stop())
@@ -98,7 +87,7 @@ class Peers:
 
     def names(self, ranks: Iterable[int]) -> str:
         """What messages call some peers."""
-        return ", ".join(f"{'site' if self.are_sites else 'rank'} {rank}" for rank in sorted(ranks))
+        return ", ".join(site_name(rank) if self.are_sites else f"rank {rank}" for rank in sorted(ranks))
 
     def first_to_tell(self, key: str, value: Any) -> tuple[int, Any]:
         """The rank that has first entered a value under a key, and that value."""
@@ -107,12 +96,14 @@ class Peers:
 
     def tell(self, key: str, value: Any) -> None:
         """Enter this rank's value under a key, for :meth:`told`."""
-        self.network.store.value(f"told/{key}/{self.network.rank}", list).set([value])
+        self.network.store.value(f"told/{key}/{self.network.rank}", list, owner=self.network.rank).set([value])
 
     def told(self, key: str) -> dict[int, Any]:
         """The values that ranks have entered under a key so far, by rank."""
         store, ranks = self.network.store, range(self.network.num_ranks)
-        return {rank: found[0] for rank in ranks if (found := store.value(f"told/{key}/{rank}", list).get())}
+        return {
+            rank: found[0] for rank in ranks if (found := store.value(f"told/{key}/{rank}", list, owner=rank).get())
+        }
 
     def object_to(self, why: str) -> None:
         """Unless the others train already, make them raise a ValueError: else they would go on without this rank."""
@@ -135,14 +126,16 @@ class Peers:
         """Wait until all ranks have started or the start timeout has passed; raises like :meth:`start`."""
         if self._running:
             return
-        everyone, deadline = {*range(self.network.num_ranks)}, time.monotonic() + self.start_timeout
+        everyone, deadline = {*range(self.network.num_ranks)}, self.network.clock() + self.start_timeout
         self.tell("started", True)
-        while True:
-            is_decided = self._refusal.get() is not None  # read first: a rank enters its start before it decides
-            started = {*self.told("started")}
-            if started == everyone or is_decided or time.monotonic() > deadline:
-                break
-            time.sleep(LOOK_INTERVAL)
+        with self.network.waiting(self.start_timeout, "start_timeout") as report:
+            while True:
+                is_decided = self._refusal.get() is not None  # read first: a rank enters its start before it decides
+                started = {*self.told("started")}
+                if started == everyone or is_decided or self.network.clock() > deadline:
+                    break
+                report(everyone - started)
+                time.sleep(LOOK_INTERVAL)
         if why := self._refusal.get():
             raise ValueError(why)
         self._require(started, self.minimum or min(2, len(everyone)), "has not started")
@@ -153,7 +146,7 @@ class Peers:
                 stacklevel=2,
             )
         self._running = started
-        if self._is_remote and not self.has_returned:
+        if self.network.needs_link_check and not self.has_returned:
             self._require_link()
 
     def await_minimum(self) -> None:
@@ -164,10 +157,12 @@ class Peers:
         """
         if self.minimum is None or self.is_stopped:
             return
-        deadline = time.monotonic() + self.start_timeout
+        deadline = self.network.clock() + self.start_timeout
         self._running = self.network.ping(self._running, self.survivors.ping_timeout)
-        while len(self._running) < self.minimum and time.monotonic() < deadline:
-            self._running = {*self.survivors.living()}
+        with self.network.waiting(self.start_timeout, "start_timeout") as report:
+            while len(self._running) < self.minimum and self.network.clock() < deadline:
+                report({*range(self.network.num_ranks)} - self._running)
+                self._running = {*self.survivors.living()}
         self._require(self._running, self.minimum, "has failed and not returned")
 
     def _require(self, present: set[int], minimum: int, problem: str) -> None:
@@ -175,7 +170,7 @@ class Peers:
             self._give_up(
                 f"{self.names({*range(self.network.num_ranks)} - present)} {problem} within start_timeout="
                 f"{self.start_timeout:g} s, which leaves {len(present)} of the {minimum} that are needed (min_sites). "
-                "Check its output, its store address and its secret, then restart the run."
+                "Check its output and its connection, then restart the run."
             )
 
     def _require_link(self) -> None:
@@ -214,6 +209,17 @@ class Peers:
             arrived, self._logs = self._logs, []
         return [mine, *arrived]
 
+    def gather_sites(self, name: str, value: Any) -> dict[int, Any]:
+        """See :meth:`Meetings.agree`. A leader that does not come may have failed, and is then replaced."""
+        values = self.meetings.agree(name, value)
+        if values and self.survivors.leader not in values and not self.is_stopped:
+            self.survivors.update()
+        return values
+
+    def open_evaluations(self) -> None:
+        """Stay in contact with the other sites after the fit."""
+        open_evaluations(self.network.subnetwork("evaluation"), self.survivors.ping_timeout)
+
     def _on_logs(self, message: Received) -> None:
         entries = message.header["entries"].items()
         self._logs.append({name: LogEntry.from_plain(plain) for name, plain in entries})
@@ -241,6 +247,8 @@ class ElasticRanks(Ranks):
 
     Attributes:
         peers: the other ranks, during a fit; else None, and always on a site's further ranks.
+        evaluations: likewise, the other sites during ``validate`` and ``test``.
+        history: of the sites' metrics.
     """
 
     is_elastic = True
@@ -248,6 +256,8 @@ class ElasticRanks(Ranks):
     def __init__(self, global_rank: int, world_size: int, device: torch.device) -> None:
         super().__init__(global_rank, world_size, device)
         self.peers: Peers | None = None
+        self.evaluations: Evaluations | None = None
+        self.history = ReportHistory()
         self._leads = global_rank == 0  # and who has led a fit also evaluates after it
         self._site = Ranks(device=device)
 
@@ -272,9 +282,16 @@ class ElasticRanks(Ranks):
         return self.site.of_first(lambda: {} if self.peers is None else enter(self.peers))
 
     def gather_sites(self, name: str, value: Any) -> dict[int, Any]:
-        """Of the sites that are running; outside a fit of this one alone."""
-        peers, alone = self.peers, {self.site_of[self.global_rank]: value}
-        return self.site.of_first(lambda: peers.meetings.gather(name, value) if peers and peers.has_started else alone)
+        """Of the sites that are running, the same at all of them; nothing at a site that lags behind."""
+
+        def gather() -> dict[int, Any]:
+            if self.peers is not None and self.peers.has_started:
+                return self.peers.gather_sites(name, value)
+            if self.evaluations is not None:
+                return self.evaluations.gather(name, value)
+            return {self.site_of[self.global_rank]: value}
+
+        return self.site.of_first(gather)
 
     def gather_files(self, contents: dict[str, Any]) -> dict[str, Any]:
         return contents

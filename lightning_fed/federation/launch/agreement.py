@@ -25,6 +25,7 @@ from lightning_fed._lightning import (
 from lightning_fed.federation.checkpoints.settings import plain
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
+from lightning_fed.hub.membership import site_name
 
 Facts = dict[str, Any]
 
@@ -46,7 +47,7 @@ def find_difference(federation: Federation, topic: str, facts: Mapping[str, Any]
     if difference := difference_among(ranks.lockstep, mine, lambda rank: ranks.name(first + rank)):
         return difference
     earlier = ranks.first_entered(topic, mine)
-    own_name = f"site {ranks.site_of[ranks.global_rank]}" if ranks.are_sites else f"rank {ranks.global_rank}"
+    own_name = site_name(ranks.site_of[ranks.global_rank]) if ranks.are_sites else f"rank {ranks.global_rank}"
     return describe([*earlier.values(), mine], [*earlier, own_name]) if earlier else ""
 
 
@@ -110,8 +111,9 @@ def program_facts(strategy: Any, trainer: Trainer) -> Facts:
     if trainer.state.fn != "fit":
         return facts
     facts |= {name: getattr(trainer, name, None) for name in TRAINER_SETTINGS.split()}
-    has_validation = is_overridden("validation_step", trainer.lightning_module) and bool(trainer.limit_val_batches)
-    facts["validation"] = has_validation and trainer.fit_loop.epoch_loop.val_loop._data_source.is_defined()
+    if not strategy.layout.site_ranks:  # a site may lack validation data
+        facts["validation"] = bool(trainer.enable_validation)
+    facts["validation_step"] = is_overridden("validation_step", trainer.lightning_module)
     if not federation.ranks.is_elastic:  # these callbacks make collective calls
         callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]
         saving = [(c.state_key, c.save_top_k, c.save_last) for c in callbacks if isinstance(c, ModelCheckpoint)]

@@ -111,7 +111,7 @@ class Evaluation:
         self._splits_global_values = federation.policy.evaluate == "consensus" and not is_private
         self._collected = CollectedOutputs(module)
         self.of_clients: dict[str, dict[int, float]] = {}
-        self.sites = SiteLogs(federation.ranks, module, "evaluation")
+        self.sites = SiteLogs(federation, module, "evaluation")
         self._samples = self._earlier_samples = 0  # that a site has evaluated, of this loader and of the others
         self._client_logs: dict[int, ClientLogs] = {}
         self._client_samples: Counter[int] = Counter()  # of the current loader, by client
@@ -156,6 +156,8 @@ class Evaluation:
                     self.client = client
                     of_client = self._client_step(client, partial(step, batch, *args, **kwargs), batch, suffix)
                     output = of_client if evaluate == "personal" else output
+            if evaluate != "both" and self.federation.ranks.are_sites and self.federation.ranks.site.is_global_zero:
+                self._samples += int(self._logs_of(client).batch_size or batch_size_of(batch))
         self.client = None
         return output
 
@@ -230,6 +232,9 @@ class Evaluation:
     def end(self) -> None:
         """After the epoch's hooks. Lightning adds what is logged last to all loaders' results, so that is undone."""
         self._metrics.reset_pooled()
+        if self.federation.ranks.are_sites and self._results:  # other sites may have data for further loaders
+            numbers = [int(suffix.rpartition("_")[2]) for suffix in map(suffix_of, self._results[-1]) if suffix]
+            self._results += [dict(self._results[-1]) for _ in range(len(self._results), max(numbers, default=0) + 1)]
         for number, results in enumerate(self._results):
             for name in list(results):
                 if suffix_of(name) not in ("", f"/dataloader_idx_{number}"):
@@ -322,20 +327,24 @@ class Evaluation:
 
     def _publish_clients(self, mean: str, minimum: str, maximum: str) -> None:
         """Log mean, minimum and maximum over clients under the user's names with these endings."""
-        for name, logged in self._gather_clients().items():
-            self._record(name + mean, logged.values)
+        endings = {mean: "/clients_mean", minimum: "/clients_min", maximum: "/clients_max"}
+        endings["/new_clients"] = "/new_clients"
+
+        def summarize(logged: ClientValues) -> dict[str, float]:
             summary = personal_summary(logged, self.federation.num_clients)
-            endings = {mean: "/clients_mean", minimum: "/clients_min", maximum: "/clients_max"}
-            endings["/new_clients"] = "/new_clients"
-            self._log(name, {ending: summary[key] for ending, key in endings.items() if key in summary})
+            return {ending: summary[key] for ending, key in endings.items() if key in summary}
+
+        for name, logged in self._gather_clients(f"clients{mean}").items():
+            self._record(name + mean, logged.values)
+            self._log(name, logged, summarize)
 
     def _publish_personal(self) -> None:
         """Log the clients' values on their own data."""
         federation = self.federation
-        for name, logged in self._gather_clients().items():
+        for name, logged in self._gather_clients("clients").items():
             self._record(f"{name}/clients_mean", logged.values)
             first_new = federation.num_trained if federation.has_bank else max(logged.values) + 1
-            self._log(name, personal_summary(logged, first_new))
+            self._log(name, logged, partial(personal_summary, first_new=first_new))
 
     def _publish_global_model(self) -> None:
         """Record the global model's values on each client's data; the logged values pool them."""
@@ -356,15 +365,24 @@ class Evaluation:
             self.of_clients[name] = values
             self._by_id[metric_name(name)] = {self.id_of(client): value for client, value in values.items()}
 
-    def _log(self, name: str, by_ending: dict[str, float]) -> None:
+    def _log(self, name: str, logged: ClientValues, summarize: Callable[[ClientValues], dict[str, float]]) -> None:
+        """Log the summary of all clients and, with sites, that of each site's clients."""
+        by_ending, ranks = summarize(logged), self.federation.ranks
+        if ranks.are_sites:
+            for site in sorted({*ranks.site_of} - self.sites.reports.absent):
+                clients = self.federation.layout.clients_of(site)
+                if values := {client: value for client, value in logged.values.items() if client in clients}:
+                    summary = summarize(logged._replace(values=values))
+                    by_ending |= {f"{ending}/site_{site}": value for ending, value in summary.items()}
+            self.sites.mark_combined(name + ending for ending in by_ending)
         for ending, value in by_ending.items():
             self.module.log(name + ending, float(value), on_epoch=True, add_dataloader_idx=False, batch_size=1)
 
-    def _gather_clients(self) -> dict[str, ClientValues]:
+    def _gather_clients(self, source: str) -> dict[str, ClientValues]:
         """By name, the value and the number of samples of each client of any rank; a collective call."""
         mine = self._take_client_values()
         ranks = self.federation.ranks
-        gathered = ranks.gather_sites("clients", mine).values() if ranks.are_sites else ranks.gather_plain(mine)
+        gathered = self.sites.reports.gather(source, mine).values() if ranks.are_sites else ranks.gather_plain(mine)
         by_name: dict[str, ClientValues] = {}
         for client, name, value, count, reduction in sorted(chain.from_iterable(gathered), key=itemgetter(0)):
             values, samples, _ = by_name.setdefault(name, ClientValues({}, {}, reduction))

@@ -57,9 +57,9 @@ class HostedLoaders:
         hosted = {*exchange.clients, *held_out[exchange.host :: federation.layout.num_hosts]}
         opened = {client: self.open(client) for client in sorted(clients) if validates_alone or client in hosted}
         mine = [(client, length) for client, loader in opened.items() if (length := length_of(loader)) != 0]
-        of_ranks = ranks.gather_plain(mine)
+        of_ranks = ranks.site.gather_plain(mine)
         self.lengths = {client: length for of_rank in of_ranks for client, length in of_rank}
-        if not self.lengths:
+        if not (self.lengths or ranks.are_sites):
             raise ValueError("No client has evaluation samples. Add data, or increase client_eval_split.")
         share = [client for client, _ in mine]
         is_movable = federation.policy.evaluate == "consensus" and not (ranks.are_sites or callable(data.clients))

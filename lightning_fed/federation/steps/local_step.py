@@ -122,7 +122,8 @@ class LocalStep:
     def turn(self, part: ClientBatch) -> AbstractContextManager[Any]:
         """The same, and a context for the client's hooks and its step, which catches what they log."""
         self.enter(part)
-        return self.schedulers.turn(part.client, self.logs.capture(part.batch, clients=(part.client,)))
+        logs = self.logs.capture(part.batch, clients=(part.client,), is_padding=not part.weight)
+        return self.schedulers.turn(part.client, logs)
 
     def lean(self, step: Callable[..., Any]) -> Callable[..., Any]:
         """The ``training_step`` without the precision's context, if that does nothing."""

@@ -42,13 +42,10 @@ class FaultTolerance(Extension):
         def validates() -> bool:
             return self.federation.round >= self.federation.first_round and (ranks.are_sites or ranks.is_global_zero)
 
-        def may_stop() -> bool:
-            return validates() and ranks.site.of_first(lambda: ranks.is_global_zero)
-
         patches.wrap(loop, "_should_check_val_fx", lambda is_due, data_fetcher: validates() and is_due(data_fetcher))
         for callback in trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, EarlyStopping):
-                patches.wrap(callback, "_should_skip_check", partial(skip_unless, may_stop))
+                patches.wrap(callback, "_should_skip_check", partial(skip_unless, validates))
             if isinstance(callback, ModelCheckpoint):
                 patches.wrap(callback, "_should_skip_saving_checkpoint", partial(skip_unless, validates))
         # A rank that takes over must log beside what other leaders have logged: a CSVLogger would delete that.

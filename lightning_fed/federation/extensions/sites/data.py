@@ -14,6 +14,7 @@ from lightning_fed.federation.plan.loader import batching_of, is_indexed, loadin
 from lightning_fed.federation.plan.sources.loaders import members_of
 from lightning_fed.federation.plan.sources.sizes import Size
 from lightning_fed.federation.plan.sources.split import is_partitioned
+from lightning_fed.hub.membership import site_name
 
 ABSENT = Size(per_pass=1, batches=[1], samples=[1], is_truncated=False)  # stands for a site that has not started
 
@@ -57,7 +58,7 @@ def sizes_of_sites(federation: Federation, mine: list[Size]) -> list[Size]:
     ranks, layout, peers = federation.ranks, federation.layout, federation.peers
     within = ranks.site.gather_plain(mine)
     wrong = "" if all(sizes == mine for sizes in within) else (
-        f"The ranks of site {federation.exchange.host} have different training data "
+        f"The ranks of {site_name(federation.exchange.host)} have different training data "
         f"({[sizes[0]['samples'] for sizes in within]} samples), but they train one client together. Give each of them "
         f"all of the site's data, or make each rank a site with num_clients={ranks.world_size}."
     )  # fmt: skip

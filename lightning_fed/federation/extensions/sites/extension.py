@@ -12,19 +12,28 @@ from typing import Any
 
 from torchmetrics import Metric
 
-from lightning_fed._lightning import CombinedLoader, Trainer, sized_len
+from lightning_fed._lightning import Trainer, TrainerFn
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.checkpoints.disks import folder_of_site
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
+from lightning_fed.federation.elastic.evaluations import current_evaluations
+from lightning_fed.federation.elastic.peers import ElasticRanks
+from lightning_fed.federation.elastic.report_history import ReportHistory
 from lightning_fed.federation.exchange.process_groups import abort_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.extension import Extension
+from lightning_fed.federation.extensions.sites.evaluation_loop import SiteEvaluationLoop
 from lightning_fed.federation.extensions.sites.failures import failure_of, name_failed_site
+from lightning_fed.federation.extensions.sites.fit_end import FitEnd
+from lightning_fed.federation.extensions.sites.metrics_file import MetricsFile
+from lightning_fed.federation.extensions.sites.monitors import Monitors
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.launch.agreement import refuse, require_agreement
 from lightning_fed.federation.rounds.site_logs import SiteLogs
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.hub.membership import site_name
+
+HISTORY_KEY = "site_reports"
 
 
 class Sites(Extension):
@@ -42,13 +51,15 @@ class Sites(Extension):
     def setup(self, trainer: Trainer, patches: Patches) -> None:
         module, ranks = trainer.lightning_module, self.federation.ranks
         atexit.unregister(abort_groups)  # the program has recovered from an earlier failure
-        self._logs = SiteLogs(ranks, module, "training")
+        self._logs = SiteLogs(self.federation, module, "training")
         patches.enter_context(metrics_within(ranks.site))
         patches.wrap(module, "on_train_epoch_end", self._end_training_epoch)
+        if not trainer.predicting:
+            SiteEvaluationLoop(self.federation, trainer, patches).install()
         for hook in ("on_validation_epoch_end", "on_test_epoch_end"):
             patches.wrap(module, hook, self._end_evaluation)
-        for loop in (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
-            patches.wrap(loop._data_source, "dataloader", self._checked_loaders)
+        if ranks.site.is_global_zero and not trainer.fast_dev_run:  # type: ignore[attr-defined]
+            patches.wrap(trainer._logger_connector, "log_metrics", MetricsFile(self.federation, trainer).log_metrics)
         for callback in saving_callbacks(trainer):
             patches.wrap(callback, "setup", self._keep_own_folder)
 
@@ -63,7 +74,8 @@ class Sites(Extension):
         federation = self.federation
         samples = sum(len(federation.shards[client]) for client in federation.exchange.clients)
         samples *= federation.ranks.site.is_global_zero
-        self._logs.publish(self._step_logs, samples, samples)
+        has_missed = federation.first_round >= max(federation.round, 1) and not self._has_trained
+        self._logs.publish(self._step_logs, samples, samples, has_missed_epoch=has_missed)
 
     def on_exception(self, exception: BaseException) -> None:
         ranks = self.federation.ranks
@@ -103,37 +115,61 @@ class Sites(Extension):
         hook()
         self._evaluation_logs().combine_hooks()
 
-    def _checked_loaders(self, request: Callable[[], Any]) -> Any:
-        """The user's evaluation loaders; a site with fewer, or with an empty one, would not take part in the mean."""
-        data, ranks = request(), self.federation.ranks
-        loaders = (data if isinstance(data, CombinedLoader) else CombinedLoader(data, "sequential")).flattened
-        fix = "Pass the same number at every site."
-        require_agreement(self.federation, "evaluation loaders", {"evaluation loaders": len(loaders)}, fix)
-        empty = ranks.gather_plain([ranks.global_rank] if 0 in map(sized_len, loaders) else [])
-        for rank in (rank for found in empty for rank in found):
-            refuse(
-                self.federation,
-                f"{ranks.name(rank)} has an empty evaluation loader. Give every site data to evaluate on, or pass no "
-                "such loader at any site.",
-            )
-        return data
-
 
 class FaultTolerantSites(Sites):
     """Sites with ``on_peer_loss="drop"``, which cannot rely on collective calls with the others."""
 
+    _has_failed = False
+
+    def setup(self, trainer: Trainer, patches: Patches) -> None:
+        if trainer.evaluating:
+            self._meet_for_evaluation(trainer)
+        super().setup(trainer, patches)
+        if trainer.state.fn != TrainerFn.FITTING:
+            return
+        if not trainer.global_step:
+            self._ranks.history = ReportHistory()
+        Monitors(self._ranks, trainer).install(patches)
+        self._end = FitEnd(self.federation, trainer)
+        self._end.install(patches)
+
+    def load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        saved = checkpoint.get(HISTORY_KEY, {})
+        is_valid = saved.get("sites") == self._names
+        self._ranks.history = ReportHistory(saved["latest"], saved["outages"]) if is_valid else ReportHistory()
+
+    def save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        history = self._ranks.history
+        checkpoint[HISTORY_KEY] = {"sites": self._names, "latest": history.latest, "outages": history.outages}
+
     def end_training(self, trainer: Trainer) -> None:
-        """Warn if this site's best checkpoint is not that of the others."""
-        mine = [os.path.basename(each.best_model_path) for each in saving_callbacks(trainer) if each.monitor]
-        sites = self.federation.ranks.gather_sites("best", mine)
-        if any(theirs != mine for theirs in sites.values()):
-            warnings.warn(
-                f"The sites' best checkpoints differ ({sites}), so ckpt_path='best' loads different models. Either a "
-                "site has missed rounds, or the monitored value is a step value, which is each site's own.",
-                stacklevel=2,
-            )
+        self._end.meet()
+
+    def teardown(self) -> None:
+        ranks = self.federation.ranks
+        if isinstance(ranks, ElasticRanks) and ranks.evaluations is not None:
+            ranks.evaluations.end(self._has_failed)
+            ranks.evaluations = None
+        super().teardown()
+
+    @property
+    def _ranks(self) -> ElasticRanks:
+        assert isinstance(self.federation.ranks, ElasticRanks)
+        return self.federation.ranks
+
+    @property
+    def _names(self) -> list[str]:
+        return [*map(site_name, range(self.federation.layout.num_hosts))]
+
+    def _meet_for_evaluation(self, trainer: Trainer) -> None:
+        evaluations = current_evaluations()
+        if evaluations is not None and evaluations.network.num_ranks == self.federation.layout.num_hosts:
+            strategy: Any = trainer.strategy
+            self._ranks.evaluations = evaluations
+            evaluations.begin("test" if trainer.testing else "validate", strategy.start_timeout)
 
     def _report_failure(self, exception: BaseException) -> None:
+        self._has_failed = True
         if (peers := self.federation.peers) is not None and not peers.has_started:
             with suppress(RuntimeError):  # the store may be gone
                 peers.object_to(failure_of(self.federation.ranks, exception))
