@@ -50,7 +50,7 @@ def simulate(name, options, model, sizes):
     trainer.fit(module, training, ClientLoaders(validation_loader))
     personal = trainer.strategy.federation.policy.own_parameters  # of which a site's module has its own
     shared = {key: value for key, value in weights_of(module).items() if not any(fnmatch(key, p) for p in personal)}
-    return shared, metrics_of(trainer) | {"clients": trainer.strategy.client_metrics.get("val/loss", {})}
+    return shared, metrics_of(trainer) | {"clients": trainer.strategy.client_metrics().get("val/loss", {})}
 
 
 def assert_simulated(ranks, cases, model, sizes):
