@@ -203,6 +203,8 @@ class Link:
                 if not isinstance(error, errors.NoServersError):  # which hides the cause
                     await self._note_error(error)
                 self._raise_if_refused(error)
+                if isinstance(error, ConnectionError) and self._client._transport_encrypted:  # a reset hid the alert
+                    self._problem = "it disconnected after the TLS handshake, as it does if a certificate is not listed"
             finally:
                 await self._disconnect()
             await asyncio.sleep(TICK)

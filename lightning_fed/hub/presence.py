@@ -33,8 +33,10 @@ class Presence:
         self._leaving = threading.Event()
         self._reporter = threading.Thread(target=self._keep_reporting, name="hub status", daemon=True)
         difference = roster_difference(link)
+        previous = read_status(link, self._name)
+        self._completed = previous.completed
         # The clock keeps sessions in order if the hub has lost its storage.
-        self.session = max(read_status(link, self._name).session + 1, time.time_ns() // 10**6)
+        self.session = max(previous.session + 1, time.time_ns() // 10**6)
         self._write("FAILED" if difference else "")
         if difference:
             raise HubRefused(difference)
@@ -109,4 +111,5 @@ class Presence:
     def _write(self, farewell: str = "") -> None:
         received = {f"{peer.name}/{peer.session}": peer.incoming.received for peer in self._peers if farewell}
         status = Status(self.session, self._link.roster.digest, dict(self._membership.status), farewell, received)
+        status.completed = self._completed
         self._audit.count(self._link.roster.hub.name, "status", write_status(self._link, status))

@@ -23,6 +23,7 @@ class Status:
         farewell: ``FINISHED`` or ``FAILED`` once the process has ended.
         received: its last acknowledgements, by ``name/session``, in case their frames were lost.
         contact: when the hub stored the report, in seconds since the epoch.
+        completed: the last run for which the launcher needs no more restarts. Later processes keep it.
     """
 
     session: int = 0
@@ -31,6 +32,7 @@ class Status:
     farewell: str = ""
     received: dict[str, int] = field(default_factory=dict)
     contact: float = 0.0
+    completed: str = ""
 
 
 def write_status(link: Link, status: Status) -> int:
