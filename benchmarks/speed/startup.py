@@ -12,10 +12,10 @@ from resource import RUSAGE_CHILDREN, getrusage
 from statistics import median
 
 TASKS = {
-    "import": ("import lightning", "import lightning_fed"),
+    "import": ("import lightning", "import lightning_fed.data, lightning_fed.modules"),
     "--help": (
         "from lightning.pytorch.cli import LightningCLI; LightningCLI(args=['--help'])",
-        "from lightning_fed.cli import main; main(['--help'])",
+        "import sys, lightning_fed_command; sys.argv.append('--help'); lightning_fed_command.main()",
     ),
 }
 
