@@ -2,6 +2,7 @@
 
 from contextlib import closing
 
+from lightning_fed.federation.elastic.evaluations import Evaluations
 from lightning_fed.federation.elastic.meetings import Meetings
 from lightning_fed.federation.elastic.network import PeerNetwork
 from lightning_fed.federation.elastic.store_host import host_store, listen
@@ -17,3 +18,13 @@ def test_a_late_site_does_not_change_the_outcome():
         assert early.agree("loss", 0.5, timeout=0) == {0: 0.5}
         late.advance(1, 0)
         assert late.agree("loss", 3.0) == {}
+
+
+def test_a_site_evaluates_alone_once_the_store_is_gone():
+    store = host_store(listen("127.0.0.1"))
+    with closing(PeerNetwork("127.0.0.1", store.port, 1, 2)) as network:
+        evaluations = Evaluations(network, ping_timeout=600.0)
+        del store
+        evaluations.begin("test", timeout=600.0)
+        assert evaluations.gather("loss", 2.0) == {1: 2.0}
+        evaluations.end(has_failed=False)

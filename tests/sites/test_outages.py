@@ -2,6 +2,7 @@
 
 import os
 import time
+import warnings
 from pathlib import Path
 
 import pytest
@@ -116,3 +117,23 @@ def test_finished_sites_serve_the_final_model_after_a_restart(name, behind, tmp_
         assert distance(result["weights"], final) < 1e-6
     saved = Net.load_from_checkpoint(tmp_path / f"site{behind}/last/last.ckpt")
     assert distance(weights_of(saved), final) < 1e-6
+
+
+def fit_and_stay(site):
+    store = torch.distributed.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]))
+    with warnings.catch_warnings(record=True) as heard:
+        warnings.simplefilter("always")
+        fit(site, "fedavg", [9, 8, 7], (1,))
+    store.set(f"done/{site}", "")
+    store.wait(["done/2"])
+    return [str(warning.message) for warning in heard]
+
+
+def test_a_site_that_returns_after_the_fit_does_not_train_alone(tmp_path):
+    with Sites((1, 1, 1), tmp_path, fit_and_stay) as sites:
+        kill_at(sites, 2, 1)
+        sites.await_key("done/0")
+        sites.await_key("done/1")
+        sites.restart(2)
+        assert any("start all sites again" in warning for warning in sites.results()[2])
+    assert torch.load(tmp_path / "site2/last/last.ckpt")["epoch"] == 0

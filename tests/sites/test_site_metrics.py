@@ -4,6 +4,8 @@ import csv
 
 import pytest
 import torch
+from hub_runs import run_hub_sites
+from hubs import running_hub
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, RichProgressBar, TQDMProgressBar
 from site_runs import SAMPLES, Net, metrics_of, named, run_sites, trainer_of, training_loader, validation_loader
 from torch.utils.data import DataLoader
@@ -115,8 +117,13 @@ def evaluate_after_fit(site):
     return together, alone
 
 
-def test_evaluation_after_a_fault_tolerant_fit_covers_the_sites_that_call_it(tmp_path):
-    results = run_sites((1, 1, 1), tmp_path, evaluate_after_fit)
+@pytest.mark.parametrize("transport", ["direct", "hub"])
+def test_evaluation_after_a_fault_tolerant_fit_covers_the_sites_that_call_it(transport, tmp_path):
+    if transport == "direct":
+        results = run_sites((1, 1, 1), tmp_path, evaluate_after_fit)
+    else:
+        with running_hub(tmp_path, ["north", "south", "west"]) as hub:
+            results = run_hub_sites(hub, tmp_path / "sites", evaluate_after_fit)
     assert [(len(together), len(alone)) for together, alone in results] == [(2, 0), (2, 3), (2, 0)]
     for together, alone in results:
         for metrics in together:
