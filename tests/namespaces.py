@@ -61,7 +61,7 @@ class Machine:
         return output
 
     def expose(self, folders):
-        """Let the unprivileged user reach folders below private ones, which this machine alone sees as otherwise empty."""
+        """Let the unprivileged user reach folders. On this machine only, their private parents hold nothing else."""
         folders = sorted({form for folder in folders for form in (Path(folder), Path(folder).resolve())})
         private = sorted({parent for folder in folders for parent in folder.parents if not parent.stat().st_mode & 1})
         keep, mounts = [], [(parent, ["-t", "tmpfs", "-o", "mode=755", "tmpfs"]) for parent in private]
