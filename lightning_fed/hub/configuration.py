@@ -32,7 +32,8 @@ def write_configuration(roster: Roster, identity: Identity, directory: Path, hos
         "write_deadline": "60s",
         "ping_interval": "30s",
         "ping_max": 4,
-        "jetstream": {"store_dir": str(directory)},
+        # Each stream has its own limit. By default, the server would reserve them all from the free disk space.
+        "jetstream": {"store_dir": str(directory), "max_file_store": 2**40, "max_memory_store": 2**26},
         "tls": {
             "cert_file": str(identity.certificate_file),
             "key_file": str(identity.key_file),
@@ -63,7 +64,7 @@ def _hub_account(roster: Roster) -> dict[str, Any]:
         "users": [{"user": roster.hub.name}],
         "exports": [
             *({"service": subject, "accounts": sites} for subject in services),
-            {"stream": f"mail.{roster.hub.name}.*.probe", "accounts": sites},
+            {"stream": f"mail.{roster.hub.name}.*.*", "accounts": sites},
         ],
         "imports": [_import_from(name, subject) for name in roster.names for subject in ("mail.>", "store.>")],
     }
@@ -89,7 +90,7 @@ def _site_account(roster: Roster, name: str) -> dict[str, Any]:
         ],
         "imports": [
             *(_import_from(other, f"mail.{other}.{name}.*") for other in others),
-            _import_from(roster.hub.name, f"mail.{roster.hub.name}.{name}.probe"),
+            _import_from(roster.hub.name, f"mail.{roster.hub.name}.{name}.*"),
             *({"service": {"account": hub, "subject": remote}, "to": local} for local, remote in services.items()),
         ],
     }

@@ -63,7 +63,7 @@ class Link:
         self._client = Client()
         self._echo = f"_INBOX.{secrets.token_hex(8)}"
         self._handlers: dict[str, Handler] = {self._echo: _ignore}
-        self._problem = "no answer"
+        self._problem, self._full_until = "no answer", 0.0
         self._heard, self._uptime, self._downtime = time.monotonic(), 0.0, 0.0
         self._tasks: set[concurrent.futures.Future[None]] = set()
         self.loop = asyncio.new_event_loop()
@@ -71,6 +71,7 @@ class Link:
         self._thread = threading.Thread(target=self.loop.run_forever, name=THREAD_NAME, daemon=True)
         self._thread.start()
         _open_links.add(self)
+        self.spawn(self.listen("full", self._note_full_disk))
         self.spawn(self._count_downtime())
         self.spawn(self._stay_connected())
 
@@ -87,6 +88,12 @@ class Link:
         return HubError(
             f"Cannot reach the hub at {self.roster.address} ({self._problem}). Check that `lightning-fed hub` runs "
             "there, and that your firewall allows outbound connections to that port."
+        )
+
+    def full(self, reason: str) -> HubError:
+        return HubError(
+            f"The hub at {self.roster.address} is full ({reason}). Its operator can free disk space, or restart it "
+            "with an empty --directory. The sites can then resume from their checkpoints."
         )
 
     def check_open(self) -> None:
@@ -165,6 +172,8 @@ class Link:
         deadline, patience = self.uptime + max(self.timeout, 10), 2.0
         while self.uptime < deadline:
             self.check()
+            if self.uptime < self._full_until:
+                raise self.full("no space left on its disk")
             if (client := self._client).is_connected:
                 task = asyncio.ensure_future(client.request(subject, data, patience, headers=headers))
                 while client.is_connected and not task.done():
@@ -237,6 +246,10 @@ class Link:
             await handler(message)
 
         await self._client.subscribe(subject, cb=handle)
+
+    async def _note_full_disk(self, sender: str, data: bytes) -> None:
+        if sender == self.roster.hub.name:  # which repeats this while it lasts
+            self._full_until = self.uptime + 2
 
     async def _note_error(self, error: Exception) -> None:
         self._problem = str(error) or "no answer"

@@ -75,7 +75,7 @@ def read_roster(path: str | Path) -> Roster:
     except OSError as error:
         raise ValueError(f"Cannot read the roster {path}: {error.strerror}.") from None
     except (yaml.YAMLError, RecursionError) as error:
-        raise ValueError(f"The roster {path} is not valid YAML: {error}") from None
+        raise ValueError(f"The roster {path} is not valid YAML: {' '.join(str(error).split())}") from None
     except ValueError as error:
         raise ValueError(f"In the roster {path}, {error}") from None
 

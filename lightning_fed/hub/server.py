@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import os
 import shutil
@@ -28,6 +29,7 @@ from lightning_fed.hub.store import SHARED, Store
 
 SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin")  # not on an ordinary user's PATH
 START_SECONDS = 60.0
+MIN_FREE_BYTES = 2**24
 PR_SET_PDEATHSIG = 1
 
 
@@ -63,6 +65,8 @@ class Server:
         self._ready, self._last_line = threading.Event(), ""
         program = find_server()
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if _is_full(directory):
+            raise HubError(f"The disk of {directory} is full. Free some space, or pass another --directory.")
         with ExitStack() as stack:
             try:
                 stack.enter_context(FileLock(directory / "lock", timeout=2, thread_local=False))
@@ -81,6 +85,7 @@ class Server:
             stack.callback(self.link.close)
             self.link.run(self.link.subscribe, "refused.>", self._log_forgery)
             create_streams(self.link)
+            self.link.spawn(self._watch_disk(directory))
             self._stack = stack.pop_all()
 
     def close(self) -> None:
@@ -121,9 +126,24 @@ class Server:
             with suppress(OSError):
                 print(line, end="", flush=True)
 
+    async def _watch_disk(self, directory: Path) -> None:
+        """Tell the sites of a full disk, on which nats-server 2.9 hangs silently. End it once there is space again."""
+        while not _is_full(directory):
+            await asyncio.sleep(0.5)
+        self.log(f"[ERR] The disk of {directory} is full. Free some space.")
+        while _is_full(directory):
+            for name in self.link.roster.names:
+                await self.link.post(name, "full")
+            await asyncio.sleep(0.5)
+        self.process.kill()
+
     async def _log_forgery(self, message: Msg) -> None:
         _, site, _, other, *_ = message.subject.split(".")
         self.log(f"[ERR] Refused a reply subject with which {site} would send under the name of {other}.")
+
+
+def _is_full(directory: Path) -> bool:
+    return shutil.disk_usage(directory).free < MIN_FREE_BYTES
 
 
 def _die_with_parent() -> Callable[[], None] | None:

@@ -118,9 +118,6 @@ class Store:
         answer = self._link.run(self._link.request, subject, data, headers)
         if (error := answer.get("error")) is None or error.get("err_code") == expected:
             return answer
-        is_full = error.get("err_code") in (STORE_FAILED, *NO_RESOURCES)
-        raise HubError(
-            f"The hub at {self._link.roster.address} {'is full' if is_full else 'cannot use its storage'} "
-            f"({error.get('description')}). Its operator can free disk space, or restart it with an empty --directory; "
-            "the sites then resume from their checkpoints."
-        )
+        if error.get("err_code") in (STORE_FAILED, *NO_RESOURCES):
+            raise self._link.full(error.get("description"))
+        raise HubError(f"The hub's storage failed ({error.get('description')}). See the hub's log.")

@@ -225,6 +225,15 @@ def test_a_full_hub_is_named_and_keeps_what_it_has(tmp_path, monkeypatch):
         assert north.store.get("first") == bytes(30_000)
 
 
+def test_a_full_disk_at_the_hub_is_named_and_messages_still_pass(hub, monkeypatch):
+    north, south = connect_pair(hub)
+    monkeypatch.setattr("lightning_fed.hub.server.MIN_FREE_BYTES", 2**70)
+    with pytest.raises(HubError, match=r"is full \(no space left"):
+        eventually(lambda: north.store.set("key", b"value"))
+    north.send(1, "models", "update", b"weights")
+    assert south.receive("models", WAIT).payload == b"weights" and "is full" in hub.log()
+
+
 def test_another_roster_is_named_at_that_site_and_the_others(hub):
     north = hub.connect("north")
     with pytest.raises(HubRefused, match=r"south has another roster.*south \(2 ranks\).*lists north, south, west"):

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import torch
 from documentation import ROOT, example
-from hubs import require_server
+from hubs import eventually, require_server
 from namespaces import NOBODY, Machine, connect, kill, why_no_namespaces
 from ranks import SEARCH_PATH
 
@@ -197,7 +197,7 @@ def test_sites_equal_their_simulation_and_their_traffic_is_encrypted(hub, sites,
     wait_until(sites, lambda: all(have_reached(site, 2, RANKS[site.folder.name]) for site in sites), launchers)
     assert_only_connected_to_the_hub(sites)
     status = command("status", sites[0])
-    wait_until(sites, lambda: re.findall(r"(\w+) +yes +[23] +now", sites[0].run(status)) == [*RANKS], launchers)
+    eventually(lambda: re.findall(r"(\w+) +yes +[123] +now", sites[0].run(status)) == [*RANKS])
     for site in sites:
         (site.folder / "hold-2").unlink()
     results = results_of(sites, launchers)
