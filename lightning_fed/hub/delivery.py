@@ -54,7 +54,7 @@ class Chunk(NamedTuple):
 
 def window_bytes(num_sites: int) -> int:
     """How much may be in flight from one site to another. This bounds the hub's memory."""
-    return max(2**23 // max(num_sites - 1, 1), 2**21)
+    return max(2**24 // max(num_sites - 1, 1), 2**21)
 
 
 def pack_envelope(channel: str, kind: str, size: int) -> bytes:

@@ -91,7 +91,8 @@ class Presence:
             )
 
     def _keep_reporting(self) -> None:
-        reported, due = {}, time.monotonic() + STATUS_SECONDS
+        reported: dict[str, object] = {}
+        due = time.monotonic() + STATUS_SECONDS
         while not self._leaving.wait(HEARTBEAT_SECONDS) and not self._link.failure:
             with suppress(HubError):  # the program's own calls report it
                 for peer in self._peers:
