@@ -166,7 +166,7 @@ def test_a_wait_ends_with_the_cause_when_the_hub_stays_away(hub, join):
         proxy.cut()
         with pytest.raises(HubError, match="Cannot reach the hub"):
             events.wait_for(lambda: False)
-        wait_until(lambda: not events.is_alive())
+        events.join()
 
 
 def start(hub, name, restarts=0):
