@@ -147,7 +147,9 @@ def test_an_outage_of_the_hub_drops_nobody(name, outage, tmp_path):
         HubSites(hub, tmp_path, fit, name, 3, roster=hub.roster_via(proxy.port)) as sites,
     ):
         await_round(sites, 1)
-        wait_until(lambda: "west in round" in sites.output("north") and "waiting for" in sites.output("south"))
+        before = {site: len(sites.output(site)) for site in NAMES[:2]}
+        wait_until(lambda: all("waiting for" in sites.output(site)[before[site] :] for site in before))
+        assert name != "fedavg" or "north: waiting for west in round 1" in sites.output("north")
         if outage == "kill":
             hub.kill()
             release(tmp_path, 1, ["west"])

@@ -176,9 +176,11 @@ def start(hub, name, restarts=0):
 def test_a_site_rejoins_a_running_program_unless_it_has_finished_it(hub):
     north, south = start(hub, "north"), start(hub, "south")
     assert north.next_fit() == south.next_fit() != north.next_fit()
-    assert (south := start(hub, "south")).name == north.name
+    south = start(hub, "south")
+    assert south.name == north.name
     south.leave(has_finished=True)
-    assert (south := start(hub, "south")).name != north.name
+    south = start(hub, "south")
+    assert south.name != north.name
     north.leave(has_finished=True)
     assert start(hub, "north").name == south.name
 

@@ -11,7 +11,6 @@ who is cut off, and another one takes over.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -23,6 +22,7 @@ from torch import Tensor
 from lightning_fed.federation.elastic.links import are_alike, holds_sum
 from lightning_fed.federation.elastic.mail import BEFORE_ALL, PeerMail, Step, step_of
 from lightning_fed.federation.elastic.network import Received
+from lightning_fed.federation.elastic.transport import Report
 
 
 @dataclass
@@ -92,6 +92,11 @@ class ElasticServer:
                 self.network.rank, header, part
             )
             self._wanted_from.clear()
+        with self.network.waiting() as report:
+            return self._obtain(step, header, part, like, report)
+
+    def _obtain(self, step: Step, header: dict[str, Any], part: list[Tensor], like: Tensor, report: Report) -> Average:
+        """Follow the changes of leader until there is an average."""
         served_by, is_sent, patience = None, False, math.inf
         while True:
             if (average := self.held(step)) is None:
@@ -108,17 +113,18 @@ class ElasticServer:
                 is_cut_off = leader in self.mail.cut_off
                 self.mail.lost.discard(leader)
             if leader == self.network.rank:
-                self._serve(step, like)
+                self._serve(step, like, report)
                 continue
             is_sent = is_sent and leader == served_by and not lost
             if not is_sent and not (is_cut_off and self.network.is_sending(leader)):
                 self._send(leader, header, part)
                 is_sent = True
-            patience = min(patience, time.monotonic() + self.network.send_timeout) if was_left_behind else math.inf
-            if (is_cut_off and (lost or leader != served_by)) or time.monotonic() > patience:
+            patience = min(patience, self.network.clock() + self.network.send_timeout) if was_left_behind else math.inf
+            if (is_cut_off and (lost or leader != served_by)) or self.network.clock() > patience:
                 self._want(step, leader)
                 patience = math.inf
             served_by = leader
+            report([leader])
             self._await_average(step, leader)
 
     def _want(self, step: Step, leader: int) -> None:
@@ -138,7 +144,7 @@ class ElasticServer:
             self.survivors.ping_timeout,
         )
 
-    def _serve(self, step: Step, like: Tensor) -> None:
+    def _serve(self, step: Step, like: Tensor, report: Report) -> None:
         """Wait for the parts of all that live, or for the average that an earlier leader has left with one of them."""
         for rank in self._others:
             self.network.note(rank, {"kind": "ask", "step": step})
@@ -149,6 +155,7 @@ class ElasticServer:
                 return set(self._others) - self.mail.messages[("part", step)].keys() - absent
 
         while not self.events.wait_for(lambda: not missing() or self.held(step) is not None, self.mail.look_interval):
+            report(missing())
             self.mail.look_after(missing())
             self.survivors.update()
             if not self.survivors.is_leader:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from lightning_fed.federation.elastic.network import PeerNetwork, Received
+from lightning_fed.federation.elastic.links import Received
 from lightning_fed.federation.elastic.peers import Peers
+from lightning_fed.federation.elastic.transport import Network
 
 Step = tuple[int, int]
 Entry = tuple[Step, str, Step]
@@ -118,7 +119,7 @@ class PairRecord:
         peer: the other one.
     """
 
-    def __init__(self, network: PeerNetwork, peer: int) -> None:
+    def __init__(self, network: Network, peer: int) -> None:
         self.network, self.peer = network, peer
         self._entry = network.store.value(f"pair/{min(network.rank, peer)}-{max(network.rank, peer)}", read_entry)
         self._spoke_of = BEFORE_ALL

@@ -17,7 +17,7 @@ from lightning_fed.federation.elastic.events import PeerEvents
 from lightning_fed.federation.elastic.links import Received, are_alike
 from lightning_fed.federation.elastic.secret import MOST_COUNT, integer
 from lightning_fed.federation.elastic.survivors import Survivors
-from lightning_fed.federation.elastic.transport import Network
+from lightning_fed.federation.elastic.transport import Network, Report
 from lightning_fed.federation.exchange.ranks import decode, encode
 
 
@@ -89,7 +89,7 @@ class Snapshots:
         with self.network.waiting() as report:
             return self._await_final_model(report)
 
-    def _await_final_model(self, report: Callable[[list[int]], None]) -> list[Tensor]:
+    def _await_final_model(self, report: Report) -> list[Tensor]:
         while not self._final:
             self.survivors.update()
             if self.survivors.is_leader:

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from lightning_fed._lightning import rank_zero_only
-from lightning_fed.federation.elastic.network import PeerNetwork
+from lightning_fed.federation.elastic.transport import Network
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ class Survivors:
             process that takes the leader's place.
     """
 
-    def __init__(self, network: PeerNetwork, ping_timeout: float) -> None:
+    def __init__(self, network: Network, ping_timeout: float) -> None:
         self.network = network
         self.ping_timeout = ping_timeout
         self.is_over = self._is_done = False

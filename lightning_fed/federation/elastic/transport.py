@@ -19,6 +19,7 @@ from lightning_fed.federation.elastic.secret import Signatures
 from lightning_fed.federation.exchange.waiting import WaitReporter
 
 T = TypeVar("T")
+Report = Callable[[Iterable[int]], None]
 
 
 class Value(Protocol[T]):
@@ -122,7 +123,7 @@ class Network(ABC):
         return time.monotonic()
 
     @contextmanager
-    def waiting(self, timeout: float = math.inf, setting: str = "timeout") -> Iterator[Callable[[Iterable[int]], None]]:
+    def waiting(self, timeout: float = math.inf, setting: str = "timeout") -> Iterator[Report]:
         """Yield a function that a polling loop calls with the ranks it awaits, so that a long wait is reported."""
         with WaitReporter(self.rank, timeout, setting, self._explain) as reporter:
             yield reporter.update if self.reports_waits else lambda ranks: None
