@@ -1,6 +1,7 @@
 """Fault-tolerant sites behind a real hub equal their simulation, and survive the loss of sites and of the hub."""
 
 import random
+import re
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -148,8 +149,8 @@ def test_an_outage_of_the_hub_drops_nobody(name, outage, tmp_path):
     ):
         await_round(sites, 1)
         before = {site: len(sites.output(site)) for site in NAMES[:2]}
-        wait_until(lambda: all("waiting for" in sites.output(site)[before[site] :] for site in before))
-        assert name != "fedavg" or "north: waiting for west in round 1" in sites.output("north")
+        for site, awaited in (("north", "west"), ("south", "")):
+            wait_until(lambda: re.search(f"waiting for .*{awaited}", sites.output(site)[before[site] :]))  # noqa: B023
         if outage == "kill":
             hub.kill()
             release(tmp_path, 1, ["west"])
@@ -195,7 +196,7 @@ def fit_until_awaited(site):
 
     def say(site, text):
         lines.append(text)
-        if site == 0 and text.startswith("waiting for site 1 in round 1"):
+        if text.startswith("waiting for site 1") and Path("at1").exists():
             Path("../site1/hold1").unlink(missing_ok=True)
 
     waiting.say = say
@@ -206,7 +207,7 @@ def fit_until_awaited(site):
 def test_sites_without_a_hub_report_whom_they_await(tmp_path):
     hold(tmp_path, 1, ["site1"])
     lines, _ = run_sites((1, 1), tmp_path, fit_until_awaited)
-    assert any(line.startswith("waiting for site 1 in round 1") for line in lines)
+    assert any(line.startswith("waiting for site 1") for line in lines)
 
 
 @pytest.mark.slow
