@@ -36,8 +36,8 @@ def _open_direct(rank: int, num_ranks: int, global_rank: int, timeout: float) ->
 
 def _open_through_hub(timeout: float, start_timeout: float) -> Network:
     # These need the extra `hub`.
-    from lightning_fed.federation.elastic.hub_network import HubNetwork
-    from lightning_fed.federation.elastic.hub_program import program_of
+    from lightning_fed.federation.elastic.through_hub.network import HubNetwork
+    from lightning_fed.federation.elastic.through_hub.program import program_of
     from lightning_fed.hub.connection import shared_connection
 
     connection = shared_connection(start_timeout)

@@ -20,10 +20,10 @@ import safetensors.torch
 from safetensors import SafetensorError
 from torch import Tensor
 
-from lightning_fed.federation.elastic.hub_clock import RECONNECT_SECONDS, HubClock
-from lightning_fed.federation.elastic.hub_store import HubStore
 from lightning_fed.federation.elastic.links import DTYPES, Parcel, PeerLost, Received, pack
 from lightning_fed.federation.elastic.secret import Signatures
+from lightning_fed.federation.elastic.through_hub.clock import RECONNECT_SECONDS, HubClock
+from lightning_fed.federation.elastic.through_hub.store import HubStore
 from lightning_fed.federation.elastic.transport import Network
 from lightning_fed.hub.connection import Connection
 from lightning_fed.hub.delivery import CHUNK_BYTES

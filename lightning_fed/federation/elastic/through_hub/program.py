@@ -15,8 +15,8 @@ from contextlib import suppress
 from functools import cache
 from typing import NamedTuple
 
-from lightning_fed.federation.elastic.hub_clock import RECONNECT_SECONDS
 from lightning_fed.federation.elastic.store import is_ending_normally
+from lightning_fed.federation.elastic.through_hub.clock import RECONNECT_SECONDS
 from lightning_fed.hub.connection import Connection
 from lightning_fed.hub.errors import HubError
 

@@ -1,0 +1,1 @@
+"""The fault-tolerant transport through a hub. It needs the extra ``hub``."""
