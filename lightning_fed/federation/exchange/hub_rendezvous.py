@@ -72,6 +72,8 @@ def meet_sites(connection: Connection, timeout: float) -> Run:
             missing = [site for site in others if site not in heard or (channel and heard[site].channel != channel)]
             if not missing:
                 return Run(channel, sessions)
+            # A site that has been here may have given up on one that has not.
+            missing = [site for site in missing if site not in answered] or missing
             if reporter.seconds > timeout:
                 raise ConnectionError(
                     f"{names_of(missing)} did not start within start_timeout={timeout:g} s. "
