@@ -108,18 +108,17 @@ class CheckpointWriter:
             ValueError: if the algorithm has state that it does not declare.
         """
         self.federation.state.check_complete()
-        self._protect_target()
+        token, has_last_step = self._prepare(add_last_step is not None)
         checkpoint[KEY] = versioned(header_of(self.federation, settings, self.disk))
-        has_last_step = all(self.federation.ranks.lockstep.gather_plain(add_last_step is not None))
         further = add_last_step(checkpoint, self.disk) if add_last_step is not None and has_last_step else {}
         if isinstance(self.io, DurableCheckpointIO):
             self.io.check_options(self.storage_options)
-            self._write_with_directory(checkpoint, further, depth)
+            self._write_with_directory(checkpoint, further, depth, token)
         else:
             self._write_by_plugin(checkpoint, further)
 
-    def _protect_target(self) -> None:
-        """Make sure that no unreadable checkpoint is overwritten."""
+    def _prepare(self, has_last_step: bool) -> tuple[str, bool]:
+        """Refuse to overwrite an unreadable checkpoint; return the new one's token, and if all have a last step."""
         ranks, path, disk = self.federation.ranks.lockstep, self.path, self.disk
         newer = failure = ""
         try:
@@ -129,21 +128,21 @@ class CheckpointWriter:
             newer = str(error)
         except Exception as error:  # the other ranks are waiting
             failure = f"{type(error).__name__}: {error}"
-        for rank, (newer, failure) in enumerate(ranks.gather_plain((newer, failure))):  # noqa: B020
+        errors, tokens, last_steps = zip(*ranks.gather_plain(((newer, failure), random_word(), has_last_step)))
+        for rank, (newer, failure) in enumerate(errors):
             if newer:
                 raise NewerFormatError(f"{newer} It was not overwritten.")
             if failure:
                 where = f" by {ranks.name(rank)}" if disk.count > 1 else ""
                 raise OSError(f"the checkpoint {str(path)!r} could not be written{where} ({failure}): save elsewhere.")
+        return tokens[0], all(last_steps)
 
-    def _write_with_directory(self, checkpoint: dict[str, Any], further: Files, depth: int) -> None:
-        federation, ranks, path, disk = self.federation, self.federation.ranks.lockstep, self.path, self.disk
-        token = ranks.gather_plain(random_word())[0]
+    def _write_with_directory(self, checkpoint: dict[str, Any], further: Files, depth: int, token: str) -> None:
+        federation, path, disk = self.federation, self.path, self.disk
         directory = path.with_name(f"{path.stem}{DIRECTORY}{token}")
         replaced = directories_for(path) if disk.is_writer else []
         checkpoint[KEY]["directory"] = directory.name
         together = partial(self._failing_together, directory)
-        digests: dict[str, Digest] = {}
         is_marked = disk.count > 1 or not isinstance(path, UrlPath)  # remote folders are never tidied
         with together():
             if disk.is_writer and is_marked:
@@ -152,7 +151,7 @@ class CheckpointWriter:
             if disk.is_writer:
                 checkpoint[KEY][WEIGHTS_CHECKSUM] = weights_checksum(checkpoint.get("state_dict", {}))
         make_self_contained(federation, checkpoint[KEY], contents)
-        with together():
+        with together() as files:
             if federation.sharding is None:
                 digests = {name: write_new(content, directory / name) for name, content in (contents | further).items()}
             else:
@@ -161,8 +160,7 @@ class CheckpointWriter:
                 for name, content in contents.items():
                     if disk.is_writer if name == ALGORITHM else disk.writes_clients:
                         digests[name] = write_new(content, directory / name)
-        of_disk = [found for writer, found in ranks.gather_plain((disk.writer, digests)) if writer == disk.writer]
-        files = {name: digest for of_rank in of_disk for name, digest in of_rank.items()}
+            files.update(digests)
         position = checkpoint[KEY] | checkpoint[KEY].get(LAST_STEP, {}).get("header", {})
         progress = position["round"], position["joint_index"]
         with ExitStack() as undo:
@@ -214,16 +212,22 @@ class CheckpointWriter:
             remove_replaced(path)
 
     @contextmanager
-    def _failing_together(self, directory: Path | None = None) -> Iterator[None]:
-        """If a rank fails inside, all ranks raise, and the clients' directory is removed; a plugin has none."""
+    def _failing_together(self, directory: Path | None = None) -> Iterator[dict[str, Digest]]:
+        """If a rank fails inside, all ranks raise, and the clients' directory is removed; a plugin has none.
+
+        It yields a dictionary for the files that this rank writes. Afterwards that has those of its whole disk.
+        """
         ranks, path, disk = self.federation.ranks, self.path, self.disk
         failure, cause = "", None
+        files: dict[str, Digest] = {}
         try:
-            yield
+            yield files
         except Exception as error:  # clients of object stores raise all kinds, and the other ranks wait to hear of it
             failure, cause = f"{type(error).__name__}: {error}", error
         first = ranks.global_rank - ranks.lockstep.global_rank
-        failures = {first + rank: words for rank, words in enumerate(ranks.lockstep.gather_plain(failure)) if words}
+        reports = ranks.lockstep.gather_plain((failure, disk.writer, files))
+        files.update([file for _, writer, found in reports if writer == disk.writer for file in found.items()])
+        failures = {first + rank: words for rank, (words, _, _) in enumerate(reports) if words}
         if failures:
             named = "; ".join(f"{ranks.name(rank)}: {words}" for rank, words in failures.items())
             what = f"the checkpoint {str(path)!r} could not be written ({named})"
