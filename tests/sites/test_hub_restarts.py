@@ -6,6 +6,7 @@ import signal
 import time
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -81,6 +82,31 @@ def test_sigterm_at_one_site_saves_all(tmp_path):
     with running_hub(tmp_path, ["north", "south"]) as hub:
         assert run_hub_sites(hub, tmp_path, train_until_sigterm) == []
     assert all((tmp_path / name / "checkpoints/last.ckpt").exists() for name in hub.sites)
+
+
+def train_with_a_kill_per_epoch(site, epochs):
+    """In epoch n, a site is killed just before its message number n."""
+    countdown = SimpleNamespace(epoch=None, messages=-1)
+
+    def at_epoch(epoch):
+        countdown.epoch = countdown.messages = epoch
+
+    def send_or_die(self, *arguments, send=Connection.send):
+        if countdown.messages == 0:
+            signal_once(countdown.epoch % 2, countdown.epoch, after=lambda: self.flush(1))
+        countdown.messages -= 1
+        return send(self, *arguments)
+
+    Connection.send = send_or_die
+    return train(site, epochs, at_epoch)
+
+
+@pytest.mark.slow
+def test_a_kill_at_each_message_of_an_epoch(tmp_path):
+    with running_hub(tmp_path, ["north", "south"]) as hub:
+        expected = run_hub_sites(hub, tmp_path / "calm", train, 32)
+        assert run_hub_sites(hub, tmp_path, train_with_a_kill_per_epoch, 32, restarts=40) == expected
+    assert 10 < len([*tmp_path.glob("*.signalled")]) < 32  # the last epochs have fewer messages than their number
 
 
 def train_behind_gate(site, epochs):
