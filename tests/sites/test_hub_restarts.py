@@ -13,7 +13,7 @@ import pytest
 from elastic_ranks import wait_until
 from hub_runs import HubSites, run_hub_sites
 from hubs import Proxy, running_hub
-from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint
 from site_runs import Net, named, trainer_of, training_loader, validation_loader, weights_of
 
 from lightning_fed.hub.connection import Connection
@@ -22,10 +22,10 @@ pytestmark = pytest.mark.integration
 SITES = {"north": 1, "south": 2, "west": 1}
 
 
-def train(site, epochs, at_epoch=lambda epoch: None):
+def train(site, epochs, at_epoch=lambda epoch: None, callbacks=()):
     module = Net(norm=True, dropout=0.2, momentum=0.5)
     hook = LambdaCallback(on_train_epoch_start=lambda trainer, _: at_epoch(trainer.current_epoch))
-    callbacks = [hook, ModelCheckpoint("checkpoints", save_last=True)]
+    callbacks = [hook, *callbacks, ModelCheckpoint("checkpoints", save_last=True)]
     trainer = trainer_of(named("diloco", data="own", timeout=200), epochs, callbacks)
     trainer.fit(module, training_loader(site), validation_loader(site), ckpt_path="last")
     return weights_of(module)
@@ -68,6 +68,23 @@ def test_kills_at_the_start_in_training_and_at_the_end(tmp_path):
             assert sites.results() == expected
     assert len([*folder.glob("*.signalled")]) == 3
     assert "north has restarted" in sites.output("west") and sites.output("west").count("west: round 0") == 1
+
+
+def stop_early_and_continue(site):
+    def fit():
+        return train(site, 9, callbacks=[EarlyStopping("val/loss", min_delta=9, patience=1)])
+
+    with Path("stopped").open("a") as file:
+        print(stopped := fit(), file=file)
+    signal_once(1, "end", after=lambda: Path("../north/stopped").read_text())
+    return fit() != stopped
+
+
+def test_a_restart_does_not_continue_a_fit_that_has_stopped_early(tmp_path):
+    with running_hub(tmp_path, ["north", "south"]) as hub:
+        assert run_hub_sites(hub, tmp_path, stop_early_and_continue, restarts=1) == [True, True]
+    before, after = (tmp_path / "north/stopped").read_text().splitlines()
+    assert before == after
 
 
 def train_until_sigterm(site):

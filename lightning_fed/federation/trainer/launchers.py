@@ -16,6 +16,7 @@ from lightning_fed.federation.exchange.hub_group import hub_group
 from lightning_fed.federation.exchange.process_groups import destroy_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.single_rank_group import init_single_rank_group
+from lightning_fed.federation.extensions.sites.early_stops import remember_early_stop
 from lightning_fed.federation.extensions.sites.extension import metrics_within
 from lightning_fed.federation.extensions.sites.hub_start import unlimited_barrier
 from lightning_fed.federation.trainer.checkpoint_folders import adapt_connector
@@ -76,6 +77,8 @@ def run(trainer: Trainer, function: Callable[..., Any], /, *args: Any, **kwargs:
     with Patches() as patches:
         adapt_connector(trainer, patches)
         if current_membership() is not None:
+            strategy: Any = trainer.strategy
+            remember_early_stop(trainer, strategy.federation, patches)
             barrier = DATA_CONNECTOR._InfiniteBarrier
             patches.set(DATA_CONNECTOR, "_InfiniteBarrier", lambda: unlimited_barrier() if hub_group() else barrier())
         result = function(*args, **kwargs)
