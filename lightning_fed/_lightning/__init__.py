@@ -239,7 +239,7 @@ PRIVATE_ATTRIBUTES = {
     "strategies.launchers._SubprocessScriptLauncher": "_call_children_scripts _check_can_spawn_children",
     "trainer.connectors.accelerator_connector._AcceleratorConnector": "_devices_flag _precision_flag",
     "trainer.connectors.checkpoint_connector._CheckpointConnector": (
-        "_get_loops_state_dict _parse_ckpt_path _CheckpointConnector__max_ckpt_version_in_folder"
+        "_get_loops_state_dict _loaded_checkpoint _parse_ckpt_path _CheckpointConnector__max_ckpt_version_in_folder"
     ),
     "trainer.connectors.logger_connector._LoggerConnector": "_callback_metrics",
     "trainer.connectors.logger_connector.result._ResultCollection": "_get_cache",

@@ -23,6 +23,7 @@ from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.site_exchange import SiteExchange
 from lightning_fed.federation.extensions.sites.failures import watch_sites
 from lightning_fed.federation.extensions.sites.groups import SiteStart
+from lightning_fed.federation.extensions.sites.progress import SiteProgress
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.agreement import SAME_PROGRAM, agree_on_seed, program_facts, require_agreement
 from lightning_fed.federation.launch.ray_workers import worker_context
@@ -30,7 +31,7 @@ from lightning_fed.federation.plan.layout import Layout
 
 
 class Connection:
-    """Chooses the transport for a strategy: none, a process group, gloo between sites, or fault-tolerant peers."""
+    """Chooses the transport for a strategy: none, a process group, groups of sites, or fault-tolerant peers."""
 
     def __init__(self, strategy: Any) -> None:
         self.strategy, self.rank, self.world_size = strategy, strategy.global_rank, strategy.world_size
@@ -52,6 +53,8 @@ class Connection:
             raise ValueError(
                 f"min_sites={self.strategy.min_sites} exceeds the {layout.num_hosts} of this run. Lower it."
             )
+        if layout.site_ranks:
+            federation.extensions.append(SiteProgress(federation))
         if self.strategy.is_elastic:
             self._meet_peers(layout)
         elif layout.site_ranks:
@@ -110,7 +113,7 @@ class Connection:
         self.federation.exchange = SiteExchange(layout, host, first_ranks, ranks.site)
 
     def _meet_peers(self, layout: Layout) -> None:
-        """Only a fit needs peers: fault-tolerant ranks and sites evaluate alone."""
+        """Only a fit needs peers, since evaluation exchanges no models."""
         federation, host = self.federation, layout.host_of_rank(self.rank)
         if not isinstance(federation.ranks, ElasticRanks):
             federation.ranks = ElasticRanks(self.rank, self.world_size, self.device)
