@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from lightning_fed._lightning import PACKAGE, Trainer, _Launcher
 from lightning_fed._lightning.patches import Patch, Patches
-from lightning_fed.federation.exchange.hub_group import hub_group
+from lightning_fed.federation.exchange.hub_backend.group import hub_group
 from lightning_fed.federation.exchange.process_groups import destroy_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.single_rank_group import init_single_rank_group

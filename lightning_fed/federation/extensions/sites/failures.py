@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import torch.distributed as dist
 
-from lightning_fed.federation.exchange.hub_group import hub_group
+from lightning_fed.federation.exchange.hub_backend.group import hub_group
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.waiting import activity, names_of, timeout_message
 from lightning_fed.federation.extensions.sites.heartbeats import Heartbeats

@@ -18,7 +18,7 @@ from lightning_fed.federation.elastic.addresses import gloo_listening_at, own_ad
 from lightning_fed.federation.elastic.rendezvous import Rendezvous, rendezvous
 from lightning_fed.federation.elastic.secret import SECRET_VARIABLE
 from lightning_fed.federation.elastic.store import connect_store, is_loopback, store_address
-from lightning_fed.federation.exchange.hub_group import hub_group, init_hub_group
+from lightning_fed.federation.exchange.hub_backend.group import hub_group, init_hub_group
 from lightning_fed.federation.exchange.process_groups import SiteGroups, destroy_groups, groups_of_single_site
 from lightning_fed.federation.extensions.sites.hub_start import connect_ranks
 from lightning_fed.hub.membership import current_membership

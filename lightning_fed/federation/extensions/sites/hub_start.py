@@ -11,10 +11,10 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from lightning_fed.federation.exchange.hub_group import hub_group
-from lightning_fed.federation.exchange.hub_rendezvous import meet_sites
-from lightning_fed.federation.exchange.hub_router import Gateway, Router
-from lightning_fed.federation.exchange.local_links import link_ranks
+from lightning_fed.federation.exchange.hub_backend.group import hub_group
+from lightning_fed.federation.exchange.hub_backend.local_links import link_ranks
+from lightning_fed.federation.exchange.hub_backend.rendezvous import meet_sites
+from lightning_fed.federation.exchange.hub_backend.router import Gateway, Router
 from lightning_fed.hub.membership import report_status
 
 RUN_FILE_VARIABLE = "LIGHTNING_FED_RUN_FILE"  # in which the launcher finds the run that its site has joined

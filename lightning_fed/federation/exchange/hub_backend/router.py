@@ -10,9 +10,9 @@ from contextlib import suppress
 from itertools import groupby
 from typing import TYPE_CHECKING, NoReturn
 
-from lightning_fed.federation.exchange.hub_frames import CLOSED, Buffer, Frame, pack, unpack
-from lightning_fed.federation.exchange.hub_rendezvous import POLL_SECONDS, Run, is_running
-from lightning_fed.federation.exchange.local_links import LocalLink
+from lightning_fed.federation.exchange.hub_backend.frames import CLOSED, Buffer, Frame, pack, unpack
+from lightning_fed.federation.exchange.hub_backend.local_links import LocalLink
+from lightning_fed.federation.exchange.hub_backend.rendezvous import POLL_SECONDS, Run, is_running
 from lightning_fed.federation.exchange.waiting import WaitReporter, timeout_message
 from lightning_fed.hub.errors import HubError
 from lightning_fed.hub.membership import site_name

@@ -9,7 +9,7 @@ from functools import reduce
 import torch
 from torch import Tensor
 
-from lightning_fed.federation.exchange.hub_router import Router
+from lightning_fed.federation.exchange.hub_backend.router import Router
 from lightning_fed.hub.membership import site_name
 
 SMALL_BYTES = 2**16  # up to which a second trip through the hub takes longer than the bytes that it saves

@@ -8,7 +8,7 @@ import secrets
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from lightning_fed.federation.exchange.hub_frames import CLOSED, pack
+from lightning_fed.federation.exchange.hub_backend.frames import CLOSED, pack
 from lightning_fed.federation.exchange.waiting import WaitReporter, names_of
 
 if TYPE_CHECKING:

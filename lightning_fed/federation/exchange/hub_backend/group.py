@@ -20,8 +20,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_fed.federation.exchange.hub_collectives import Collective
-from lightning_fed.federation.exchange.hub_router import Router
+from lightning_fed.federation.exchange.hub_backend.collectives import Collective
+from lightning_fed.federation.exchange.hub_backend.router import Router
 from lightning_fed.federation.exchange.single_rank_group import completed, leaves
 
 BACKEND = "hub"
