@@ -7,7 +7,7 @@ trainable parameters that clients share, B = float buffer numbers.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
 
@@ -101,6 +101,8 @@ class Algorithm(ABC):
         shared: attributes that are state, equal on all ranks: tensors, plain values, or objects with ``state`` and
             ``load_state``. Classes add to what their base declares.
         own: attributes that are state of each client, a row each: ``[C, ...]``.
+        client_means: maps shared state to the own state whose mean over all clients it is. Sites can join or leave
+            only if every class that declares state sets it, to ``{}`` if that state does not depend on the clients.
         free_settings: constructor arguments that may change when a run is resumed.
         extra_models: names of the models that each client has besides its main one. Each has its own buffers and
             optimizer state, and a phase names the one that it trains.
@@ -120,6 +122,7 @@ class Algorithm(ABC):
 
     shared: ClassVar[Sequence[str]] = ()
     own: Sequence[str] = ()
+    client_means: ClassVar[Mapping[str, str]] = {}
     free_settings: ClassVar[Sequence[str]] = ()
     extra_models: Sequence[str] = ()
     phases: Sequence[str] = ("local steps",)

@@ -88,6 +88,7 @@ class Federation:
     round: int = 0  # completed rounds
     joint_index: int = 0  # completed joint steps of the current round
     epoch_start: int = 0  # the first round of the current epoch
+    is_resized: bool = False  # the sites or their numbers of minibatches have changed during the run
     first_round: int = 0  # a fault-tolerant rank skips earlier rounds, since it has the state that they lead to
     turns: np.ndarray = field(default_factory=no_clients)  # [N], before this round; usually one per phase and round
     consensus_is_stale: bool = False  # rows have changed since the consensus model was computed
@@ -110,6 +111,7 @@ class Federation:
         self.bank = bank
         vars(self).pop("state", None)  # which would keep the earlier clients in memory
         self.round = self.joint_index = self.epoch_start = self.first_round = 0
+        self.is_resized = False
         self.turns, self.applied_rates = np.zeros(self.num_clients, dtype=np.int64), AppliedRates()
         self.consensus_is_shown, self.legacy_data_order, self.numbers_by_size = True, False, False
         self.set_cohorts()

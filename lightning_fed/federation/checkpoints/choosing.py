@@ -80,7 +80,13 @@ class Part(NamedTuple):
 
 
 def agree_on_checkpoint(
-    ranks: Ranks, io: CheckpointIO, wanted: Path | None, folders: Iterable[Path], *, prefix: str = ""
+    ranks: Ranks,
+    io: CheckpointIO,
+    wanted: Path | None,
+    folders: Iterable[Path],
+    *,
+    prefix: str = "",
+    may_join: bool = False,
 ) -> Path | None:
     """The checkpoint from which all ranks resume; a collective call.
 
@@ -93,6 +99,7 @@ def agree_on_checkpoint(
         wanted: this rank's ``ckpt_path``.
         folders: those in which this rank saves.
         prefix: only checkpoints that were saved under a name with this prefix are considered.
+        may_join: sites without any checkpoint get None, since they may be new.
 
     Raises:
         ValueError: naming the ranks that lack the checkpoint of the others.
@@ -112,9 +119,15 @@ def agree_on_checkpoint(
         reports[rank]["asked"] or (reports[rank]["parts"] and not reports[rank]["there"]) for rank in machines
     )
     if is_split:
+        confirmed = {part["token"] for each in reports for part in each["parts"] if part["is_confirmed"]}
+        if may_join and confirmed:
+            sites = {ranks.site_of[k] for k in machines if confirmed & {part["token"] for part in reports[k]["parts"]}}
+            machines = [rank for rank in machines if ranks.site_of[rank] in sites]
         return newest_common(ranks, wanted, parts, {rank: reports[rank] for rank in machines}, all(asks))
     lacking = [rank for rank, report in enumerate(reports) if not report["there"]]
     if lacking and len(lacking) < len(reports):
+        if may_join:
+            return None if ranks.site_of[ranks.global_rank] in {ranks.site_of[rank] for rank in lacking} else wanted
         raise ValueError(
             f"{ranks.name(lacking[0])} has no checkpoint to resume from, but other ranks do. Pass ckpt_path on all "
             "ranks, and copy the checkpoint with its client directory to each disk."
@@ -129,7 +142,13 @@ def newest_common(
     held = {rank: {each["token"]: each for each in report["parts"]} for rank, report in reports.items()}
     asked = [held[rank][report["asked"]] for rank, report in reports.items() if report["asked"]]
     newest = max((each["progress"] for each in asked), default=[float("inf")])
-    common = [each for token, each in held[0].items() if all(token in tokens for tokens in held.values())]
+    common = [each for token, each in held[min(held)].items() if all(token in tokens for tokens in held.values())]
+    # An unconfirmed save that a new site has missed is unusable. A site that returns with an old disk must not take the
+    # others back to the time before it left.
+    confirmed = {token for tokens in held.values() for token, each in tokens.items() if each["is_confirmed"]}
+    common = [each for each in common if each["token"] in confirmed or each["disks"] <= len(held)]
+    latest = [each for each in asked if each["token"] in confirmed and each["progress"] == newest]
+    common = [each for each in common if all(each["disks"] == other["disks"] for other in latest)]
     tokens = {each["token"] for each in asked}
     common.sort(key=lambda each: (each["progress"], each["token"] in tokens), reverse=True)
     is_explicit = len(tokens) == 1 and all_ask and not any(ranks.gather_plain(wanted is not None and is_last(wanted)))
@@ -140,19 +159,22 @@ def newest_common(
             warn_of_skipping(part.file, wrong)
         files = ranks.gather_plain("" if wrong or part is None else str(part.file) if not is_asked else "wanted")
         if all(files[rank] for rank in reports):
+            if ranks.machine_of[ranks.global_rank] not in reports:
+                return None
             if is_asked:
                 return wanted
             file = files[ranks.machine_of[ranks.global_rank]]
             if part is not None:
                 warnings.warn(f"Resuming from {file!r}, the newest checkpoint that all disks have.", stacklevel=2)
             return path_of(file)
-    if not any(each["is_confirmed"] for tokens_of in held.values() for each in tokens_of.values()):
+    if not confirmed:
         warnings.warn("No checkpoint was completed on all disks, so training starts from the beginning.", stacklevel=2)
         return None
     rounds = {ranks.name(rank): sorted({each["progress"][0] for each in held[rank].values()}) for rank in held}
     raise ValueError(
         f"No checkpoint is complete on all disks; these are the rounds of each: {rounds}. Restore the missing or "
         "damaged files from a backup, or load the weights with `load_from_checkpoint` and fit without ckpt_path."
+        + (" A site that has left the run rejoins with an empty checkpoint folder." if ranks.are_sites else "")
     )
 
 
@@ -170,4 +192,10 @@ def parts_in(folders: Sequence[Path], wanted: Path | None) -> dict[str, Part]:
 def summary(part: Part) -> dict[str, Any]:
     """What other ranks learn of a part; it is confirmed if all disks are known to have had theirs."""
     is_confirmed = not get_filesystem(part.directory).exists(str(part.directory / UNFINISHED))
-    return {"token": part.manifest.token, "progress": part.manifest.progress, "is_confirmed": is_confirmed}
+    manifest = part.manifest
+    return {
+        "token": manifest.token,
+        "progress": manifest.progress,
+        "disks": manifest.disks,
+        "is_confirmed": is_confirmed,
+    }

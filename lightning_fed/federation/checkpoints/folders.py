@@ -86,6 +86,17 @@ class OwnFolders:
             lock.release()
 
 
+def is_in_use(folder: Path) -> bool:
+    """Whether a running process has claimed a local folder."""
+    try:
+        if (folder / LOCK).exists():
+            with FileLock(folder / LOCK, timeout=0):
+                pass
+    except OSError as error:
+        return isinstance(error, Timeout)
+    return False
+
+
 def saves(callback: ModelCheckpoint) -> bool:
     return bool(callback.save_top_k or callback.save_last)
 

@@ -42,7 +42,9 @@ def next_path(ranks: Ranks, folder: str | Path) -> Path:
     return path_of(folder) / f"{PREFIX}{highest + 1}.ckpt"
 
 
-def agree_with_requeues(ranks: Ranks, io: CheckpointIO, wanted: Path | None, folders: Iterable[Path]) -> Path | None:
+def agree_with_requeues(
+    ranks: Ranks, io: CheckpointIO, wanted: Path | None, folders: Iterable[Path], may_join: bool = False
+) -> Path | None:
     """As :func:`agree_on_checkpoint`, but a requeue checkpoint is replaced only by an earlier one; a collective call.
 
     Args:
@@ -50,6 +52,7 @@ def agree_with_requeues(ranks: Ranks, io: CheckpointIO, wanted: Path | None, fol
         io: of the Trainer.
         wanted: this rank's ``ckpt_path``; ``hpc`` if it asked for a requeue checkpoint and its disk has none.
         folders: those in which this rank's callbacks save.
+        may_join: see :func:`agree_on_checkpoint`.
 
     Raises:
         ValueError: on all ranks, if one passed ``ckpt_path="hpc"`` and no requeue checkpoint is on all disks.
@@ -58,7 +61,7 @@ def agree_with_requeues(ranks: Ranks, io: CheckpointIO, wanted: Path | None, fol
     wanted = None if is_missing else wanted
     numbers, missing = zip(*ranks.gather_plain((wanted and number_of(wanted), is_missing)))
     if {*numbers} == {None} and not any(missing):
-        return agree_on_checkpoint(ranks, io, wanted, folders)
+        return agree_on_checkpoint(ranks, io, wanted, folders, may_join=may_join)
     if wanted is not None and None not in numbers and len({*numbers}) > 1:
         held = map(set, ranks.gather_plain(numbers_in(wanted.parent)))
         if common := [number for number in set.intersection(*held) if number <= min(numbers)]:

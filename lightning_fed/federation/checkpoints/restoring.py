@@ -28,12 +28,21 @@ from lightning_fed.federation.rounds.written import take_over_loaded
 
 
 def restore_clients(
-    saved: FederationCheckpoint, federation: Federation, fitting: bool, begin: Callable[[], None]
+    saved: FederationCheckpoint,
+    federation: Federation,
+    fitting: bool,
+    begin: Callable[[], None],
+    share: Callable[[], None],
 ) -> None:
-    """Restore all but the optimizers, with what user code has changed in the model; ``begin`` sets up the algorithm."""
+    """Restore all but the optimizers, with what user code has changed in the model.
+
+    In a fit, ``share`` completes the state of changed sites; ``begin`` sets up the algorithm.
+    """
     loaded = [vector.clone() for vector in federation.bank.consensus]
     restore(saved, federation)
-    if not fitting:
+    if fitting:
+        share()
+    else:
         restore_own_values(saved, federation.bank)
     restore_written(saved, federation)
     take_over_loaded(federation, loaded, edits(saved, loaded), begin)
@@ -112,7 +121,7 @@ def restore_written(saved: FederationCheckpoint, federation: Federation) -> None
     vectors, model = federation.bank.consensus, saved.header["written"]
     if model and saved.sharding is not None:
         model = [saved.sharding.part_of_rows(model[0], saved.shapes), *model[1:]]
-    if model and saved.is_of_another_site(federation):
+    if model and saved.is_of_another_site:
         vectors, model = exchanged_part(federation, vectors), exchanged_part(federation, model)
     for vector, written in zip(vectors, model):
         changed = ~torch.isclose(vector, written.to(vector), rtol=rounding, atol=rounding)

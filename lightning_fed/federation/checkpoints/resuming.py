@@ -18,7 +18,7 @@ from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
 from lightning_fed.federation.checkpoints.manifest import DIRECTORY, MANIFEST, Manifest, has_manifest
 from lightning_fed.federation.checkpoints.references import resolved
 from lightning_fed.federation.checkpoints.resaved_files import WEIGHTS_CHECKSUM, has_intact_records, weights_checksum
-from lightning_fed.federation.checkpoints.saving import ALGORITHM, KEY, LAST_STEP, last_step_name
+from lightning_fed.federation.checkpoints.saving import ALGORITHM, KEY, LAST_STEP, block_name, last_step_name
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.checkpoints.sharded_files import part_of_file, read_shards
 from lightning_fed.federation.checkpoints.single_file import (
@@ -31,7 +31,6 @@ from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.sharding import Sharding
 from lightning_fed.federation.clients.values import copied
 from lightning_fed.federation.exchange.ranks import Ranks
-from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.phases import MAIN
 
 Arguments = ParamSpec("Arguments")
@@ -81,6 +80,9 @@ class FederationCheckpoint:
         restarts_clients: their state is missing, so they and the algorithm start again from the consensus model.
         has_edited_weights: the file's weights were changed after it was saved.
         reads_last_step: the files are read as they were after the last step of a stopped fit.
+        is_of_another_site: which has written the ordinary file, with its personalized values, into a common folder.
+        has_other_sites: sites have joined, left or changed places since it was saved.
+        renumbered: then this site's index in the files, and its present one.
     """
 
     header: dict[str, Any]
@@ -98,6 +100,9 @@ class FederationCheckpoint:
     restarts_clients: bool = False
     has_edited_weights: bool = False
     reads_last_step: bool = False
+    is_of_another_site: bool = False
+    has_other_sites: bool = False
+    renumbered: tuple[int, int] | None = None
 
     @classmethod
     def read(
@@ -215,10 +220,6 @@ class FederationCheckpoint:
         require_equal(implied | self.header["settings"], settings, str(self.path))
         require_directory(self.directory, self.path, self.header)
 
-    def is_of_another_site(self, federation: Federation) -> bool:
-        """Whether another site has written the ordinary file, with its personalized values, into a common folder."""
-        return federation.ranks.are_sites and self.header["blocks"][0][0] != federation.exchange.clients.start
-
     @property
     def buffer_shapes(self) -> dict[str, list[int]]:
         """The shapes that the buffers have in the saved rows, by name."""
@@ -231,6 +232,14 @@ class FederationCheckpoint:
 
     def load(self, name: str) -> dict[str, Any]:
         """The content of a file. What is kept of it must be copied: the run goes on to delete the file."""
+        if self.renumbered is not None and name != ALGORITHM:
+            old, new = self.renumbered
+            block = self._read(block_name(old, old + 1))
+            return block | {
+                "present": [new] * len(block["present"]),
+                "clients": [([new], state) for _, state in block["clients"]],
+                "positions": dict(zip([new], block["positions"].values())),
+            }
         content = self._read(name)
         return content | self._read(last_step_name(name)) if self.reads_last_step else content
 

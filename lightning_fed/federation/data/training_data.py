@@ -120,13 +120,14 @@ class SourceSetup:
                 "This training data is iterated as given, so overfit_batches repeats the same minibatches only if it "
                 "does not shuffle and local_steps is not set."
             )
+        reloads = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
+        self._may_have_grown = federation.ranks.are_sites and not reloads
         self.saved: dict[str, Any] | None = None  # kind and sizes, if the same loaders continue
         self.positions: dict[int, dict[str, Any]] = {}
         if resumed is not None:
             self.positions = resumed.positions
-            interval = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
             begins_epoch = (federation.round, federation.joint_index) == (federation.epoch_start, 0)
-            if interval and begins_epoch and trainer.current_epoch % interval == 0:
+            if reloads and begins_epoch and trainer.current_epoch % reloads == 0:
                 for name in ("minibatches per client", "rounds an epoch"):  # a reloaded loader may have another length
                     resumed.header["settings"].pop(name, None)
             else:
@@ -239,8 +240,11 @@ class SourceSetup:
 
     def _measure(self, feed: Feed, number: int, num_feeds: int) -> Size:
         if self.saved is not None and length_of(feed.source.loader) is None:
-            size: Size = self.saved["sizes"][number]
-            return size
+            size: Size | None = self.saved["sizes"][number]  # None at a new site
+            position = self.positions.get(number, {})
+            is_stateless = not (position.get("has_memory") or position.get("loader"))
+            if size and not (self._may_have_grown and size["per_pass"] and is_stateless):
+                return size
         size = measure(feed, self.horizon, READ_AHEAD_BYTES // num_feeds)
         feed.source.pause()
         return size

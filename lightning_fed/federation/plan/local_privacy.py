@@ -27,6 +27,9 @@ class LocalPrivacy(Protocol):
     def end_step(self) -> None:
         """Called on every rank after a joint step, before any communication."""
 
+    def before_release(self) -> None:
+        """Called before trained models are communicated or evaluated."""
+
     def between_rounds(self) -> None:
         """Called on every rank after a round that another one may follow."""
 

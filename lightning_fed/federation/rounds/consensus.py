@@ -30,6 +30,8 @@ POWER_ITERATIONS = 30
 def refresh_consensus(federation: Federation) -> None:
     """Make the module the consensus model of the rows as they are now; a collective call."""
     bank = federation.bank
+    if federation.local_privacy is not None:
+        federation.local_privacy.before_release()
     is_new = federation.consensus_is_stale
     if is_new:
         with torch.inference_mode(False), torch.no_grad():

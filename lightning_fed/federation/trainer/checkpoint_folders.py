@@ -19,6 +19,7 @@ from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.launch.agreement import refuse
+from lightning_fed.federation.trainer.site_changes import SiteChanges, may_change_sites
 
 
 def adapt_connector(trainer: Trainer, patches: Patches) -> None:
@@ -39,7 +40,14 @@ def adapt_connector(trainer: Trainer, patches: Patches) -> None:
             return base._parse_ckpt_path(self, state_fn, ckpt_path, *args, **kwargs)
 
     def resume_start(self: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
-        base.resume_start(self, common_checkpoint(strategy.federation, trainer, checkpoint_path), *args, **kwargs)
+        path, checkpointing = common_checkpoint(strategy.federation, trainer, checkpoint_path), strategy._checkpointing
+        ranks = strategy.federation.ranks
+        is_partial = ranks.are_sites and len({*ranks.gather_plain(bool(path))}) > 1
+        sites = checkpointing.sites = SiteChanges(strategy.federation, is_partial)
+        base.resume_start(self, path, *args, **kwargs)
+        checkpointing.resume = sites.match(checkpointing.resume)
+        if sites.is_new and trainer.state.fn == TrainerFn.FITTING:
+            self._loaded_checkpoint = {}  # another site's, in a common folder
 
     patches.override(
         trainer._checkpoint_connector,
@@ -82,7 +90,8 @@ def common_checkpoint(federation: Federation, trainer: Trainer, checkpoint_path:
     wanted = chosen = path_of(checkpoint_path) if checkpoint_path else None
     if not ranks.is_elastic:
         folders = [path_of(each.dirpath) for each in saving_callbacks(trainer) if each.dirpath]
-        chosen = agree_with_requeues(ranks, trainer.strategy.checkpoint_io, wanted, folders)
+        may_join = trainer.state.fn == TrainerFn.FITTING and may_change_sites(federation)
+        chosen = agree_with_requeues(ranks, trainer.strategy.checkpoint_io, wanted, folders, may_join)
     elif ranks.are_sites and wanted is not None and trainer.state.fn == "fit":
         folder = folder_of_site(wanted.parent, federation.exchange.host, claims=False)
         chosen = wanted if folder == wanted.parent else newest_complete_checkpoint(folder)

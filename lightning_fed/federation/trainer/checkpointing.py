@@ -37,6 +37,7 @@ from lightning_fed.federation.module.initial_model import common_tensors
 from lightning_fed.federation.plan.numbering import require_unplanned
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.trainer.data_loading import DataLoading
+from lightning_fed.federation.trainer.site_changes import SiteChanges, save_membership
 
 # A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
 LEFT_OUT = (
@@ -56,7 +57,7 @@ class Checkpointing:
     def __init__(self, fit: Fit, data: DataLoading) -> None:
         self.fit, self.federation, self._data = fit, fit.federation, data
         self.resume: FederationCheckpoint | None = None
-        self.was_fitted_in_workers = False
+        self.was_fitted_in_workers, self.sites = False, SiteChanges(fit.federation)
         self._last_step: LastStep | None = None  # of a fit that was stopped within an epoch
 
     def keep_last_step(self, trainer: Trainer, settings: dict[str, Any], patches: Patches) -> None:
@@ -144,6 +145,7 @@ class Checkpointing:
         }
         if federation.peers is not None:
             self.fit.folders.take_over()
+        save_membership(federation, checkpoint)
         last_step = self._last_step
         add_last_step = None if last_step is None or last_step.is_outdated(module) else last_step.add_to
         writer.write(checkpoint, settings, self.fit.folders.depth_of(path), add_last_step)
@@ -160,24 +162,27 @@ class Checkpointing:
         if resume is None:
             return
         if fitting:
-            resume.handle_missing_directory(federation.ranks.lockstep, strategy.on_missing_state == "restart")
+            resume.handle_missing_directory(self.sites.readers, strategy.on_missing_state == "restart")
             if goes_on_after(checkpoint, trainer):
                 resume.return_to_last_step(checkpoint)
         if fitting or federation.policy.evaluate != "consensus":
             resume.open_files(checkpoint, strategy, weights_only)
-        if resume.is_of_another_site(federation):
-            self._take_personal_values(trainer.lightning_module, checkpoint, resume)
+        if federation.ranks.are_sites:
+            has_clients = fitting or federation.policy.evaluate != "consensus"
+            client = self.sites.identify(resume, checkpoint) if has_clients else federation.exchange.clients.start
+            resume.is_of_another_site = resume.header["blocks"][0][0] != client
+            if resume.is_of_another_site and client is not None:
+                self._take_personal_values(trainer.lightning_module, checkpoint, resume, client)
         if fitting:
             if trainer.train_dataloader is not None and resume.header.get("numbers_by_size", True):
                 require_unplanned(self._data.dataset)
             guard(checkpoint)
 
     def _take_personal_values(
-        self, module: LightningModule, checkpoint: dict[str, Any], resume: FederationCheckpoint
+        self, module: LightningModule, checkpoint: dict[str, Any], resume: FederationCheckpoint, client: int
     ) -> None:
         """Replace the personalized parameters and local buffers of the site that wrote a file with this site's."""
-        federation = self.federation
-        policy, client = federation.policy, federation.exchange.clients.start
+        federation, policy = self.federation, self.federation.policy
         if resume.restarts_clients or not (policy.own_parameters or policy.float_buffers == "local"):
             return
         common = common_tensors(module, federation)

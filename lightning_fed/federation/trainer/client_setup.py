@@ -10,6 +10,7 @@ from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, _optim
 from lightning_fed.federation.callbacks.probes import early_probes, probe_tensors
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.restoring import restore_clients
+from lightning_fed.federation.checkpoints.sites.resizing import adapt_to_sizes
 from lightning_fed.federation.checks.runtime_checks import new_parameters
 from lightning_fed.federation.checks.settings import rows_include_frozen
 from lightning_fed.federation.clients.bank import ClientBank
@@ -99,9 +100,13 @@ class ClientSetup:
                 federation.policy.optimizer_state = strategy._settings["optimizer_state"] = "reset"  # as the run began
             resume.check(strategy.fixed_settings, strategy._overridden_defaults)
             strategy.seed = resume.header["seed"]  # before the algorithm is set up, whose messages may be random
-            self._buffer_shapes = resume.buffer_shapes
+            sites = self._checkpointing.sites
+            self._buffer_shapes = None if sites.is_new else resume.buffer_shapes
             strategy._begin(module)
-            restore_clients(resume, federation, fitting, self.fit.begin_algorithm)
+            sites.describe_clients(resume)
+            restore_clients(resume, federation, fitting, self.fit.begin_algorithm, sites.share_state)
+            if fitting and module.trainer.train_dataloader is not None and federation.ranks.are_sites:
+                adapt_to_sizes(resume, federation, federation.sampler.rounds_per_epoch)  # a `setup` hook has loaded it
             self._checkpointing.resume = self._data.resumed = resume if fitting else None
         elif self.fit.has_clients_of(module) and federation.bank.is_exported_unchanged(module):
             federation.bank.to(strategy.root_device)
@@ -163,6 +168,8 @@ class ClientSetup:
         federation, resume = self.federation, self._checkpointing.resume
         facts = {"module": type(module).__name__, **model_facts(common_tensors(module, federation))}
         require_agreement(federation, "model", facts, SAME_MODEL)
+        if fitting:
+            resume = self._checkpointing.resume = self._checkpointing.sites.admit(resume, module)
         if fitting and not federation.ranks.is_elastic:
             position = resume and (resume.header["round"], resume.header["joint_index"])
             kept = [len(callback.best_k_models) for callback in saving_callbacks(module.trainer)]

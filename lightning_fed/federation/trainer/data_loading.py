@@ -15,6 +15,7 @@ from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.labels import labels_in_batches, labels_of
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
+from lightning_fed.federation.checkpoints.sites.resizing import adapt_to_sizes
 from lightning_fed.federation.data.data_checks import require_common_dataset, require_same_classes, require_same_plan
 from lightning_fed.federation.data.full_batch import share_full_batch
 from lightning_fed.federation.data.training_data import SourceSetup, unwrap, uses_indices
@@ -111,6 +112,7 @@ class DataLoading:
         mine = self.settings(work, rounds)
         require_same_plan(federation, {name: mine[name] for name in mine if not name.startswith("minibatches")})
         if self.resumed is not None:
+            adapt_to_sizes(self.resumed, federation, rounds)
             require_equal(self.resumed.header["settings"], mine, str(self.resumed.path))
             federation.epoch_start = self.resumed.epoch_start(rounds)
             self.resumed = None
@@ -163,9 +165,7 @@ class DataLoading:
         if not federation.ranks.are_sites:
             return settings | {"minibatches per client": sources.batches, "ranks per loader": work.ranks_per_client}
         del settings["batch_size"]  # each site has its own
-        # With fault tolerance other sites may be absent.
-        known = federation.exchange.clients if federation.ranks.is_elastic else range(federation.num_clients)
-        return settings | {f"minibatches of client {client}": sources.batches[client] for client in known}
+        return settings
 
     def labels_of(self, client: int) -> np.ndarray:
         """The classes of a client's training samples."""

@@ -19,6 +19,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checkpoints.choosing import choose_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
+from lightning_fed.federation.checkpoints.sites.resizing import adapt_trainer
 from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
 from lightning_fed.federation.checks.error_hints import add_hints
 from lightning_fed.federation.checks.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
@@ -52,7 +53,10 @@ class StrategyHooks(FederationFacts):
         module = self._connected_module
         assign_roles(self.fit, module)
         self.fit.evaluation_data.announce_test_clients()
+        if self.federation.is_resized:
+            adapt_trainer(module.trainer, self.federation, self.fit.patches)
         finish_epoch(self.fit.running)
+        self._checkpointing.sites.reset_plateaus(module.trainer)
         warn_of_summed_buffers(self.federation, module)
         warn_of_schedule_length(self.federation, module.trainer)
         if self._is_optimizer_state_auto:
@@ -159,7 +163,7 @@ class StrategyHooks(FederationFacts):
     @override
     def load_checkpoint(self, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:
         path, directory = choose_checkpoint(
-            self.federation.ranks.lockstep, self.checkpoint_io, path_of(checkpoint_path)
+            self._checkpointing.sites.readers, self.checkpoint_io, path_of(checkpoint_path)
         )
         weights_only = loads_weights_only(weights_only)
         checkpoint = super().load_checkpoint(str(path), weights_only=weights_only)

@@ -17,7 +17,7 @@ class FedSALoRAStrategy(LoraStrategy, PersonalizedStrategy):
     Its arguments are those of :class:`~lightning_fed.strategies.personalized.personalized.PersonalizedStrategy`.
     """
 
-    supports_sample_privacy = True
+    supports_fault_tolerance = supports_sample_privacy = True
 
     def prepare(self, module: nn.Module) -> None:
         trainable, shared = trainable_names(module), {lora.a for lora in lora_layers(module)}

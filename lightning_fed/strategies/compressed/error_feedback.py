@@ -5,7 +5,7 @@ Shapes: N = clients, C = clients on this rank, P = numbers in a row.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
 import numpy as np
@@ -65,6 +65,7 @@ class ErrorFeedbackStrategy(FederatedStrategy):
     """
 
     shared: ClassVar[Sequence[str]] = ("estimate",)
+    client_means: ClassVar[Mapping[str, str]] = {"estimate.mean": "estimate"}
     settles_nonfinite = True
 
     def __init__(

@@ -5,7 +5,7 @@ Shapes: C = clients on this rank, K = classes, d = features.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Literal
 
 import torch
@@ -39,6 +39,7 @@ class PrototypeStrategy(PersonalizedStrategy):
     """
 
     shared: ClassVar[Sequence[str]] = ("G", "known")
+    client_means: ClassVar[Mapping[str, str]] = {}
     sends_model, has_consensus, may_skip_updates = False, False, True
     G: Tensor
     known: Tensor

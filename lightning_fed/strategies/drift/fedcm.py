@@ -1,6 +1,7 @@
 """FedCM, which "Momentum Benefits Non-IID Federated Learning" calls FedAvg-M: the server's momentum in local steps."""
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, ClassVar
 
 from torch import Tensor
 
@@ -20,6 +21,7 @@ class FedCMStrategy(ServerStrategy):
     """
 
     shared, sent_down = ("m",), ("x", "m")
+    client_means: ClassVar[Mapping[str, str]] = {}
     needs_plain_steps = True
     m: Tensor
 

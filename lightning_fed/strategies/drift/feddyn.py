@@ -1,6 +1,7 @@
 """FedDyn: each client's loss is bent by its own past drift (Acar et al., ICLR 2021)."""
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, ClassVar
 
 from torch import Tensor
 
@@ -30,6 +31,7 @@ class FedDynStrategy(ServerStrategy):
     """
 
     shared, own = ("h",), ("h_i",)
+    client_means: ClassVar[Mapping[str, str]] = {"h": "h_i"}
     needs_uniform_weights = True
     h: Tensor
     h_i: Tensor

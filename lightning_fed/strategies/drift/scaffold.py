@@ -1,6 +1,7 @@
 """SCAFFOLD: control variates take the drift out of local steps (Karimireddy et al., ICML 2020)."""
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, ClassVar
 
 from torch import Tensor
 
@@ -18,6 +19,7 @@ class ScaffoldStrategy(ServerStrategy):
     """
 
     shared, own, sent_down = ("c",), ("c_i",), ("x", "c")
+    client_means: ClassVar[Mapping[str, str]] = {"c": "c_i"}
     needs_uniform_weights = needs_plain_steps = allows_momentum = True
     c: Tensor
     c_i: Tensor

@@ -5,8 +5,8 @@ Shapes: N = clients (the nodes), C = clients on this rank, P = numbers in a row.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import Any, Literal
+from collections.abc import Collection, Mapping
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 import torch
@@ -81,6 +81,7 @@ class MoDeSTStrategy(FederatedStrategy):
     """
 
     shared = ("models",)
+    client_means: ClassVar[Mapping[str, str]] = {}
     supports_fault_tolerance = True
 
     def __init__(
@@ -229,7 +230,8 @@ class MoDeSTStrategy(FederatedStrategy):
             raise ValueError(UNDER_WAY)
         self._simulation = None
         model, buffers, _ = (vector.to(rows.device) for vector in self.bank.consensus)
-        self.models = Models([model[: rows.shape[1]].clone(), buffers.clone()])
+        is_private = self.float_buffers == "local" and self.federation.ranks.are_sites
+        self.models = Models([model[: rows.shape[1]].clone(), *([] if is_private else [buffers.clone()])])
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         if self._is_live:
@@ -247,8 +249,8 @@ class MoDeSTStrategy(FederatedStrategy):
         """``x_i <- the aggregated model that reached it`` for this rank's clients that train in this round."""
         for client, model in self.plan(self.round).starts.items():
             if client in exchange.clients:
-                # After a restart without the saved state, the seed model stands for the round's averages.
-                vectors = self.models.vectors.get(model) or self.models.vectors[SEED_MODEL]
+                # After resuming without the saved state or with other sites, the newest model stands for the averages.
+                vectors = self.models.vectors.get(model) or self.models.vectors[self.models.newest]
                 for matrix, vector in zip(matrices, vectors):
                     matrix[client - exchange.clients.start] = vector
 

@@ -5,8 +5,8 @@ Shapes: C = clients on this rank that have rows, K = classes, d = features, P = 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar
 
 import numpy as np
 from torch import Tensor, nn
@@ -33,6 +33,7 @@ class ClassAwareStrategy(ServerStrategy):
     """
 
     own: Sequence[str] = ("label_counts",)
+    client_means: ClassVar[Mapping[str, str]] = {}
     allows_binary = False
     label_counts: Tensor
 
@@ -80,7 +81,9 @@ class ClassAwareStrategy(ServerStrategy):
                 )
             return one_hot(labels, self.num_classes).double().mean(dim=0)
 
-        is_counted = self.label_counts.any(dim=1).tolist()
+        # A resumed site may have other samples. Each count is rounded, which bounds the error of their sum.
+        totals = zip(self.label_counts.sum(dim=1).tolist(), self.bank.present)
+        is_counted = [total and abs(total - len(self.shards[k])) <= self.num_classes / 2 for total, k in totals]
         new = [client for client in self.exchange.share_of(clients).tolist() if not is_counted[self.bank.slot(client)]]
         for client, share in zip(new, self.each_client(shares, clients=new) if new else ()):
             self.label_counts[self.bank.slot(client)] = (share * len(self.shards[client])).round()

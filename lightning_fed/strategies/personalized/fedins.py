@@ -32,6 +32,8 @@ class FedInsStrategy(PersonalizedStrategy):
         **personalized: see :class:`~lightning_fed.strategies.personalized.personalized.PersonalizedStrategy`.
     """
 
+    supports_fault_tolerance = True
+
     def __init__(
         self,
         *,

@@ -17,6 +17,8 @@ class FedPerStrategy(PersonalizedStrategy):
         **personalized: see :class:`~lightning_fed.strategies.personalized.personalized.PersonalizedStrategy`.
     """
 
+    supports_fault_tolerance = True
+
     def __init__(self, *, head: Patterns = None, **personalized: Any) -> None:
         super().__init__(**personalized)
         self.head = Head(head)

@@ -13,6 +13,7 @@ class FineTunedFedAvgStrategy(PersonalizedStrategy):
     """
 
     extra_models, evaluated, fine_tunes_all = ("personal",), "personal", True
+    supports_fault_tolerance = True
 
 
 class LocalTrainingStrategy(PersonalizedStrategy):
@@ -22,6 +23,7 @@ class LocalTrainingStrategy(PersonalizedStrategy):
     """
 
     sends_model, has_consensus, may_skip_updates = False, False, True
+    supports_fault_tolerance = True
 
     def server_step(self, rows: Tensor) -> None:
         pass

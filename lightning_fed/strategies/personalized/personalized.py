@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Literal
 
 import numpy as np
@@ -40,6 +40,7 @@ class PersonalizedStrategy(ServerStrategy):
     """
 
     shared: ClassVar[Sequence[str]] = ("adapted_in", "initial_own")
+    client_means: ClassVar[Mapping[str, str]] = {}
     evaluated: ClassVar[str] = MAIN
     fine_tunes_all: ClassVar[bool] = False
     adapted_in: int  # the last round that ended with an adaptation
@@ -127,7 +128,7 @@ class PersonalizedStrategy(ServerStrategy):
     def start_phase(self, phase: str, rows: Tensor, exchange: Exchange) -> None:
         """Like an evaluation, the download before an adaptation is not counted as communication."""
         first = next((each for each in self.federation.phases if each.after_mix), None)
-        if first is None or phase != first:
+        if first is None or phase != first or self.round < self.federation.first_round:
             return
         self.adapted_in, models = self.round, self.models_named(first.model)
         for client in exchange.share_of(self.cohort_in(phase)).tolist():
@@ -136,6 +137,15 @@ class PersonalizedStrategy(ServerStrategy):
                 start.parameters[len(self.x) :] = self.initial_own
             for matrix, vector in zip(models, start):
                 matrix[self.bank.slot(client)] = vector
+
+    @override
+    def setup_distributed(self) -> None:
+        if self.is_elastic and self.supports_fault_tolerance and self.federation.policy.data != "own":
+            raise ValueError(
+                f"{type(self).__name__} supports on_peer_loss='drop' only with data='own', where each site saves and "
+                "evaluates its personal model. On shared data, use on_peer_loss='raise'."
+            )
+        super().setup_distributed()
 
     @override
     def on_train_end(self) -> None:

@@ -1,7 +1,7 @@
 """pFedGate: a personal gate scales the global model's blocks and drops some of them (Chen et al., ICML 2023)."""
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
@@ -29,6 +29,7 @@ class PFedGateStrategy(PersonalizedStrategy):
     """
 
     own = ("mean_gate",)
+    client_means: ClassVar[Mapping[str, str]] = {}
     mean_gate: Tensor  # over each client's training data, [C, blocks]
 
     def __init__(

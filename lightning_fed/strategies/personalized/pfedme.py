@@ -1,6 +1,7 @@
 """pFedMe: personal models are proximal points of the clients' losses (Dinh et al., NeurIPS 2020)."""
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, ClassVar
 
 import numpy as np
 from torch import Tensor, nn
@@ -25,6 +26,8 @@ class PFedMeStrategy(PersonalizedStrategy):
     """
 
     own = ("theta",)
+    supports_fault_tolerance = True
+    client_means: ClassVar[Mapping[str, str]] = {}
     theta: Tensor
 
     def __init__(

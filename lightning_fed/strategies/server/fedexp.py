@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -24,6 +25,7 @@ class FedExPStrategy(ServerStrategy):
     """
 
     shared = ("last",)
+    client_means: ClassVar[Mapping[str, str]] = {}
     looks_at_updates = True
     last: Tensor
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, ClassVar
 
 from torch import Tensor
 
@@ -16,6 +17,7 @@ class FedHyperStrategy(ServerStrategy):
     """
 
     shared = ("a", "D")
+    client_means: ClassVar[Mapping[str, str]] = {}
     a: float
     D: Tensor
 

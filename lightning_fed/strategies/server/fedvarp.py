@@ -1,6 +1,9 @@
 """The last updates of absent clients take their place: FedVARP (Jhunjhunwala, Sharma, Nagarkatti, Joshi, UAI 2022) and
 MIFA (Gu, Huang, Zhang, Huang, NeurIPS 2021)."""
 
+from collections.abc import Mapping
+from typing import ClassVar
+
 from torch import Tensor
 
 from lightning_fed.strategies.server.server import ServerStrategy
@@ -14,6 +17,7 @@ class FedVARPStrategy(ServerStrategy):
     """
 
     shared, own = ("u",), ("u_i",)
+    client_means: ClassVar[Mapping[str, str]] = {"u": "u_i"}
     needs_uniform_weights = True
     u: Tensor
     u_i: Tensor

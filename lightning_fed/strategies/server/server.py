@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -81,6 +81,7 @@ class ServerStrategy(LocalWorkMixin):
     """
 
     shared: ClassVar[Sequence[str]] = ("server", "server_buffers", "aggregation", "client_weights")
+    client_means: ClassVar[Mapping[str, str]] = {}
     sent_down: ClassVar[Sequence[str]] = ("x",)
     sends_model: ClassVar[bool] = True
     needs_uniform_weights: bool = False

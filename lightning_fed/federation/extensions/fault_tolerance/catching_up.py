@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.federation.algorithm import Algorithm
+from lightning_fed.federation.checkpoints.sites.shared_state import load_state_of_others, state_for_others
 from lightning_fed.federation.elastic.peers import Peers
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.agreement import refuse
@@ -25,7 +26,7 @@ def shares_state(federation: Federation) -> bool:
 def offer_state(federation: Federation, round: int) -> None:
     """Offer the shared state with which a round begins."""
     if federation.peers is not None and shares_state(federation):
-        federation.peers.snapshots.offer_state(max(round, federation.first_round), federation.state.of_all())
+        federation.peers.snapshots.offer_state(max(round, federation.first_round), state_for_others(federation))
 
 
 def state_at_start(federation: Federation, peers: Peers) -> tuple[int, dict[str, Any]] | None:
@@ -45,7 +46,7 @@ def state_at_start(federation: Federation, peers: Peers) -> tuple[int, dict[str,
 
 def adopt_state(federation: Federation, round: int, state: dict[str, Any]) -> None:
     """Take the shared state of a round, and skip the rounds before it."""
-    federation.state.load_of_all(state)
+    load_state_of_others(federation, state)
     federation.first_round = round
 
 

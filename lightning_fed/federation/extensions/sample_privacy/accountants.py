@@ -64,6 +64,21 @@ class Accountants:
         chosen = {"noise_multiplier": self.noise_multiplier} if self._given_noise is None else {}
         return {str(count): steps.tolist() for count, steps in self._steps.items()} | chosen
 
+    def state_of(self, clients: range) -> dict[str, Any]:
+        """The steps of some clients, for :meth:`merge`."""
+        steps = {str(count): row[clients].tolist() for count, row in self._steps.items() if row[clients].any()}
+        return {"steps": steps, "noise_multiplier": self.noise_multiplier}
+
+    def merge(self, clients: range, state: dict[str, Any]) -> int:
+        """Raise the counts of some clients to those of another record; returns the steps that this adds."""
+        self.noise_multiplier, added = self.noise_multiplier or state["noise_multiplier"], 0
+        for count, steps in state["steps"].items():
+            row = self._steps.setdefault(int(count), np.zeros(self._num_clients, dtype=np.int64))
+            missing = np.maximum(steps - row[clients], 0)
+            row[clients] += missing
+            added += int(missing.sum())
+        return added
+
     def load_state(self, state: dict[str, Any]) -> None:
         """Inverse of :meth:`state`."""
         state = dict(state)

@@ -9,7 +9,7 @@ import math
 
 import numpy as np
 
-from lightning_fed._lightning import Trainer, rank_zero_info
+from lightning_fed._lightning import Trainer, rank_zero_info, rank_zero_warn
 from lightning_fed.federation.extensions.sample_privacy.accountants import Accountants
 from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.federation.federation import Federation
@@ -19,6 +19,8 @@ from lightning_fed.federation.plan.step_counts import steps_per_phase
 
 class Budget:
     """The budget of one fit. It reads only the public round plan, so all ranks agree.
+
+    A fault-tolerant site cannot know who trains, so it charges and limits only its own clients.
 
     Attributes:
         per_pass: each client's optimizer steps in a pass over its data, the inverse of its sampling rate, ``[N]``.
@@ -30,11 +32,15 @@ class Budget:
         self.per_pass = np.array([math.ceil(work.batches_per_pass(size) / work.accumulate) for size in sizes])
         self._round: tuple[int, np.ndarray] | None = None  # a round, and each client's steps in it
         self._approved_N: np.ndarray | None = None  # further steps that are known to stay within the target
+        self._is_charged_N = np.isin(np.arange(len(sizes)), federation.exchange.clients) | (
+            not federation.ranks.is_elastic
+        )
+        self._limit = "max_epsilon", privacy.max_epsilon
 
     def charge(self, joint: JointBatch, trainer: Trainer) -> None:
         """Charge an optimizer step, at its first minibatch, to all clients that take it on any rank."""
         step, within = divmod(joint.index, self._federation.sampler.work.accumulate)
-        if within:
+        if within or (self._federation.ranks.is_elastic and not joint.parts):
             return
         is_new = self._round is None or self._round[0] != joint.round
         if self._round is None or is_new:
@@ -47,21 +53,27 @@ class Budget:
                 self._meet_target(target, self._approved_N)
             self._approved_N = self._approved_N - takes_N
         if is_new and (excess := self.excess(left_N)):
-            raise ValueError(f"{excess}. Raise max_epsilon, or take fewer local steps per round.")
-        self._accountants.add(self.per_pass, takes_N)
+            is_target = self._limit[0] == "target_epsilon"
+            fix = (
+                "Use the last checkpoint's model"
+                if is_target
+                else "Raise max_epsilon, or take fewer local steps per round"
+            )
+            raise ValueError(f"{excess}. {fix}.")
+        self._accountants.add(self.per_pass, takes_N * self._is_charged_N)
 
     def excess(self, steps_N: np.ndarray | None = None) -> str:
         """Who would exceed ``max_epsilon`` with these steps, by default the next round's; empty if nobody would."""
-        limit, round = self._privacy.max_epsilon, self._federation.round
+        (setting, limit), round = self._limit, self._federation.round
         if limit is None:
             return ""
         steps_N = self._steps_in(round) if steps_N is None else steps_N
-        epsilons = self._accountants.epsilons(after=(self.per_pass, steps_N))
+        epsilons = self._accountants.epsilons(after=(self.per_pass, steps_N)) * self._is_charged_N
         if epsilons.max() <= limit:
             return ""
         return (
             f"Round {round} would take client {epsilons.argmax()} to epsilon={epsilons.max():.4g}, "
-            f"above max_epsilon={limit}"
+            f"above {setting}={limit}"
         )
 
     def _steps_in(self, round: int) -> np.ndarray:
@@ -89,8 +101,15 @@ class Budget:
         accountants = self._accountants
         if accountants.noise_multiplier is None:
             accountants.calibrate(target, self.per_pass, steps_N)
+            for first in self._federation.ranks.first_entered("noise", accountants.noise_multiplier).values():
+                accountants.noise_multiplier = first  # sites that start late plan other steps
             rank_zero_info(f"target_epsilon={target} gives noise_multiplier={accountants.noise_multiplier}.")
         if (epsilon := accountants.epsilons(after=(self.per_pass, steps_N)).max()) > target:
+            if self._federation.ranks.are_sites:  # rounds lost in a crash, or smaller sites, have used the budget up
+                if target < (self._limit[1] or math.inf):
+                    self._limit = "target_epsilon", target
+                rank_zero_warn(f"This fit would reach epsilon={epsilon:.4g}, so it stops at target_epsilon={target}.")
+                return
             raise ValueError(
                 f"This fit would reach epsilon={epsilon:.4g}, above target_epsilon={target}, because the noise was "
                 "chosen for a shorter run. Keep the original max_epochs and max_steps, or start a new run."

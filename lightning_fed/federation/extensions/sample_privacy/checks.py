@@ -36,9 +36,9 @@ def check_strategy(strategy: Any, privacy: SampleLevelPrivacy) -> None:
         (policy.clients_per_step != 1, f"clients_per_step={policy.clients_per_step!r}", "Set it to 1"),
         (strategy.ranks_per_client != 1, f"ranks_per_client={strategy.ranks_per_client}", "Set it to 1"),
         (
-            strategy.on_peer_loss != "raise",
-            "on_peer_loss='drop', under which a restarted site would forget the budget that it has spent",
-            "Use on_peer_loss='raise'",
+            strategy.on_peer_loss != "raise" and policy.data != "own",
+            "on_peer_loss='drop' on shared data, where a restarted rank would forget the budget that it has spent",
+            "Use on_peer_loss='raise', or data='own'",
         ),
         (
             policy.on_nonfinite != "raise",

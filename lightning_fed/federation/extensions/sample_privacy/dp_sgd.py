@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
-from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info, rank_zero_warn
-from lightning_fed._lightning.patches import Patch
+from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, rank_zero_info
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.checks import check_kinds
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.clients.values import marks_of
@@ -33,6 +33,7 @@ from lightning_fed.federation.extensions.sample_privacy.checks import (
 )
 from lightning_fed.federation.extensions.sample_privacy.gradients import SampleGradients, Step, run_for_side_effects
 from lightning_fed.federation.extensions.sample_privacy.independence import Trial, without_dropout
+from lightning_fed.federation.extensions.sample_privacy.ledger import Ledger
 from lightning_fed.federation.extensions.sample_privacy.mechanism import ClippedSum, LossWithGradients
 from lightning_fed.federation.extensions.sample_privacy.poisson import (
     PoissonBatch,
@@ -74,6 +75,7 @@ class DPSGD(Extension):
         self.federation: Federation = strategy.federation
         self.accountants = Accountants(privacy.noise_multiplier, privacy.delta)
         self._trained: LightningModule | None = None
+        self._ledger: Ledger | None = None  # of the last fit at a site
 
     # -------------------------------------------------------------------------------------------------------- set-up
 
@@ -86,11 +88,27 @@ class DPSGD(Extension):
         self._tried: set[int] = set()
         self._stepped: set[int] = set()  # in the present joint step
 
+    def setup(self, trainer: Trainer, patches: Patches) -> None:
+        self._has_clients = False  # a `setup` hook may load the data before they and the checkpoint exist
+        self._is_fitting = trainer.state.fn == TrainerFn.FITTING
+        if self.federation.ranks.are_sites and self._is_fitting:
+            last, self._ledger = self._ledger, Ledger(self.privacy, self.accountants, self.federation, trainer)
+            if last is not None and trainer.lightning_module is self._trained:
+                self._ledger.account = last.account
+
+    def load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        if self._ledger is not None and self._is_fitting:
+            self._ledger.load_checkpoint(checkpoint)
+
+    def save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        if self._ledger is not None:
+            self._ledger.save_checkpoint(checkpoint)
+
     def reset(self, module: LightningModule) -> None:
         """A module that goes on training keeps what it has spent, also in a new Trainer or from other weights."""
         if module is not self._trained:
             self.accountants.reset(self.federation.num_clients)
-        self._trained = module
+        self._trained, self._has_clients = module, True
 
     def continue_with(self, accountants: Accountants, module: LightningModule) -> None:
         """Take over what other processes have spent on training a module."""
@@ -104,15 +122,22 @@ class DPSGD(Extension):
     def training_loader(self, data: Any, plan_rounds: Callable[[], object]) -> object:
         """Plan the rounds as without privacy, and return a loader of Poisson samples; a collective call."""
         federation = self.federation
+        is_parallel = federation.ranks.world_size > federation.layout.num_hosts
+        reject((is_parallel, "several ranks per site", "Start one rank at each site"))
         self._raise_on_all("" if isinstance(data, ClientLoaders) else loader_problem(data))
+        if self._ledger is not None and self._has_clients:
+            self._ledger.announce()
         plan_rounds()
-        work, loaders = federation.sampler.work, hosted_loaders(data, federation)
-        reject((work.ranks_per_client > 1, "several ranks per site", "Start one rank at each site"))
+        loaders = hosted_loaders(data, federation)
         self._raise_on_all(next(filter(None, map(loader_problem, loaders.values())), ""))
         self._budget = Budget(self.privacy, self.accountants, federation)
         self._data = client_data(loaders, federation, self._budget.per_pass)
         self._raise_on_all(self._samples_problem())
         return poisson_loader(data, PoissonDataset(self._data, self._secret), loaders[min(loaders)], federation)
+
+    def before_sampler(self) -> None:
+        if self._ledger is not None and self._has_clients:
+            self._ledger.open()
 
     def _samples_problem(self) -> str:
         largest = max(len(data.indices) for data in self._data.values())
@@ -146,10 +171,9 @@ class DPSGD(Extension):
         )
         if privacy.secret_seed is not None:
             rank_zero_info("Noise and minibatches are a function of secret_seed: do not release this model.")
-        elif self.accountants.epsilons().any() and self.federation.ranks.are_sites:
-            rank_zero_warn(
-                "Epsilon continues from the checkpoint. It omits any later rounds that other sites have already seen."
-            )
+        self._has_clients = True
+        if self._ledger is not None and module.trainer.train_dataloader is not None:
+            self._ledger.open()
         end_epoch = partial(self._end_epoch, module, module.on_train_epoch_end)
         stack.enter_context(Patch(module, "on_train_epoch_end", end_epoch))
         strategy: Any = module.trainer.strategy
@@ -272,13 +296,32 @@ class DPSGD(Extension):
 
     # -------------------------------------------------------------------------------------------------------- budget
 
+    def before_release(self) -> None:
+        """Write the spent budget to the site's disk."""
+        if self._ledger is not None:
+            self._ledger.record()
+
+    def end_local_training(self) -> None:
+        self.before_release()
+
+    def end_epoch(self, trainer: Trainer) -> None:
+        if self._ledger is not None and self.federation.ranks.is_elastic:
+            self._ledger.update()
+
     def between_rounds(self) -> None:
         """Stop the fit if the next round would exceed a client's budget; all ranks find the same."""
-        if excess := self._budget.excess():
+        federation, excess = self.federation, self._budget.excess()
+        if federation.round < federation.first_round:
+            return
+        if federation.ranks.is_elastic and (self.privacy.max_epsilon or self.privacy.target_epsilon):
+            excess = next(filter(None, federation.ranks.gather_sites("budget", excess).values()), excess)
+        if excess:
             self._is_exhausted = self._local.module.trainer.should_stop = True
             rank_zero_info(f"{excess}, so the fit stops.")
 
     def finish(self, trainer: Trainer) -> None:
+        if self._ledger is not None:
+            self._ledger.close()
         if self._is_exhausted:
             folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
             trainer.save_checkpoint(path := os.path.join(folder, CHECKPOINT), weights_only=False)

@@ -12,11 +12,9 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.agreement import refuse
 from lightning_fed.federation.plan.loader import batching_of, is_indexed, loading_of
 from lightning_fed.federation.plan.sources.loaders import members_of
-from lightning_fed.federation.plan.sources.sizes import Size
+from lightning_fed.federation.plan.sources.sizes import ABSENT, Size
 from lightning_fed.federation.plan.sources.split import is_partitioned
 from lightning_fed.hub.membership import site_name
-
-ABSENT = Size(per_pass=1, batches=[1], samples=[1], is_truncated=False)  # stands for a site that has not started
 
 
 def site_loaders(data: Any, federation: Federation) -> Any:

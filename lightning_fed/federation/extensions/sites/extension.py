@@ -17,6 +17,7 @@ from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.checkpoints.disks import folder_of_site
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
+from lightning_fed.federation.checkpoints.sites.matching import SITES_KEY
 from lightning_fed.federation.elastic.evaluations import current_evaluations
 from lightning_fed.federation.elastic.peers import ElasticRanks
 from lightning_fed.federation.elastic.report_history import ReportHistory
@@ -25,6 +26,7 @@ from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.extensions.sites.evaluation_loop import SiteEvaluationLoop
 from lightning_fed.federation.extensions.sites.failures import failure_of, name_failed_site
+from lightning_fed.federation.extensions.sites.fast_forward import FastForward
 from lightning_fed.federation.extensions.sites.fit_end import FitEnd
 from lightning_fed.federation.extensions.sites.metrics_file import MetricsFile
 from lightning_fed.federation.extensions.sites.monitors import Monitors
@@ -132,11 +134,30 @@ class FaultTolerantSites(Sites):
         Monitors(self._ranks, trainer).install(patches)
         self._end = FitEnd(self.federation, trainer)
         self._end.install(patches)
+        self._fast_forward = FastForward(self.federation, trainer)
+        patches.wrap(trainer.fit_loop, "run", self._fast_forward.run)
 
     def load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         saved = checkpoint.get(HISTORY_KEY, {})
         is_valid = saved.get("sites") == self._names
         self._ranks.history = ReportHistory(saved["latest"], saved["outages"]) if is_valid else ReportHistory()
+        if self.federation.peers is not None:
+            self._fast_forward.offer(checkpoint, checkpoint[SITES_KEY]["longest"])
+
+    def training_loader(self, data: Any, plan_rounds: Callable[[], object]) -> object:
+        federation = self.federation
+        is_first, loader = not federation.has_met_peers, plan_rounds()
+        if not is_first:
+            return loader
+        is_personal = federation.policy.own_parameters or federation.algorithm.extra_models
+        if is_personal and federation.first_round and not (federation.round or federation.joint_index):
+            warnings.warn(
+                f"{site_name(federation.exchange.host)} joins in round {federation.first_round} without a checkpoint, "
+                "so its personal model is untrained. If it has taken part before, restart it with its ckpt_path.",
+                stacklevel=2,
+            )
+        self._fast_forward.skip_rounds()
+        return loader
 
     def save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         history = self._ranks.history

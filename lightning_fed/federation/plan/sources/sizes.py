@@ -45,6 +45,9 @@ class Horizon:
     per_fit: int | None
 
 
+ABSENT = Size(per_pass=1, batches=[1], samples=[1], is_truncated=False)  # stands for a site that has not started
+
+
 def measure(feed: Feed, horizon: Horizon, budget: int) -> Size:
     """Take the size from the loader, or count its minibatches and keep up to ``budget`` bytes of them.
 

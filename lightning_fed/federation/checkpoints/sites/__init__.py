@@ -1,0 +1,1 @@
+"""Resuming after sites have joined or left, or their data has changed in size."""
