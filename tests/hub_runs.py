@@ -85,7 +85,12 @@ def run_hub_sites(hub, folder, function, *args, **options):
 class ForkedRank:
     """The part of ``Popen`` that the launcher uses."""
 
+    threads = None  # of the launcher, at its first fork
+
     def __init__(self, function, args, command, env, start_new_session):
+        # A joined thread may still be exiting, and hold a lock of OpenSSL that the child would wait for forever.
+        ForkedRank.threads = self.threads or psutil.Process().num_threads()
+        wait_until(lambda: psutil.Process().num_threads() <= self.threads)
         self.process = multiprocessing.get_context("fork").Process(target=_run_rank, args=(function, args, env))
         self.process.start()
         self.pid, self.wait = self.process.pid, self.process.join

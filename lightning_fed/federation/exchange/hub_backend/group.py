@@ -73,7 +73,8 @@ def _operation(kind: str, function: Callable[..., None], arity: int) -> Any:
         def run() -> None:
             try:
                 with torch.inference_mode():  # in which any tensor may be written
-                    future.set_result(function(collective, *tensors))
+                    function(collective, *tensors)
+                future.set_result(None)
             except Exception as error:
                 future.set_exception(error)
 

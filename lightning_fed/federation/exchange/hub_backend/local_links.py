@@ -10,6 +10,7 @@ from contextlib import suppress
 import torch.distributed as dist
 
 LENGTH_BYTES = 8
+ACCEPT_SECONDS = 60.0  # the ranks have just met in the store
 
 
 class LocalLink:
@@ -52,7 +53,7 @@ def link_ranks(store: dist.Store, rank: int, ranks: range) -> dict[int, LocalLin
     with tempfile.TemporaryDirectory(dir="/tmp") as directory, socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path := f"{directory}/ranks")
         listener.listen(len(ranks))
-        listener.settimeout(store.timeout.total_seconds())
+        listener.settimeout(ACCEPT_SECONDS)
         store.set("local socket", path)
         links = [LocalLink(listener.accept()[0]) for _ in ranks[1:]]
     return {int(link.receive()): link for link in links}

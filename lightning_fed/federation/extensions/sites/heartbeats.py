@@ -60,7 +60,7 @@ class Heartbeats:
         with suppress(RuntimeError):  # the store has ended with its host
             store = self.store.clone()  # a client serves one call at a time
             for key in self._keys:
-                store.append(key, "")  # reading a missing key would block
+                store.compare_set(key, "", "busy")  # reading a missing key would block
             for beat in itertools.count():
                 since = activity.blocked_since
                 store.set(self._keys[self.rank], f"{beat} {'blocked' if since or activity.has_failed else 'busy'}")
