@@ -23,6 +23,7 @@ from lightning_fed.federation.checkpoints.restoring import restore_training
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.saving import CheckpointWriter, remove_checkpoint, remove_replaced
 from lightning_fed.federation.checkpoints.settings import require_equal
+from lightning_fed.federation.checkpoints.sites.matching import SITES_KEY
 from lightning_fed.federation.checkpoints.stopped_fits import (
     LastStep,
     copy_last_step,
@@ -168,7 +169,8 @@ class Checkpointing:
         if fitting or federation.policy.evaluate != "consensus":
             resume.open_files(checkpoint, strategy, weights_only)
         if federation.ranks.are_sites:
-            has_clients = fitting or federation.policy.evaluate != "consensus"
+            is_named = len(resume.header["blocks"]) > 1 and checkpoint.get(SITES_KEY, {}).get("names")
+            has_clients = fitting or is_named or federation.policy.evaluate != "consensus"
             client = self.sites.identify(resume, checkpoint) if has_clients else federation.exchange.clients.start
             resume.is_of_another_site = resume.header["blocks"][0][0] != client
             if resume.is_of_another_site and client is not None:

@@ -6,9 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from lightning_fed._lightning import EarlyStopping, LightningModule, ModelCheckpoint, Trainer, rank_zero_warn
+from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.checkpoints.optimizer_states import guard
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.sites.matching import (
@@ -31,7 +30,6 @@ from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
 from lightning_fed.federation.extensions.sites.extension import HISTORY_KEY
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.module.initial_model import common_tensors
-from lightning_fed.hub.membership import site_name
 
 
 class SiteChanges:
@@ -41,6 +39,7 @@ class SiteChanges:
     With fault tolerance, it catches up like a site that has missed rounds instead.
 
     Attributes:
+        has_changed: sites have joined, left or changed places.
         is_new: this site has no state in the checkpoint.
     """
 
@@ -49,7 +48,7 @@ class SiteChanges:
         self._origins: Origins = []
         self._report: dict[str, Any] | None = None
         self._sender: int | None = None  # the rank that serves new sites
-        self._has_changed = self._was_resized = self.is_new = self._is_written = False
+        self.has_changed = self._was_resized = self.is_new = self._is_written = False
 
     @property
     def readers(self) -> Ranks:
@@ -88,7 +87,7 @@ class SiteChanges:
             return saved
         if not (kept := [index for index, origin in enumerate(origins) if origin is not None]):
             raise ValueError(f"The checkpoint is of other sites, {known['names']}. Fit without ckpt_path.")
-        self._has_changed, self.is_new = True, origins[site] is None
+        self.has_changed, self.is_new = True, origins[site] is None
         if None in origins and not ranks.is_elastic:
             self._sender = ranks.site_of.index(kept[0])
         if saved is None or self.is_new:
@@ -103,7 +102,7 @@ class SiteChanges:
             ValueError: if the strategy cannot change its clients.
         """
         federation = self.federation
-        if not self._has_changed:
+        if not self.has_changed:
             return saved
         if what := obstacle(federation):
             raise ValueError(
@@ -121,11 +120,6 @@ class SiteChanges:
                 content = encode(shared_checkpoint(saved, module, federation, common))
             content = federation.ranks.broadcast_bytes(content, self._sender)
             saved = saved or self._load(decode(content), module, common)
-        reset_best_scores(module.trainer)
-        rank_zero_warn(
-            f"The run continues with other sites: {', '.join(map(site_name, range(federation.num_clients)))}. Earlier "
-            "scores are not comparable, so ModelCheckpoint and EarlyStopping forget their best ones."
-        )
         return saved
 
     @torch.no_grad()
@@ -166,14 +160,8 @@ class SiteChanges:
             content = ranks.broadcast_bytes(content, self._sender)
             if self.is_new:
                 load_state_of_others(federation, decode(content))
-        if self._has_changed:
+        if self.has_changed:
             recompute_means(federation)
-
-    def reset_plateaus(self, trainer: Trainer) -> None:
-        """Forget the schedulers' best scores, after they have seen the last one from before the change."""
-        for config in trainer.lr_scheduler_configs if self._has_changed else ():
-            if isinstance(scheduler := config.scheduler, ReduceLROnPlateau):
-                scheduler.best, scheduler.num_bad_epochs = scheduler.mode_worse, 0
 
 
 def may_change_sites(federation: Federation) -> bool:
@@ -184,14 +172,3 @@ def may_change_sites(federation: Federation) -> bool:
 def save_membership(federation: Federation, checkpoint: dict[str, Any]) -> None:
     if federation.ranks.are_sites:
         checkpoint[SITES_KEY] = {"names": roster_names(), "is_resized": federation.is_resized}
-
-
-def reset_best_scores(trainer: Any) -> None:
-    for callback in trainer.callbacks:
-        if isinstance(callback, (EarlyStopping, ModelCheckpoint)):
-            worst = torch.tensor(torch.inf if callback.mode == "min" else -torch.inf)
-            if isinstance(callback, EarlyStopping):
-                callback.best_score, callback.wait_count = worst, 0
-            elif callback.best_k_models:
-                callback.best_k_models = dict.fromkeys(callback.best_k_models, worst)
-                callback.best_model_score = callback.kth_value = worst

@@ -20,6 +20,7 @@ from lightning_fed.federation.checkpoints.choosing import choose_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
 from lightning_fed.federation.checkpoints.sites.resizing import adapt_trainer
+from lightning_fed.federation.checkpoints.sites.scores import forget_scores
 from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
 from lightning_fed.federation.checks.error_hints import add_hints
 from lightning_fed.federation.checks.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
@@ -55,8 +56,9 @@ class StrategyHooks(FederationFacts):
         self.fit.evaluation_data.announce_test_clients()
         if self.federation.is_resized:
             adapt_trainer(module.trainer, self.federation, self.fit.patches)
+        if self._checkpointing.sites.has_changed:
+            forget_scores(module.trainer, self.fit.patches)
         finish_epoch(self.fit.running)
-        self._checkpointing.sites.reset_plateaus(module.trainer)
         warn_of_summed_buffers(self.federation, module)
         warn_of_schedule_length(self.federation, module.trainer)
         if self._is_optimizer_state_auto:

@@ -49,16 +49,20 @@ def local_origins(saved: FederationCheckpoint, names: list[str] | None, federati
     return [blocks[0][0] if other == site else None for other in range(count)]
 
 
+def copied_checkpoint(first: int, second: int) -> ValueError:
+    return ValueError(
+        f"{site_name(first)} and {site_name(second)} have copies of the same site's checkpoint. Resume each site from "
+        "its own disk, and start a new site with an empty folder."
+    )
+
+
 def require_known_sites(federation: Federation, reports: dict[int, Any]) -> None:
     """Raise a ValueError if two sites have the same state, or a site without a checkpoint is not new."""
     origins = [report and report["origin"] for report in reports.values()]
     known, current = next(filter(None, reports.values())), roster_names()
     for site, origin in enumerate(origins):
         if origin is not None and (first := origins.index(origin)) != site:
-            raise ValueError(
-                f"{site_name(first)} and {site_name(site)} have copies of the same site's checkpoint. Resume each "
-                "site from its own disk, and start a new site with an empty folder."
-            )
+            raise copied_checkpoint(first, site)
         if known["names"] and current:
             is_known, fix = current[site] in known["names"], "remove it from the roster"
         else:

@@ -17,7 +17,8 @@ from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.checkpoints.disks import folder_of_site
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
-from lightning_fed.federation.checkpoints.sites.matching import SITES_KEY
+from lightning_fed.federation.checkpoints.manifest import KEY
+from lightning_fed.federation.checkpoints.sites.matching import SITES_KEY, copied_checkpoint
 from lightning_fed.federation.elastic.evaluations import current_evaluations
 from lightning_fed.federation.elastic.peers import ElasticRanks
 from lightning_fed.federation.elastic.report_history import ReportHistory
@@ -143,6 +144,10 @@ class FaultTolerantSites(Sites):
         self._ranks.history = ReportHistory(saved["latest"], saved["outages"]) if is_valid else ReportHistory()
         if self.federation.peers is not None:
             self._fast_forward.offer(checkpoint, checkpoint[SITES_KEY]["longest"])
+            if directory := checkpoint[KEY].get("directory"):
+                site, name = self.federation.exchange.host, f"owner of {directory} {checkpoint[SITES_KEY]['origin']}"
+                if (first := self.federation.peers.first_to_tell(name, site)[1]) != site:
+                    raise copied_checkpoint(first, site)
 
     def training_loader(self, data: Any, plan_rounds: Callable[[], object]) -> object:
         federation = self.federation
