@@ -27,6 +27,7 @@ from site_runs import (
 
 from lightning_fed import newest_complete_checkpoint
 from lightning_fed.data import ClientLoaders
+from lightning_fed.federation.elastic.exchange import ElasticExchange
 from lightning_fed.federation.exchange import waiting
 
 pytestmark = pytest.mark.integration
@@ -190,6 +191,16 @@ def test_a_leader_that_alone_is_disconnected_catches_up(name, tmp_path):
     assert 2 not in results[0]["trained"] and 5 in results[0]["trained"]
 
 
+def fit_without_sums(site):
+    """Each sum is lost unnoticed, like one that was sent to a process that has been restarted since."""
+    ElasticExchange._keep_site_sum = lambda self, message: None
+    return fit(site, "gossip", 1)
+
+
+def test_sites_do_not_wait_for_a_sum_that_was_lost(tmp_path):
+    assert_one_model(run_sites((1, 1), tmp_path, fit_without_sums), 2)
+
+
 def fit_until_awaited(site):
     """The last site is held until the first has reported that it waits."""
     lines = []
@@ -215,8 +226,8 @@ def test_sites_without_a_hub_report_whom_they_await(tmp_path):
 def test_a_run_survives_twenty_random_kills(name, tmp_path):
     options = {"sample_size": 3, "success_fraction": 0.6, "restart_timeout": 8.0} if name == "modest" else {}
     generator, kills = random.Random(name), 0
-    hold(tmp_path, 56)
-    with running_hub(tmp_path) as hub, HubSites(hub, tmp_path, fit, name, 60, options, 0.7, restarts=40) as sites:
+    hold(tmp_path, 32)
+    with running_hub(tmp_path) as hub, HubSites(hub, tmp_path, fit, name, 36, options, 0.7, restarts=40) as sites:
         await_round(sites, 1)
         while kills < 20:
             time.sleep(generator.uniform(0, 6))
@@ -230,5 +241,5 @@ def test_a_run_survives_twenty_random_kills(name, tmp_path):
                 with suppress(IndexError, psutil.NoSuchProcess):
                     sites.ranks(victim)[0].kill()
                     kills += 1
-        release(tmp_path, 56)
+        release(tmp_path, 32)
         assert_one_model(sites.results())

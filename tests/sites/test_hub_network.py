@@ -99,6 +99,7 @@ def test_tensors_do_not_pile_up_for_a_silent_site(join):
     assert not north.ping([1], 0.2)
     north.send(1, {}, [torch.zeros(3)])
     assert next_at(north) == PeerLost(1) and not north.is_sending(1)
+    assert next_at(join("south")) == PeerLost(0)
 
 
 def test_malformed_and_oversized_messages_are_refused(join):

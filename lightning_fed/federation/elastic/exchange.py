@@ -61,11 +61,14 @@ class ElasticExchange(Exchange):
         self.has_missed_rounds = False
         self._site_sums: dict[int, Received] = {}  # the newest of each site
         self._num_sums = 0
+        self._flushed: dict[int, Any] = {}  # the number of the last flush that each site has answered
         self._realised: OrderedDict[tuple[Any, ...], tuple[Matrix, Matrix]] = OrderedDict()
         for kind, handler in (
             ("rows", self.mail.keep),
             ("sum", self.mail.keep),
             ("site sum", self._keep_site_sum),
+            ("flush", self._answer_flush),
+            ("flushed", lambda message: self._flushed.update({message.sender: message.header["number"]})),
             ("settled", self.mail.heard),
             ("alive", self.mail.heard),
         ):
@@ -288,6 +291,10 @@ class ElasticExchange(Exchange):
         self.mail.heard(message)
         self._site_sums[message.sender] = message
 
+    def _answer_flush(self, request: Received) -> None:
+        """Unlike a note, this answer arrives after all tensors that were sent before."""
+        self.network.send(request.sender, {"kind": "flushed", "number": request.header["number"]}, [])
+
     def _sums_of_sites(self, own: Received) -> list[Received]:
         """Exchange sums with all sites that meet here."""
         self._num_sums += 1
@@ -304,12 +311,21 @@ class ElasticExchange(Exchange):
                 site: sums[site] for site in others & sums.keys() if sums[site].header.get("number") == numbers[site]
             }
 
-        def is_complete() -> bool:
-            return arrived().keys() >= others - self.mail.cut_off
+        def missing() -> set[int]:
+            with self.events.changed:
+                return {
+                    site for site in others - arrived().keys() - self.mail.cut_off if self._flushed.get(site) != number
+                }
 
         deadline = self.network.clock() + self.network.send_timeout
-        while self.network.clock() < deadline and not self.events.wait_for(is_complete, self.mail.look_interval):
-            others &= self.network.ping(others, self.survivors.ping_timeout)
+        with self.network.waiting(self.network.send_timeout) as report:
+            while self.network.clock() < deadline and not self.events.wait_for(
+                lambda: not missing(), self.mail.look_interval
+            ):
+                report(missing())
+                others &= self.network.ping(others, self.survivors.ping_timeout)
+                for site in missing():  # a sum never comes if either site has restarted since it was sent
+                    self.network.note(site, {"kind": "flush", "number": number})
         with self.events.changed:
             return [*arrived().values()]
 

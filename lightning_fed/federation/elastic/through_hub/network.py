@@ -32,7 +32,8 @@ from lightning_fed.hub.inbox import Message
 
 POLL_SECONDS = 0.25
 # The kinds of messages. In the audit log, a colon and the protocol's own kind follow the first three.
-TENSORS, CONTROL, CONTROL_COPY, JOIN, LEAVE = "tensors", "control", "control copy", "join", "leave"
+TENSORS, CONTROL, CONTROL_COPY = "tensors", "control", "control copy"
+JOIN, LEAVE, DROPPED = "join", "leave", "dropped"
 
 
 class HubNetwork(Network):
@@ -76,7 +77,10 @@ class HubNetwork(Network):
         parcel = pack(header, tensors)
         if rank == self.rank:
             self.inbox.put(Received(rank, json.loads(json.dumps(header)), parcel.tensors))
-        elif self._has_departed(rank) or self._connection.silence(rank) > self.connect_timeout:
+        elif self._has_departed(rank):
+            self.inbox.put(PeerLost(rank))
+        elif self._connection.silence(rank) > self.connect_timeout:
+            self._connection.send(rank, self._name, DROPPED, b"")  # or it would wait for them when it returns
             self.inbox.put(PeerLost(rank))
         else:
             delivered = self._connection.send(rank, self._name, f"{TENSORS}: {header.get('kind')}", serialize(parcel))
@@ -188,6 +192,8 @@ class HubNetwork(Network):
             self.inbox.put(Received(site, *deserialize(payload, self.most_bytes)))
         elif kind == JOIN:
             self._notes_received[site] = max(self._notes_received[site], int(payload))
+        elif kind == DROPPED:
+            self.inbox.put(PeerLost(site))
         elif kind == LEAVE:
             self._lose(site)
         else:
