@@ -19,8 +19,8 @@ from lightning_fed.federation.steps.scheduler_steps import is_finished
 
 def start_of_pass(number: int) -> dict[str, Any]:
     """The position of a feed before the first minibatch of a pass."""
-    unread = {"loader": None, "seeds": [0, 0, 0], "epoch": None, "has_memory": False, "reads": {}, "digests": {}}
-    return {"number": number, "index": 0, "offset": 0, **unread}
+    unread = {"loader": None, "seeds": [0, 0, 0], "epoch": None, "has_memory": False}
+    return {"number": number, "index": 0, "offset": 0, "reads": {}, "digests": {}, **unread}
 
 
 def require_repeatable_round(saved: FederationCheckpoint, federation: Federation) -> None:
