@@ -99,7 +99,7 @@ class HubNetwork(Network):
                 present = self._changed.wait_for(lambda: {*filter(self._is_present, missing)}, seconds)
             answered = connection.ping(present, seconds)
             answered |= {site for site in present if connection.uptime - start > connection.silence(site)}
-            missing.difference_update(filter(self._is_present, answered))
+            missing.difference_update({site for site in answered if self._is_present(site)})
         return asked - missing
 
     def clock(self) -> float:
