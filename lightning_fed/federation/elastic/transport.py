@@ -72,6 +72,7 @@ class Network(ABC):
     incarnation: int
     signatures: Signatures
     store: Store
+    wire_bytes = 0
 
     def __init__(self, rank: int, num_ranks: int, send_timeout: float, connect_timeout: float) -> None:
         if not 0 <= rank < num_ranks:
@@ -79,7 +80,7 @@ class Network(ABC):
         self.rank, self.num_ranks = rank, num_ranks
         self.send_timeout, self.connect_timeout = send_timeout, connect_timeout
         self.inbox: Inbox = queue.SimpleQueue()
-        self.most_bytes, self.wire_bytes = math.inf, 0
+        self.most_bytes = math.inf
         self.has_linked = self.needs_link_check = self.reports_waits = self._closed = False
         self._others = {*range(num_ranks)} - {rank}
         self._lock = threading.RLock()
