@@ -96,7 +96,10 @@ class Attack(ABC):
                 "whole_rows": "it replaces them",
                 "whole_models": "it may scale by their norm",
             },
-            breaks={"own_data_only": "leave out privacy, and bound updates with max_update_norm"},
+            breaks={
+                "own_data_only": "leave out privacy, and bound updates with max_update_norm",
+                "one_sum": "leave out one of them",
+            },
         )
 
     @torch.no_grad()

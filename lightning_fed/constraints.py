@@ -30,6 +30,7 @@ PROMISES = {
     "contraction": "a contractive compressor",
     "proximal_step": "a proximal step",
     "whole_models": "whole models on one rank",
+    "one_sum": "that only one sum of the updates is read",
 }
 # What only one setting may do, as the end of "both ...", and the way out.
 ROLES = {"clip updates": "remove max_update_norm, because privacy has its own `clip`"}
@@ -87,6 +88,14 @@ SETTINGS = (
         role="clip updates",
     ),
     OptionConstraints("shard_client=True", breaks={"whole_models": "set shard_client=False, or leave out {it}"}),
+    OptionConstraints(
+        "secure_aggregation=True",
+        needs={
+            "all_ranks_live": "repeating a sum without a site would reveal its update",
+            "one_sum": "anything more can reveal a site's update",
+        },
+    ),
+    OptionConstraints("on_nonfinite='drop'", breaks={"one_sum": "use on_nonfinite='raise'"}),
 )
 
 

@@ -110,7 +110,10 @@ class RobustMix(ABC):
             needs["own_row"] = "it compares the others with it"
         if not self.uses_weights:
             needs["uniform_weights"] = "it counts every client once"
-        breaks = {"own_data_only": "leave out privacy, and bound updates with max_update_norm"}
+        breaks = {
+            "own_data_only": "leave out privacy, and bound updates with max_update_norm",
+            "one_sum": "leave out one of them",
+        }
         return OptionConstraints(f"robust={self!r}", needs, breaks)
 
     def __repr__(self) -> str:

@@ -29,6 +29,7 @@ class Policy:
     data: Literal["shared", "own"] = "shared"
     shard_client: bool = False
     cross_evaluate: bool = False
+    secure_aggregation: bool = False
 
     def __post_init__(self) -> None:
         check_counts(local_epochs=self.local_epochs, **given(local_steps=self.local_steps))
@@ -47,7 +48,7 @@ class Policy:
         check_choice("data", self.data, "shared", "own")
         check_choice("float_buffers", self.float_buffers, "mix", "local")
         check_choice("evaluate", self.evaluate, "consensus", "clients", "both", "personal")
-        check_flags(cross_evaluate=self.cross_evaluate)
+        check_flags(cross_evaluate=self.cross_evaluate, secure_aggregation=self.secure_aggregation)
         if self.cross_evaluate and self.evaluate == "consensus":
             raise ValueError("cross_evaluate=True needs the clients' own models. Set evaluate='both' or 'clients'.")
         if self.cross_evaluate and self.data == "own":

@@ -36,6 +36,7 @@ from lightning_fed.federation.checkpoints.settings import (
     plain,
     running_constructors,
 )
+from lightning_fed.federation.checks.secure_aggregation import check_masked_run, check_masked_strategy
 from lightning_fed.federation.checks.settings import check_sharding, listed_patterns, listed_rules
 from lightning_fed.federation.clients.state import DeclaredState, declared
 from lightning_fed.federation.extension import Extension
@@ -117,6 +118,8 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         per_client: options of single clients by id: ``local_epochs`` or ``local_steps``, and ``lr_scale``, a factor of
             all learning rates; for example ``{"a": {"local_epochs": 3, "lr_scale": 0.5}}``.
         cross_evaluate: whether to also evaluate each client's model on each client's data (docs/guides/evaluation.md).
+        secure_aggregation: whether sites mask their updates, so that only the sum is revealed
+            (docs/guides/secure-aggregation.md).
         accelerator: as in ``DDPStrategy``; an alternative to the Trainer's ``accelerator``.
         parallel_devices: as in ``DDPStrategy``; an alternative to the Trainer's ``devices``.
         cluster_environment: as in ``DDPStrategy``; an alternative to the Trainer's ``plugins``.
@@ -134,6 +137,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         "num_clients",  # compared by itself: its default depends on the ranks
         "evaluate",
         "cross_evaluate",
+        "secure_aggregation",
         "clients_per_step",
         "ranks_per_client",
         "shard_client",
@@ -190,6 +194,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         sample_privacy: SampleLevelPrivacy | None = None,
         per_client: dict[Any, dict[str, Any]] | None = None,
         cross_evaluate: bool = False,
+        secure_aggregation: bool = False,
         accelerator: Accelerator | None = None,
         parallel_devices: list[torch.device] | None = None,
         cluster_environment: ClusterEnvironment | None = None,
@@ -217,6 +222,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
             data=data,
             shard_client=shard_client,
             cross_evaluate=cross_evaluate,
+            secure_aggregation=secure_aggregation,
         )
         check_counts(0, **given(seed=seed))
         if shard_client:
@@ -263,12 +269,15 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         self._until_teardown = Patches()
         self.sample_privacy, self.on_missing_state = sample_privacy, on_missing_state
         self._dp_sgd = federation.local_privacy = None if sample_privacy is None else DPSGD(sample_privacy, self)
+        if secure_aggregation:
+            check_masked_strategy(self)
 
     @property
     @override
     def agreed_settings(self) -> dict[str, Any]:
         free: dict[str, Any] = {"seed": self._given_seed, "evaluate": self.evaluate, "on_nonfinite": self.on_nonfinite}
         free["shard_client"] = self.federation.policy.shard_client
+        free["secure_aggregation"] = self.federation.policy.secure_aggregation
         if self.sample_privacy is not None:
             free["max_epsilon"] = self.sample_privacy.max_epsilon
         return {**super().agreed_settings, **self._settings, **free, "clock": plain(self.clock)}
@@ -287,7 +296,12 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         """The constraints of the options (docs/reference/compatibility.md); an algorithm adds its own."""
         participation = None if isinstance(self.participation, FullParticipation) else self.participation
         members = members_of(on_peer_loss=self.on_peer_loss, participation=participation)
-        members += members_of(shard_client=self.federation.policy.shard_client)
+        policy = self.federation.policy
+        members += members_of(
+            shard_client=policy.shard_client,
+            secure_aggregation=policy.secure_aggregation,
+            on_nonfinite=policy.on_nonfinite,
+        )
         if type(self).cohort_of_phase is not Algorithm.cohort_of_phase:
             members.append(with_cohorts_of_phases(type(self).__name__))
         return members
@@ -356,6 +370,9 @@ class FederatedStrategy(Algorithm, StrategyHooks):
                 f"{type(self).__name__} does not declare fault tolerance (supports_fault_tolerance), which "
                 "on_peer_loss='drop' requires. Use on_peer_loss='raise', and resume from a checkpoint after a failure."
             )
+        if self.federation.policy.secure_aggregation:
+            self._check_constraints()
+            check_masked_run(self)
         super().setup_distributed()
         self.exchange.keep_time(self.clock, self.seed)
         for extension in self.federation.extensions:

@@ -204,6 +204,7 @@ class FederationMonitor(Callback):
         if strategy.has_consensus:
             model = strategy.consensus(strategy.bank.rows.matrix, strategy.exchange).clone()
             numbers["update_norm"], self._model = norm_of_change(self._model, model, strategy), model
+        if strategy.has_consensus and not strategy.federation.policy.secure_aggregation:
             numbers["consensus_distance"] = distance = strategy.consensus_distance()
             self.consensus_distances.append((strategy.round, sent, distance))
         numbers |= {**facts.numbers, **strategy.measure(strategy.exchange)}

@@ -191,6 +191,11 @@ class CheckpointWriter:
     def _write_by_plugin(self, checkpoint: dict[str, Any], further: Files) -> None:
         """Give a plugin of the user's one file with all clients, or a site's own."""
         federation, ranks, path, disk = self.federation, self.federation.ranks, self.path, self.disk
+        if federation.policy.secure_aggregation and disk.count < federation.layout.num_hosts:
+            raise ValueError(
+                "With a CheckpointIO plugin, sites that share a folder send each other their models, which "
+                "secure_aggregation=True forbids. Give each site its own `dirpath`."
+            )
         if ranks.are_sites and 1 < disk.count < federation.layout.num_hosts:
             raise ValueError(
                 "With a CheckpointIO plugin, sites must either all share the checkpoint folder or each have their own. "

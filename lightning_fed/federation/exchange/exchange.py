@@ -425,6 +425,10 @@ class Exchange(ABC):
     def sum(self, tensor: Tensor) -> Tensor:
         """The sum over the hosts, the same bits on every rank. May reuse the memory of ``tensor``."""
 
+    def broadcast(self, vector: Tensor) -> Tensor:
+        """The first host's vector; not counted, and never masked."""
+        return self.sum(vector.clone() if self.host == 0 else torch.zeros_like(vector))
+
     def begin_sum(self, tensor: Tensor) -> Callable[[], Tensor]:
         """The same, but returns at once, where the backend can; the result waits, and returns the sum."""
         total = self.sum(tensor)

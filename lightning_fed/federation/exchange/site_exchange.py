@@ -36,6 +36,10 @@ class SiteExchange(CollectiveExchange):
         super().__init__(layout, host, group, device=CPU)
         self.site = site
 
+    def connect(self, group: dist.ProcessGroup, ranks: Ranks, secret: bytes) -> None:
+        """Begin a Trainer call, with its groups and the secret of the run."""
+        self.group, self.site = group, ranks.site
+
     @property
     def _background(self) -> dist.ProcessGroup:
         return self.group  # gloo lets its transfers overlap

@@ -200,11 +200,11 @@ def update_coherence(federation: Federation) -> float | None:
 
     That is the m-coherence of gradients (Chatterjee, Zielinski 2020), with clients for samples: their number if all
     updates are equal, 1 if they are orthogonal, 0 if they cancel. NaN if nobody has moved. None where the algorithm
-    does not know from where its clients have come, and where ranks may die.
+    does not know from where its clients have come, with fault tolerance, and with secure aggregation.
     """
     rows = federation.rows
     starts = federation.algorithm.starts(rows)
-    if starts is None or federation.ranks.is_elastic:
+    if starts is None or federation.ranks.is_elastic or federation.policy.secure_aggregation:
         return None
     sums = rows.new_zeros(rows.shape[1] + 1, dtype=torch.float64)  # of the updates, and of their squares
     for slot in federation.contributing_slots:

@@ -46,7 +46,7 @@ def take_over_written(federation: Federation, begin: Callable[[], None]) -> None
         )
     if len(is_written) > 1:
         for vector in exchanged_part(federation, bank.consensus):  # the weights of rank 0, as under DDP
-            vector.copy_(exchange.sum(vector.clone() if exchange.host == 0 else torch.zeros_like(vector)))
+            vector.copy_(exchange.broadcast(vector))
     if is_first:
         for rows, vector in zip((bank.rows, bank.buffers), bank.consensus):
             rows.overwrite(vector)

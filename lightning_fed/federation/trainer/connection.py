@@ -15,6 +15,7 @@ from lightning_fed.federation.checks.settings import check_transport
 from lightning_fed.federation.elastic.addresses import gloo_listening_at
 from lightning_fed.federation.elastic.exchange import ElasticExchange
 from lightning_fed.federation.elastic.peers import ElasticRanks, Peers
+from lightning_fed.federation.elastic.secret import secret_of_run
 from lightning_fed.federation.exchange.collective import CollectiveExchange
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.loopback import LoopbackExchange
@@ -106,11 +107,18 @@ class Connection:
         with gloo_listening_at(address):
             first_ranks, own = site_groups(layout, self.strategy._get_process_group_backend(), self.timeout)
         ranks.divide_into_sites(site_of, own)
-        if isinstance(known, SiteExchange) and known.layout == layout:
-            known.group, known.site = first_ranks, ranks.site
-            return
-        host = site_of[self.rank]
-        self.federation.exchange = SiteExchange(layout, host, first_ranks, ranks.site)
+        if not (isinstance(known, SiteExchange) and known.layout == layout):
+            known = self.federation.exchange = self._exchange_class()(
+                layout, site_of[self.rank], first_ranks, ranks.site
+            )
+        known.connect(first_ranks, ranks, secret_of_run() if self.federation.policy.secure_aggregation else b"")
+
+    def _exchange_class(self) -> type[SiteExchange]:
+        if not self.federation.policy.secure_aggregation:
+            return SiteExchange
+        from lightning_fed.federation.exchange.masked_exchange import MaskedExchange  # needs the extra `hub`
+
+        return MaskedExchange
 
     def _meet_peers(self, layout: Layout) -> None:
         """Only a fit needs peers, since evaluation exchanges no models."""

@@ -15,6 +15,7 @@ class FedITStrategy(LoraStrategy, FedAvgStrategy):
 
     needs_plain_lora, is_plain_average = False, True
     supports_sample_privacy = True
+    supports_secure_aggregation = True
 
 
 class FFALoRAStrategy(LoraStrategy, FedAvgStrategy):
@@ -25,6 +26,7 @@ class FFALoRAStrategy(LoraStrategy, FedAvgStrategy):
 
     is_plain_average = True
     supports_sample_privacy = True
+    supports_secure_aggregation = True
 
     def prepare(self, module: nn.Module) -> None:
         super().prepare(module)

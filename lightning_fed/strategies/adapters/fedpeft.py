@@ -26,6 +26,7 @@ class FedPEFTStrategy(FedAvgStrategy):
 
     is_plain_average = True
     supports_sample_privacy = True
+    supports_secure_aggregation = True
 
     def __init__(self, *, trains: str | list[str] | None = None, **fedavg: Any) -> None:
         trains = ["biases", "head"] if trains is None else trains

@@ -18,6 +18,7 @@ class FedSALoRAStrategy(LoraStrategy, PersonalizedStrategy):
     """
 
     supports_fault_tolerance = supports_sample_privacy = True
+    supports_secure_aggregation = True
 
     def prepare(self, module: nn.Module) -> None:
         trainable, shared = trainable_names(module), {lora.a for lora in lora_layers(module)}

@@ -57,6 +57,7 @@ class OverlappedStrategy(ServerStrategy):
 
     shared = ("change",)
     change: Underway
+    supports_secure_aggregation = True
 
     def __init__(self, **server: Any) -> None:
         super().__init__(**server)
@@ -103,6 +104,7 @@ class CO2Strategy(OverlappedStrategy):
 
     shared = ("m",)
     m: Tensor
+    supports_secure_aggregation = True
 
     def __init__(
         self, momentum: float = 0.5, server_lr: float = 1.0, gap: float = 1.0, clip: float | None = None, **server: Any

@@ -24,6 +24,7 @@ class FedCMStrategy(ServerStrategy):
     client_means: ClassVar[Mapping[str, str]] = {}
     needs_plain_steps = True
     m: Tensor
+    supports_secure_aggregation = True
 
     def __init__(self, beta: float = 0.1, **server: Any) -> None:
         check_numbers("(0, 1]", beta=beta)

@@ -35,6 +35,7 @@ class FedDynStrategy(ServerStrategy):
     needs_uniform_weights = True
     h: Tensor
     h_i: Tensor
+    supports_secure_aggregation = True
 
     def __init__(self, alpha: float = 0.1, **server: Any) -> None:
         check_numbers("(0, inf)", alpha=alpha)

@@ -17,6 +17,8 @@ class FedGammaStrategy(ScaffoldStrategy):
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
+    supports_secure_aggregation = "equal_steps"
+
     def __init__(
         self,
         rho: float = 0.1,

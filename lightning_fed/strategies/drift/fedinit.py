@@ -23,6 +23,7 @@ class FedInitStrategy(ServerStrategy):
 
     own = ("y_i",)
     y_i: Tensor
+    supports_secure_aggregation = True
 
     def __init__(self, beta: float = 0.1, **server: Any) -> None:
         check_numbers("[0, inf)", beta=beta)

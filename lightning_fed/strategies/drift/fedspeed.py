@@ -21,6 +21,8 @@ class FedSpeedStrategy(FedDynStrategy):
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
+    supports_secure_aggregation = True
+
     def __init__(
         self,
         rho: float = 0.1,

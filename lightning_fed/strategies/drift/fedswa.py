@@ -25,6 +25,7 @@ class FedSWAStrategy(ServerStrategy):
     """
 
     needs_plain_steps = True
+    supports_secure_aggregation = True
 
     def __init__(self, rho: float = 0.1, server_lr: float = 1.5, **server: Any) -> None:
         check_numbers("[0, 1]", rho=rho)

@@ -17,6 +17,8 @@ class MoFedSAMStrategy(FedCMStrategy):
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
+    supports_secure_aggregation = True
+
     def __init__(
         self,
         rho: float = 0.1,

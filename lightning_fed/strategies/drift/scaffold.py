@@ -23,6 +23,7 @@ class ScaffoldStrategy(ServerStrategy):
     needs_uniform_weights = needs_plain_steps = allows_momentum = True
     c: Tensor
     c_i: Tensor
+    supports_secure_aggregation = "equal_steps"
 
     def __init__(self, server_lr: float = 1.0, **server: Any) -> None:
         check_numbers("(0, inf)", server_lr=server_lr)

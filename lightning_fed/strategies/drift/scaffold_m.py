@@ -29,6 +29,7 @@ class ScaffoldMStrategy(ServerStrategy):
     c: Tensor
     v: Tensor
     c_i: Tensor
+    supports_secure_aggregation = "equal_steps"
 
     def __init__(self, beta: float = 0.1, **server: Any) -> None:
         check_numbers("(0, 1]", beta=beta)

@@ -21,6 +21,7 @@ class DittoStrategy(PersonalizedStrategy):
 
     extra_models, evaluated = ("personal",), "personal"
     supports_fault_tolerance = True
+    supports_secure_aggregation = True
 
     def __init__(self, *, lam: float = 0.1, personal_epochs: int | None = None, **personalized: Any) -> None:
         check_numbers("[0, inf)", lam=lam)

@@ -18,6 +18,7 @@ class FedPerStrategy(PersonalizedStrategy):
     """
 
     supports_fault_tolerance = True
+    supports_secure_aggregation = True
 
     def __init__(self, *, head: Patterns = None, **personalized: Any) -> None:
         super().__init__(**personalized)

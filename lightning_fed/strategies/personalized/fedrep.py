@@ -18,6 +18,8 @@ class FedRepStrategy(FedPerStrategy):
         **fedper: see :class:`~lightning_fed.strategies.personalized.fedper.FedPerStrategy`.
     """
 
+    supports_secure_aggregation = True
+
     def __init__(self, *, head_epochs: int = 1, **fedper: Any) -> None:
         check_counts(head_epochs=head_epochs)
         super().__init__(**fedper)

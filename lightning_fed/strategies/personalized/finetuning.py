@@ -14,6 +14,7 @@ class FineTunedFedAvgStrategy(PersonalizedStrategy):
 
     extra_models, evaluated, fine_tunes_all = ("personal",), "personal", True
     supports_fault_tolerance = True
+    supports_secure_aggregation = True
 
 
 class LocalTrainingStrategy(PersonalizedStrategy):

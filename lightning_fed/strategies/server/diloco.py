@@ -27,6 +27,7 @@ class DiLoCoStrategy(ServerStrategy):
     """
 
     supports_fault_tolerance = is_plain_average = supports_sharding = supports_sample_privacy = True
+    supports_secure_aggregation = True
 
     def __init__(
         self,

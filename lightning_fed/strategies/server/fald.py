@@ -31,6 +31,7 @@ class FALDStrategy(ServerStrategy):
     """
 
     needs_plain_steps = True
+    supports_secure_aggregation = True
 
     def __init__(self, correlation: float = 0.0, temperature: float = 1.0, **server: Any) -> None:
         check_numbers("[0, 1]", correlation=correlation)

@@ -28,6 +28,7 @@ class FedAvgStrategy(ServerStrategy):
     """
 
     supports_fault_tolerance = is_plain_average = supports_sharding = supports_sample_privacy = True
+    supports_secure_aggregation = True
 
     def __init__(self, cohort_size: int | None = None, mu: float = 0.0, **server: Any) -> None:
         check_numbers("[0, inf)", mu=mu)

@@ -20,6 +20,7 @@ class FedHyperStrategy(ServerStrategy):
     client_means: ClassVar[Mapping[str, str]] = {}
     a: float
     D: Tensor
+    supports_secure_aggregation = True
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         return 0.0 if name == "a" else zeros

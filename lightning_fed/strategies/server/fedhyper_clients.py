@@ -22,6 +22,7 @@ class FedHyperSLStrategy(ServerStrategy):
     needs_plain_steps = True
     a: float
     D: Tensor
+    supports_secure_aggregation = True
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         return 0.0 if name == "a" else zeros
@@ -49,6 +50,7 @@ class FedHyperCLStrategy(ServerStrategy):
     D: Tensor
     b: Tensor
     u: Tensor
+    supports_secure_aggregation = True
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         return zeros.new_ones(1) if name == "b" else zeros

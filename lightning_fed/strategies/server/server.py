@@ -75,6 +75,8 @@ class ServerStrategy(LocalWorkMixin):
         looks_at_updates: whether it reads client updates outside :meth:`upload`, which privacy would not cover.
         may_skip_updates: whether :meth:`server_step` may leave the global model unchanged without a warning.
         is_plain_average: :meth:`server_step` is ``move_to(upload(rows))``, so a round is one message; not inherited.
+        supports_secure_aggregation: it needs only one weighted sum of the updates per round; ``"equal_steps"`` if that
+            holds only when all clients take equally many steps. Not inherited.
 
     Raises:
         ValueError: if a setting is out of range.
@@ -90,6 +92,7 @@ class ServerStrategy(LocalWorkMixin):
     looks_at_updates: ClassVar[bool] = False
     may_skip_updates: ClassVar[bool] = False
     is_plain_average: ClassVar[bool] = False
+    supports_secure_aggregation: ClassVar[bool | Literal["equal_steps"]] = False
 
     def __init__(
         self,

@@ -36,6 +36,7 @@ class ClientWeights(ABC):
     history: np.ndarray = np.empty((0, 0))
     present: np.ndarray = np.empty(0)
     needs: ClassVar[Mapping[str, str]] = {"all_ranks_live": "all ranks must compute the same weights"}
+    looks_at_updates: ClassVar[bool] = False  # it reads single updates, which secure aggregation hides
 
     def begin_round(self, federation: Federation) -> None:
         """Weigh anew, when clients have contributed."""
@@ -89,7 +90,10 @@ class ClientWeights(ABC):
 
     def member(self) -> OptionConstraints:
         """What the rule needs of the other settings, and what it breaks."""
-        return OptionConstraints(f"weighting={self!r}", self.needs, {"uniform_weights": "set weighting='uniform'"})
+        breaks = {"uniform_weights": "set weighting='uniform'"}
+        if self.looks_at_updates:
+            breaks["one_sum"] = "set weighting='samples'"
+        return OptionConstraints(f"weighting={self!r}", self.needs, breaks)
 
     def __repr__(self) -> str:
         settings = {name: getattr(self, name) for name in signature(type(self)).parameters if hasattr(self, name)}

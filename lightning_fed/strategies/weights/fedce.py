@@ -28,6 +28,7 @@ class FedCE(ClientWeights):
 
     remembers = 4  # last weight, rounds, their mean cosine, last loss
     needs: ClassVar = {**ClientWeights.needs, "full_participation": "a client is compared with all others"}
+    looks_at_updates = True
 
     def __init__(self, combine: Literal["plus", "times"] = "plus") -> None:
         check_choice("combine", combine, "plus", "times")

@@ -21,6 +21,8 @@ class IDA(ClientWeights):
         ValueError: if eps is not positive.
     """
 
+    looks_at_updates = True
+
     def __init__(self, eps: float = 1e-6) -> None:
         check_numbers("(0, inf)", eps=eps)
         self.eps = eps

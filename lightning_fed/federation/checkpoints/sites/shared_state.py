@@ -31,6 +31,9 @@ def obstacle(federation: Federation) -> str:
         "the accounting of user-level privacy with client sampling": algorithm.hides_clients and is_sampled,
         "the history of the weighting rule": getattr(getattr(algorithm, "weighting", None), "remembers", 0),
         "the state of the participation rule": federation.participation.state(),
+        "a mean of client states, whose change would undo secure aggregation": (
+            federation.policy.secure_aggregation and algorithm.client_means
+        ),
         "new_clients": algorithm.new_clients,
     }
     return next((what for what, applies in obstacles.items() if applies), "")

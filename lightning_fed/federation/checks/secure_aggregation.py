@@ -1,0 +1,42 @@
+"""Rejects the strategies and runs in which a masked sum would not hide each site's update."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import Any
+
+from lightning_fed._lightning import TrainerFn
+
+
+def check_masked_strategy(strategy: Any) -> None:
+    """Raise a ValueError unless the strategy declares that it needs only one sum of the updates."""
+    name = type(strategy).__name__
+    if not strategy.declares("supports_secure_aggregation"):
+        raise ValueError(
+            f"secure_aggregation=True reveals only one sum of the sites' updates per round, and {name} does not "
+            "declare that this is all it needs (supports_secure_aggregation). Gossip, compression and rules that read "
+            "single updates need more. Use a strategy from docs/guides/secure-aggregation.md, such as FedAvg."
+        )
+    federation = strategy.federation
+    differs = federation.client_options.changes_work or federation.participation.plans_local_work
+    if strategy.supports_secure_aggregation == "equal_steps" and (differs or not federation.policy.local_steps):
+        raise ValueError(
+            f"With secure_aggregation=True, {name} needs the same local_steps at all sites. Otherwise its two sums "
+            "weight the updates differently, and can be solved for one of them. Set a common local_steps."
+        )
+
+
+def check_masked_run(strategy: Any) -> None:
+    """Raise a ValueError if models would travel without masks, or in too small a sum. One process sends nothing."""
+    if strategy.world_size == 1:
+        return
+    if strategy.federation.policy.data != "own":
+        raise ValueError("secure_aggregation=True masks the updates of sites. Set data='own', or use one process.")
+    count = getattr(strategy, "cohort_size", strategy.num_clients)
+    if count < 3 and strategy.lightning_module.trainer.state.fn == TrainerFn.FITTING:
+        raise ValueError(
+            f"secure_aggregation=True needs three sites in every round, but this run has {count}: of two, each can "
+            "subtract its own update from the sum. Add sites, or raise cohort_size."
+        )
+    if not find_spec("cryptography"):
+        raise ImportError("secure_aggregation=True needs cryptography: run `pip install 'lightning_fed[hub]'`.")
