@@ -77,7 +77,7 @@ def evaluate_without(site, on_peer_loss):
         ("fedavg", None, {"enable_progress_bar": True}, [RichProgressBar(), NeuralCollapseMonitor(data="val")]),
         ("dfedsam", DataLoader([]), {"val_check_interval": 0.5, "enable_progress_bar": True}, [TQDMProgressBar()]),
         ("fedavg", own, {} if site else {"limit_val_batches": 0, "limit_test_batches": 0}, []),
-        ("fedper" if on_peer_loss == "raise" else "fedavg", ClientLoaders(lambda client: None), {}, []),
+        ("fedper", ClientLoaders(lambda client: None), {}, []),
     ]:
         best = ModelCheckpoint(f"best{len(results)}", monitor="step")
         callbacks += [best, EarlyStopping("hook", patience=1)]

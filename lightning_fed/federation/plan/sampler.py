@@ -84,6 +84,7 @@ class ClientBatchSampler(Sampler[JointBatch]):
         self._turns_in, self._counted = turns_in, counted
         self.advances_idle_clients = False  # they skip the minibatches of the rounds that they miss
         self.pads_rounds = False  # to the joint steps of the largest client, whoever takes part
+        self.first_after_mix: int | None = None  # from this phase on, a rank trains if it does in the next round
         self._order_shard = order
         self.share_of = share_of or (lambda cohort: cohort[np.isin(cohort, clients)])
 
@@ -148,12 +149,13 @@ class ClientBatchSampler(Sampler[JointBatch]):
     def _round(self, round: int, turns: np.ndarray) -> Iterator[JointBatch]:
         """The joint steps of a round; counts its turns in ``turns``."""
         turns_now = self.turns_in(round)
-        mine = np.empty(0, dtype=np.int64)
-        if self.takes_part(round):
-            mine = self.share_of(np.flatnonzero(turns_now.any(axis=0)))
+        hosted = self.share_of(np.flatnonzero(turns_now.any(axis=0)))
+        mine = hosted if self.takes_part(round) else hosted[:0]
         stops = np.cumsum([self.joint_steps_for(now) for now in turns_now]).tolist()
         counted = self._counted(turns_now)
         for phase, (first, stop, now) in enumerate(zip([0, *stops], stops, turns_now)):
+            if phase == self.first_after_mix and self.takes_part(round + 1):
+                mine = hosted
             # As Python integers: of others a range looks through all its members.
             plan = self.minibatches(mine[now[mine] > 0].tolist(), turns, first, now, phase)
             for index in range(first, stop):

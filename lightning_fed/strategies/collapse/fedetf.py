@@ -29,6 +29,7 @@ class FedETFStrategy(ClassAwareStrategy, PersonalizedStrategy):
     """
 
     extra_models, evaluated, fine_tunes_all = ("personal",), "personal", True
+    supports_fault_tolerance = True
 
     def __init__(
         self,

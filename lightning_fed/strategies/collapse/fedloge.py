@@ -31,6 +31,7 @@ class FedLoGeStrategy(ClassAwareStrategy, PersonalizedStrategy):
     """
 
     shared = ("M",)
+    supports_fault_tolerance = True
     M: Tensor
 
     def __init__(

@@ -18,6 +18,8 @@ class FedProtoStrategy(PrototypeStrategy):
         **prototypes: see :class:`~lightning_fed.strategies.distillation.prototypes.PrototypeStrategy`.
     """
 
+    supports_fault_tolerance = True
+
     def __init__(self, *, lam: float = 1.0, **prototypes: Any) -> None:
         check_numbers("[0, inf)", lam=lam)
         super().__init__(**prototypes)

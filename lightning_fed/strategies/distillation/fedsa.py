@@ -27,6 +27,7 @@ class FedSAStrategy(PrototypeStrategy):
     """
 
     shared, own = ("A",), ("margin",)
+    supports_fault_tolerance = True
     A: Tensor
     margin: Tensor  # of each client's last prototypes
 

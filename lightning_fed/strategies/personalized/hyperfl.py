@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from lightning_fed.checks import check_counts
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.clients.models import Model
+from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.phases import Phase
 from lightning_fed.strategies.personalized.fedrep import FedRepStrategy
 from lightning_fed.strategies.personalized.hypernetwork import Hypernetwork, generate
@@ -53,6 +54,14 @@ class HyperFLStrategy(FedRepStrategy):
 
     def server_step(self, rows: Tensor) -> None:
         super().server_step(rows)
+        self._generate_bodies()
+
+    def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
+        super().start_round(rows, buffers, exchange)
+        if self.round < self.federation.first_round:  # a missed round has no server step
+            self._generate_bodies()
+
+    def _generate_bodies(self) -> None:
         for client, row in zip(self.bank.present, self.models_named().parameters):  # the module gets their mean
             row[len(self.x) :] = self.personal_model(client).parameters[len(self.x) :]
 

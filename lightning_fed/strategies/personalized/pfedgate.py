@@ -29,6 +29,7 @@ class PFedGateStrategy(PersonalizedStrategy):
     """
 
     own = ("mean_gate",)
+    supports_fault_tolerance = True
     client_means: ClassVar[Mapping[str, str]] = {}
     mean_gate: Tensor  # over each client's training data, [C, blocks]
 

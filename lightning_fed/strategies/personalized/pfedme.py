@@ -74,5 +74,7 @@ class PFedMeStrategy(PersonalizedStrategy):
         return model
 
     def _restart(self, clients: np.ndarray) -> None:
+        if self.is_elastic and not self.joint_batch.parts:  # a site keeps theta through the rounds that it has missed
+            return
         for client in self.exchange.share_of(clients).tolist():
             self.theta[self.bank.slot(client)] = self.x

@@ -71,10 +71,14 @@ class FaultTolerance(Extension):
     def training_loader(self, data: Any, plan_rounds: Callable[[], object]) -> object:
         """With the first loader, meet the peers. A restarted rank lets its clients begin with the others' model."""
         federation, bank = self.federation, self.federation.bank
-        if federation.has_met_peers:
-            return plan_rounds()
-        offer_state(federation, federation.round)  # before the other ranks learn that this one has started
+        if not federation.has_met_peers:
+            offer_state(federation, federation.round)  # before the other ranks learn that this one has started
         loader = plan_rounds()
+        # A site that returns has the result of the last round that it missed, and fine-tunes it like the others.
+        after_mix = (number for number, phase in enumerate(federation.phases) if phase.after_mix)
+        federation.sampler.first_after_mix = next(after_mix, None)
+        if federation.has_met_peers:
+            return loader
         federation.has_met_peers = True
         if newest := self._with_peers(partial(start_peers, federation)):
             adopt_model(federation, newest)  # before the first round as if a hook had loaded it: `rounds/written.py`

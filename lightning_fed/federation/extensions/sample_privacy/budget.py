@@ -40,7 +40,7 @@ class Budget:
     def charge(self, joint: JointBatch, trainer: Trainer) -> None:
         """Charge an optimizer step, at its first minibatch, to all clients that take it on any rank."""
         step, within = divmod(joint.index, self._federation.sampler.work.accumulate)
-        if within or (self._federation.ranks.is_elastic and not joint.parts):
+        if within or (joint.round < self._federation.first_round and not joint.parts):
             return
         is_new = self._round is None or self._round[0] != joint.round
         if self._round is None or is_new:
@@ -52,6 +52,8 @@ class Budget:
                 self._approved_N = np.maximum(self._steps_until_end(trainer, left_N), takes_N)
                 self._meet_target(target, self._approved_N)
             self._approved_N = self._approved_N - takes_N
+        if self._federation.ranks.is_elastic and not joint.parts:
+            return
         if is_new and (excess := self.excess(left_N)):
             is_target = self._limit[0] == "target_epsilon"
             fix = (
@@ -65,7 +67,7 @@ class Budget:
     def excess(self, steps_N: np.ndarray | None = None) -> str:
         """Who would exceed ``max_epsilon`` with these steps, by default the next round's; empty if nobody would."""
         (setting, limit), round = self._limit, self._federation.round
-        if limit is None:
+        if limit is None or self._accountants.noise_multiplier is None:
             return ""
         steps_N = self._steps_in(round) if steps_N is None else steps_N
         epsilons = self._accountants.epsilons(after=(self.per_pass, steps_N)) * self._is_charged_N
