@@ -33,7 +33,7 @@ from lightning_fed.federation.plan.participation import Participation
 pytestmark = pytest.mark.integration
 
 NAMES = (
-    *("fedper", "fedrep", "ditto", "pfedme", "fedavg_ft", "local", "hyperfl", "pfedgate", "fedins", "fedsa_lora"),
+    *("fedper", "fedrep", "ditto", "pfedme", "fedavg-ft", "local", "hyperfl", "pfedgate", "fedins", "fedsa-lora"),
     *("fedetf", "fedloge", "fedproto", "fedsa"),
 )
 ROUNDS = 4
@@ -116,7 +116,7 @@ class Without(Participation):
 
 
 OUTAGES = {"middle": range(1, 3), "end": range(3, ROUNDS)}
-FAST = {("pfedme", "end"), ("fedavg_ft", "end"), ("fedsa", "middle")}
+FAST = {("pfedme", "end"), ("fedavg-ft", "end"), ("fedsa", "middle")}
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,8 @@
 import json
 import math
 import shutil
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -71,7 +73,7 @@ def fit(site, epochs, *callbacks, name="fedavg", module=Net, folder=".", privacy
     return {
         "weights": weights_of(module),
         "epsilons": strategy.client_epsilons().tolist(),
-        "logged": float(trainer.callback_metrics["fed/sample_epsilon"]),
+        "logged": float(trainer.callback_metrics.get("fed/sample_epsilon", 0)),
         "noise": strategy.federation.local_privacy.accountants.noise_multiplier,
         "rounds": strategy.round,
     }
@@ -193,3 +195,33 @@ def test_a_site_whose_budget_is_unknown_does_not_train(message, tmp_path):
         shutil.rmtree(tmp_path / "site1")
     assert message in run_sites((1, 1), tmp_path, try_to_resume)[1]
     assert not (tmp_path / "site1/noise.txt").exists()
+
+
+def without_fault_tolerance(site):
+    strict = partial(fit, site, on_peer_loss="raise")
+    strict(2, folder="first")
+    strict(2, folder="first")  # resumes, and has nothing to do
+    shutil.copytree("first", "moved", ignore=shutil.ignore_patterns(ledger.FOLDER))
+    with pytest.warns(UserWarning, match="found no privacy-ledger"):
+        results = {"moved": strict(3, folder="moved")}
+    shutil.rmtree("first/checkpoints")
+    results["from scratch"] = strict(1, folder="first")
+
+    Path("file").touch()
+    privacy = SampleLevelPrivacy(clip=1.0, delta=DELTA, noise_multiplier=NOISE)
+    for root in ("memory://run", "file/unwritable"):
+        strategy = named("fedavg", data="own", sample_privacy=privacy)
+        with pytest.warns(UserWarning, match="budget could not be written") if "file" in root else nullcontext():
+            trainer_of(strategy, 1, default_root_dir=root).fit(Net(), training_loader(site))
+        results[root] = {"epsilons": strategy.client_epsilons().tolist()}
+
+    target = {"folder": "target", "privacy": {"target_epsilon": 3.0}}
+    strict(3, **target)  # the last round is not saved
+    return results, strict(3, **target)
+
+
+def test_without_fault_tolerance_the_ledger_causes_no_error(tmp_path):
+    for results, used_up in run_sites((1, 1), tmp_path, without_fault_tolerance):
+        for case, result in results.items():
+            assert result["epsilons"] == pytest.approx(opacus_epsilons(*[3 if case == "moved" else 1] * 2)), case
+        assert used_up["rounds"] == 2 and 2.9 < max(used_up["epsilons"]) <= 3.0

@@ -37,6 +37,12 @@ class Budget:
         )
         self._limit = "max_epsilon", privacy.max_epsilon
 
+    def check_target(self, trainer: Trainer) -> None:
+        """Before a round, find out whether ``target_epsilon`` limits the rest of the fit."""
+        if (target := self._privacy.target_epsilon) is not None:
+            self._approved_N = self._steps_until_end(trainer, self._steps_in(self._federation.round))
+            self._meet_target(target, self._approved_N)
+
     def charge(self, joint: JointBatch, trainer: Trainer) -> None:
         """Charge an optimizer step, at its first minibatch, to all clients that take it on any rank."""
         step, within = divmod(joint.index, self._federation.sampler.work.accumulate)

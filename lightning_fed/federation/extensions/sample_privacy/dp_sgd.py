@@ -176,6 +176,8 @@ class DPSGD(Extension):
             self._ledger.open()
         end_epoch = partial(self._end_epoch, module, module.on_train_epoch_end)
         stack.enter_context(Patch(module, "on_train_epoch_end", end_epoch))
+        loop = module.trainer.fit_loop
+        stack.enter_context(Patch(loop, "on_run_start", partial(self._start_run, loop.on_run_start)))
         strategy: Any = module.trainer.strategy
         self._start_hooks: Callable[[ClientBatch], bool] = strategy.fit.joint_step.hooks.call_start
         stack.enter_context(Patch(strategy.fit.joint_step.hooks, "call_start", self._watch_start_hooks))
@@ -295,6 +297,14 @@ class DPSGD(Extension):
         )
 
     # -------------------------------------------------------------------------------------------------------- budget
+
+    def _start_run(self, start: Callable[[], None]) -> None:
+        """Stop at once if the rounds lost in a crash have used up the budget."""
+        start()
+        federation = self.federation
+        if self._ledger and self._ledger.has_lost_steps and not (federation.ranks.is_elastic or federation.joint_index):
+            self._budget.check_target(self._local.module.trainer)
+            self.between_rounds()
 
     def before_release(self) -> None:
         """Write the spent budget to the site's disk."""

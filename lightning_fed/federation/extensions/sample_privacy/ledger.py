@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import uuid
 import warnings
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
 from lightning_fed._lightning import Trainer, get_filesystem
-from lightning_fed.federation.checkpoints.durable_files import StagedFile, path_of
+from lightning_fed.federation.checkpoints.durable_files import StagedFile, UrlPath, path_of
 from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import KEY, files_in
 from lightning_fed.federation.checkpoints.sites.matching import SITES_KEY, roster_names
@@ -34,6 +35,7 @@ class Ledger:
 
     Attributes:
         account: this site's; empty until it is known.
+        has_lost_steps: whether any site has spent more than the state that the fit starts from.
     """
 
     def __init__(
@@ -46,7 +48,8 @@ class Ledger:
         self._accounts: dict[int, str] = {}  # by the sites' first clients
         self._known: dict[str, str | None] = {}  # the run's accounts, with their roster names
         self._written: dict[str, Any] | None = None
-        self._is_announced = self._is_open = False
+        self._spent_at_end: dict[str, Any] | None = None  # of the account's last fit, if that has finished
+        self._is_announced = self._is_open = self._is_on_disk = self.has_lost_steps = False
 
     def load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         sites = checkpoint[SITES_KEY]
@@ -67,7 +70,12 @@ class Ledger:
             self._take(told)
         if not self.account:
             self.account = next((each["account"] for each in self._own_entries() if not each["is_finished"]), "")
-        self._read()
+        if not self._read() and self._federation.round and self.account:
+            warnings.warn(
+                f"{site_name(self._site)} found no {FOLDER} for its checkpoint, so epsilon may omit later rounds that "
+                "other sites have seen. Move that folder together with the checkpoints.",
+                stacklevel=2,
+            )
         if peers is not None:
             peers.tell("accounts", self._entry())
 
@@ -98,12 +106,15 @@ class Ledger:
                     "under a new roster name, or together with all present sites."
                 )
         if problem := next(filter(None, self._federation.ranks.gather_plain(problem)), ""):
-            raise ValueError(problem)
+            if self._federation.ranks.is_elastic or self._federation.round:
+                raise ValueError(problem)
+            warnings.warn(problem, stacklevel=2)  # all sites start from scratch, so this may be another run
         if len(entries) == self._federation.layout.num_hosts:  # the other anonymous accounts have left
             self._known = {account: owner for account, owner in self._known.items() if owner}
         self.account, self._is_open = self.account or uuid.uuid4().hex, True
         self.record()
         self.update()
+        self.has_lost_steps = any(self._federation.ranks.gather_plain(self.has_lost_steps))
 
     def update(self) -> None:
         """Learn what the other sites have spent; without fault tolerance, a collective call."""
@@ -115,19 +126,13 @@ class Ledger:
 
     def record(self, is_finished: bool = False) -> None:
         """Write the steps taken so far durably; raises an OSError if that fails."""
-        if not self._is_open or (entry := {**self._entry(), "is_finished": is_finished}) == self._written:
+        if not self._is_open:
             return
-        content, (first, *copies) = json.dumps(entry).encode(), self._paths()
-        try:
-            StagedFile(content, first).commit()
-        except OSError as error:
-            raise OSError(
-                f"The spent privacy budget could not be written to {str(first)!r} ({error}), so no update was sent. "
-                "Free disk space or make the folder writable, then resume."
-            ) from error
-        for path in copies:
-            with suppress(OSError):
-                StagedFile(content, path).commit()
+        entry = self._entry()
+        entry["is_finished"] = is_finished or entry["spent"] == self._spent_at_end
+        if entry == self._written:
+            return
+        self._write(json.dumps(entry).encode())
         self._written = entry
         if (peers := self._federation.peers) is not None:
             peers.tell("privacy", entry)
@@ -136,6 +141,23 @@ class Ledger:
         """The fit has ended, so a later one without a checkpoint is a new run."""
         self.record(is_finished=True)
         self._is_open = False
+
+    def _write(self, content: bytes) -> None:
+        first, *copies = self._paths()
+        try:
+            write_durably(content, first)
+            self._is_on_disk = True
+        except Exception as error:  # remote file systems have their own kinds
+            problem = f"The spent privacy budget could not be written to {str(first)!r} ({error})"
+            if self._is_on_disk or self._federation.ranks.is_elastic:
+                raise OSError(
+                    f"{problem}, so no update was sent. Free disk space or make the folder writable, then resume."
+                ) from error
+            if self._written is None:
+                warnings.warn(f"{problem}, so epsilon would omit the rounds lost in a crash.", stacklevel=2)
+        for path in copies:
+            with suppress(Exception):
+                write_durably(content, path)
 
     def _entry(self) -> dict[str, Any]:
         spent = self._accountants.state_of(self._federation.exchange.clients)
@@ -147,23 +169,32 @@ class Ledger:
 
     def _take(self, entry: dict[str, Any]) -> None:
         self._known |= entry["known"]
+        self._spent_at_end = entry["spent"] if entry["is_finished"] else None
         if steps := self._accountants.merge(self._federation.exchange.clients, entry["spent"]):
+            self.has_lost_steps = True
             warnings.warn(
                 f"The epsilon of {site_name(self._site)} includes {steps} steps of an earlier fit that are not in the "
                 f"resumed state, since other sites may have seen them. They are recorded in {str(self._paths()[0])!r}.",
                 stacklevel=2,
             )
 
-    def _read(self) -> None:
-        for path in self._paths() if self.account else ():
-            if path in files_in(path.parent):
-                self._take(read_entry(path))
+    def _read(self) -> bool:
+        """Add what the account's files record; returns whether there are any."""
+        paths = [path for path in self._files() if path in self._paths()]
+        for path in paths:
+            self._take(read_entry(path))
+        return bool(paths)
 
     def _own_entries(self) -> Iterator[dict[str, Any]]:
-        paths = (
-            path for folder in self._folders() for path in files_in(folder) if path.match(f"{self._prefix}-*.json")
-        )
-        return (entry for entry in map(read_entry, paths) if entry["site"] == site_name(self._site))
+        return (entry for entry in map(read_entry, self._files()) if entry["site"] == site_name(self._site))
+
+    def _files(self) -> list[Path]:
+        """Those with these privacy settings. Without fault tolerance, a fit needs no accessible folder."""
+        paths: list[Path] = []
+        for folder in self._folders():
+            with nullcontext() if self._federation.ranks.is_elastic else suppress(Exception):
+                paths += files_in(folder)
+        return [path for path in paths if path.match(f"{self._prefix}-*.json")]
 
     def _folders(self) -> list[Path]:
         """Beside the checkpoints, and in the root directory, since a logger's folder changes with each start."""
@@ -172,6 +203,18 @@ class Ledger:
 
     def _paths(self) -> list[Path]:
         return [folder / f"{self._prefix}-{Path(self.account).name}.json" for folder in self._folders()]
+
+
+def write_durably(content: bytes, path: Path) -> None:
+    """Replace a file; the folders that this creates also survive a power failure."""
+    created = [folder for folder in path.parents if not folder.exists()] if not isinstance(path, UrlPath) else []
+    StagedFile(content, path).commit()
+    for folder in created:
+        descriptor = os.open(folder.parent, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
 
 
 def read_entry(path: Path) -> dict[str, Any]:
