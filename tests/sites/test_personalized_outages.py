@@ -111,6 +111,9 @@ class Without(Participation):
     def __init__(self, missed):
         self.missed = [*missed]
 
+    def validate(self, num_clients):
+        pass
+
     def cohort(self, round, num_clients, seed):
         return np.arange(int(round in self.missed), num_clients)
 

@@ -252,6 +252,36 @@ class ElasticExchange(Exchange):
     def average(self, rows_CP: Tensor, weights_N: np.ndarray, dtype: torch.dtype | None = None) -> Tensor:
         return self._agree(rows_CP, weights_N).vector.to(rows_CP.device, dtype or rows_CP.dtype)
 
+    @torch.no_grad()
+    def masked_mean(self, rows_CP: Tensor, masks_CP: Tensor, weights_N: np.ndarray, otherwise_P: Tensor) -> Tensor:
+        messages = torch.cat([rows_CP * masks_CP, masks_CP], dim=1)
+        mean, _ = self._upload_sparse(messages, masks_CP.sum(dim=1) * rows_CP.element_size(), weights_N)
+        total, share = mean.chunk(2)
+        return torch.where(share > 0, total / share, otherwise_P.to(total)).to(rows_CP.dtype)
+
+    @torch.no_grad()
+    def class_sums(self, values_CKD: Tensor, held_CK: Tensor, senders: np.ndarray) -> tuple[Tensor, Tensor]:
+        weights = np.isin(np.arange(self.layout.num_clients), senders).astype(np.float64)
+        messages = torch.where(held_CK.unsqueeze(2), torch.nn.functional.pad(values_CKD, (0, 1), value=1), 0)
+        mean, count = self._upload_sparse(messages.flatten(1), held_CK.sum(dim=1) * values_CKD[0, 0].nbytes, weights)
+        sums = (count * mean).view(messages.shape[1:]).to(values_CKD.dtype)
+        return sums[:, :-1], sums[:, -1:].round()
+
+    def _upload_sparse(self, messages_CL: Tensor, bytes_C: Tensor, weights_N: np.ndarray) -> tuple[Tensor, int]:
+        """The float64 mean of the messages that arrive, zero if none does, and their number.
+
+        Senders and sizes are part of the same average, since a rank may fail between two averages.
+        """
+        size, messages_CL = self.layout.num_clients, messages_CL.double()
+        senders_CN = torch.nn.functional.one_hot(torch.tensor(self.clients), size).to(messages_CL)
+        columns = messages_CL, senders_CN, senders_CN * bytes_C.to(messages_CL).unsqueeze(1)
+        average = self._agree(torch.cat(columns, dim=1), weights_N)
+        vector = average.vector if average.ranks else torch.zeros_like(average.vector)
+        mean, shares_N, bytes_N = vector.split([messages_CL.shape[1], size, size])
+        senders = shares_N.nonzero().flatten()
+        self.count_upload(senders.numpy(), (bytes_N / shares_N)[senders].round().long().numpy())
+        return mean.to(messages_CL.device), len(senders)
+
     def _agree(self, rows_CP: Tensor, weights_N: np.ndarray) -> Average:
         mine = self._own(weights_N)
         part = [self._weighted_sum(rows_CP, mine, torch.float64)] if mine.any() else []
