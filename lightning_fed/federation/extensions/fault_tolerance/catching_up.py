@@ -70,6 +70,10 @@ def start_peers(federation: Federation, peers: Peers) -> list[Tensor]:
     offer_state(federation, federation.round)
     peers.start()
     is_behind = federation.first_round > federation.round or peers.has_returned
+    if is_behind and peers.are_sites:  # or the others would not wait for its first update
+        for site, round in peers.snapshots.rounds_of_others().items():
+            if round >= federation.round:
+                peers.network.note(site, {"kind": "alive"})
     is_mean_of_rows = type(federation.algorithm).consensus is Algorithm.consensus  # so it is not in the shared state
     return peers.snapshots.newest_model() if is_behind and is_mean_of_rows else []
 
