@@ -54,7 +54,9 @@ class FedLoGeStrategy(ClassAwareStrategy, PersonalizedStrategy):
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         super().setup_algorithm(rows, exchange)
         make = partial(sparse_etf, self.num_classes, self.head.linear.in_features, self.sparsity, self.server_random())
-        self.M = self.norm * self.federation.ranks.of_first(make).to(self.x)
+        self.M = self.norm * self.federation.ranks.lockstep.of_first(make).to(self.x)
+        for first in self.federation.ranks.first_entered("classifier", self.M.tolist()).values():
+            self.M = self.M.new_tensor(first)  # fault-tolerant sites each compute one, and may round differently
 
     def run_training_step(self, step: Callable[[], Any], batch: Any, context: dict[str, Tensor]) -> Any:
         with self.head.tapped(lambda h, logits: linear(h, self.M.to(h))) as tap:
