@@ -23,7 +23,7 @@ from site_runs import (
 
 from lightning_fed import IDA, FedAvgStrategy, FedCE, FedNova, GeometricMedian, SampleLevelPrivacy, SignFlip
 from lightning_fed.callbacks import FederationMonitor
-from lightning_fed.federation.exchange.masks import PairwiseMasks, from_limbs, highest_limb, to_limbs
+from lightning_fed.federation.exchange.masks import PairwiseMasks, from_limbs, highest_limb, rounded, to_limbs
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.strategies import SHORT_NAMES
 
@@ -45,6 +45,17 @@ def test_sums_of_limbs_are_sums_of_values(scale):
     limbs = range(highest_limb(values) + 1)
     total = from_limbs(torch.stack(to_limbs(values, limbs)).sum(dim=1), limbs)
     torch.testing.assert_close(total, values.sum(dim=0), rtol=1e-11, atol=1e-9)
+
+
+def test_a_weighted_sum_cannot_be_solved_for_small_updates():
+    steps, weights = torch.randint(-500, 500, (2, 200)), torch.tensor([[2477.0], [3931.0]]).double() / 7421
+    parts, guesses = weights * (1.5 + steps.double() * 2**-23), torch.arange(-500, 500)
+
+    def recovered(total):
+        other = (total[:, None] - weights[0] * (1.5 + guesses.double() * 2**-23)) / weights[1] * 2**23
+        return (guesses[(other - other.round()).abs().argmin(dim=1)] == steps[0]).float().mean()
+
+    assert recovered(parts.sum(dim=0)) == 1 and recovered(rounded(parts).sum(dim=0)) < 0.1
 
 
 def test_strategies_that_need_more_than_a_sum_are_rejected():
@@ -127,6 +138,8 @@ def unusual_program(site):
             call()
     with pytest.raises(ValueError, match="this round has 2"):
         exchange.average(rows, np.array([0.5, 0.5, 0]))
+    with pytest.raises(ValueError, match="Set weighting='uniform'"):
+        exchange.average(rows.bfloat16(), np.array([0.5, 0.3, 0.2]))
     with pytest.raises(ValueError, match="this run has 2"):
         trainer_of(masked(cohort_size=2)).fit(Net(), training_loader(site))
     return results

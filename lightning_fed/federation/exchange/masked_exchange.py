@@ -14,7 +14,7 @@ from torch.distributed import ProcessGroup
 from lightning_fed.federation.exchange.collective import REMOTE_BLOCK_BYTES, CollectiveExchange
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.hub_backend.group import sending
-from lightning_fed.federation.exchange.masks import PairwiseMasks, from_limbs, highest_limb, to_limbs
+from lightning_fed.federation.exchange.masks import PairwiseMasks, from_limbs, highest_limb, rounded, to_limbs
 from lightning_fed.federation.exchange.mixing import summed_columns
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.site_exchange import SiteExchange
@@ -60,11 +60,17 @@ class MaskedExchange(SiteExchange):
                 f"secure_aggregation=True needs three sites in every sum, but this round has {count}. No update was "
                 "sent. Let more sites take part in each round."
             )
+        if rows_CP.numel() and rows_CP.element_size() < 4 and len(np.unique(weights_N[weights_N != 0])) > 1:
+            raise ValueError(
+                f"With {rows_CP.dtype} weights, a sum with unequal client weights can be solved for each site's "
+                "update, which secure_aggregation=True must hide. Set weighting='uniform', or use mixed precision."
+            )
         # Buffers may hold tiny constants.
         is_fine = rows_CP.dtype == torch.float64 or (self.riders is not None and rows_CP is self.riders.matrix)
         mean = rows_CP.new_empty(rows_CP.shape[1], dtype=dtype)
         for columns in summed_columns(rows_CP, block_bytes=REMOTE_BLOCK_BYTES) if len(mean) else ():
             part = self._part_of_sum(rows_CP[:, columns], weights_N, torch.float64).cpu()
+            part = rounded(part) if rows_CP.dtype == torch.float32 else part
             mean[columns] = self.site.of_first(partial(self._masked_sum, part, -1 if is_fine else 0)).to(mean)
         return mean
 

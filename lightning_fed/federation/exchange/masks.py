@@ -85,6 +85,16 @@ def authenticate(ranks: Ranks, transcript: bytes, secret: bytes) -> None:
         )
 
 
+def rounded(values: Tensor) -> Tensor:
+    """Keep four bits more than float32 has.
+
+    Model values lie on a grid. So an exact sum with known, unequal weights is an equation in integers, which a site can
+    solve for the small updates of the others.
+    """
+    mantissa, exponent = torch.frexp(values)
+    return mantissa.mul_(2**28).round_().mul_(exponent.double().sub_(28).exp2_())
+
+
 def highest_limb(values: Tensor) -> int:
     """The most significant limb that finite values need; 0 if all are below 4,096."""
     exponent = math.frexp(float(values.abs().max()))[1]
