@@ -21,9 +21,9 @@ class ScaffoldStrategy(ServerStrategy):
     shared, own, sent_down = ("c",), ("c_i",), ("x", "c")
     client_means: ClassVar[Mapping[str, str]] = {"c": "c_i"}
     needs_uniform_weights = needs_plain_steps = allows_momentum = True
+    supports_secure_aggregation = "equal_steps"
     c: Tensor
     c_i: Tensor
-    supports_secure_aggregation = "equal_steps"
 
     def __init__(self, server_lr: float = 1.0, **server: Any) -> None:
         check_numbers("(0, inf)", server_lr=server_lr)
