@@ -58,6 +58,8 @@ from lightning_fed.configuration.unknown_options import with_suggestion
 from lightning_fed.data import ClientDataModule
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import peek
+from lightning_fed.federation.extensions.sites.metrics_file import metrics_path
+from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed_command import OWN_SUBCOMMANDS
 
 SHORT_NAME_PACKAGES = (
@@ -262,12 +264,11 @@ class FederatedCLI(LightningCLI):
         return f"To resume, run:\n  {shlex.join(['lightning-fed', *shown, *option])}"
 
     def after_fit(self) -> None:
-        """Test if asked to, and print where the results are, once for all ranks."""
+        """Test if asked to, and print where the results are, once for all ranks or for each site."""
         if self.config.fit.test_after_fit:
             self.trainer.test(self.model, self.datamodule)
-        if self.trainer.is_global_zero:
-            for kind, place in results(self.trainer):
-                print(f"{kind + ':':<13}{place}")
+        for kind, place in results(self.trainer):
+            print(f"{kind + ':':<13}{place}")
 
 
 class ReadyToFit(FederatedCLI):
@@ -318,15 +319,21 @@ def results(trainer: Trainer) -> Iterator[tuple[str, str]]:
     """What a finished run has left on disk, besides pictures: each callback that draws names its folder itself.
 
     Args:
-        trainer: after ``fit``, on rank zero.
+        trainer: after ``fit``. Only rank zero and each site's first rank have results.
 
     Yields:
         kind and place: each logger's folder, each callback's best and last checkpoint.
     """
-    # Not trainer.log_dir: that is a broadcast, which needs all ranks alive.
-    folders = [str(folder) for logger in trainer.loggers if (folder := logger.log_dir or logger.save_dir)]
-    for folder in dict.fromkeys(folders or [trainer.default_root_dir]):
-        yield "logs", folder
+    if trainer.is_global_zero:
+        # Not trainer.log_dir: that is a broadcast, which needs all ranks alive.
+        folders = [str(folder) for logger in trainer.loggers if (folder := logger.log_dir or logger.save_dir)]
+        for folder in dict.fromkeys(folders or [trainer.default_root_dir]):
+            yield "logs", folder
+    ranks = trainer.strategy.federation.ranks if isinstance(trainer.strategy, FederatedStrategy) else None
+    if ranks is not None and ranks.are_sites and ranks.site.is_global_zero:
+        yield "metrics", metrics_path(trainer, ranks.site_of[ranks.global_rank])
+    elif not trainer.is_global_zero:
+        return
     for callback in trainer.checkpoint_callbacks:
         if isinstance(callback, ModelCheckpoint):
             for path in dict.fromkeys(filter(None, (callback.best_model_path, callback.last_model_path))):

@@ -46,5 +46,5 @@ def what_else(folder: Path) -> str:
         return f"is not a run directory. Use a run inside it ({len(runs)} found), such as {str(runs[-1])!r}."
     return (
         f"is not a run directory or a finished comparison: it has no metrics.csv, history.csv or {NUMBERS}. Train "
-        "with a CSVLogger to write metrics.csv."
+        "with a CSVLogger to write metrics.csv. Of several sites, only the first or the leader writes it."
     )

@@ -1,6 +1,7 @@
 """Each site's values are its own, in all stages, also if some sites have no data to evaluate on."""
 
 import csv
+import os
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ from torch.utils.data import DataLoader
 from torchmetrics.classification import BinaryAUROC
 
 from lightning_fed.callbacks import NeuralCollapseMonitor
+from lightning_fed.configuration import federated_cli
 from lightning_fed.data import ClientLoaders
 
 pytestmark = pytest.mark.integration
@@ -68,6 +70,20 @@ def test_personalized_values_of_each_site_and_its_own_file(tmp_path):
         own = [(row["method"], float(row["value"])) for row in rows if row["name"].startswith("step/site_")]
         assert own == [("fit", site), ("test", site)] * 2
         assert {float(row["value"]) for row in rows if row["name"] == "train_step"} == {site}
+
+
+def list_results(site):
+    trainer = trainer_of(named("fedavg", data="own"), 1, [ModelCheckpoint("saved")])
+    trainer.fit(Net(), training_loader(site), validation_loader(site))
+    return [kind for kind, place in federated_cli.results(trainer) if os.path.exists(place)]
+
+
+def test_the_command_line_names_each_sites_files(tmp_path):
+    assert run_sites((1, 2), tmp_path, list_results) == [
+        ["logs", "metrics", "checkpoint"],
+        ["metrics", "checkpoint"],
+        [],
+    ]
 
 
 def evaluate_without(site, on_peer_loss):

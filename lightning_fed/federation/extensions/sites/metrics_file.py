@@ -18,12 +18,16 @@ from lightning_fed.federation.federation import Federation
 COLUMNS = ("time", "method", "epoch", "round", "name", "value")
 
 
+def metrics_path(trainer: Trainer, site: int) -> str:
+    return os.path.join(trainer.default_root_dir, f"metrics_site_{site}.csv")
+
+
 class MetricsFile:
     """Appends what a logger would receive, without other sites' values, to a CSV file in ``default_root_dir``."""
 
     def __init__(self, federation: Federation, trainer: Trainer) -> None:
         self.federation, self.trainer, self.site = federation, trainer, federation.exchange.host
-        self.path = os.path.join(trainer.default_root_dir, f"metrics_site_{self.site}.csv")
+        self.path = metrics_path(trainer, self.site)
 
     def log_metrics(self, log: Callable[..., None], metrics: Mapping[str, Any], *args: Any, **kwargs: Any) -> None:
         """Wraps the logger connector's method."""

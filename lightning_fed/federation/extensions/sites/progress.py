@@ -16,12 +16,16 @@ class SiteProgress(Extension):
     def __init__(self, federation: Federation) -> None:
         self.federation = federation
         self._outcome = "finished"
+        self._announces_masks = federation.policy.secure_aggregation
 
     def connect(self, module: LightningModule) -> None:
         report_status(state="starting" if module.trainer.state.fn == "fit" else "evaluating")
 
     def start_round(self) -> None:
         if self.federation.ranks.site.is_global_zero:
+            if self._announces_masks:
+                self._announces_masks = False
+                say(self.federation.exchange.host, "secure aggregation is on")
             report_round(self.federation.exchange.host, self.federation.round)
 
     def end_training(self, trainer: Trainer) -> None:
