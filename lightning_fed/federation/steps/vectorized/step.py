@@ -3,32 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from functools import partial
 from itertools import accumulate, pairwise
 from operator import itemgetter
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves, tree_map_only
-from torchmetrics import Metric
 
 from lightning_fed.federation.clients.waves import ClientGroups
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.steps.direct_calls import Outcome, backpropagate, loss_and_extra
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.vectorized.below_vmap import for_each_client
+from lightning_fed.federation.steps.vectorized.client_view import ClientView, LogCall
 from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize, Trial, explain
 from lightning_fed.federation.steps.vectorized.stacked_batch import stackable_parts, stacked_batch
 from lightning_fed.federation.steps.vectorized.stacked_functions import ClientGenerators, StackedFunctions
 from lightning_fed.module_state.snapshot import Snapshot
-from lightning_fed.second_pass import logging_by
 from lightning_fed.sharpness import beside
-
-Place = tuple[dict[str, Any], str]  # where a module holds a tensor: a dictionary and a name in it
-LogCall = tuple[Any, Callable[[Any], None]]  # a logged value, and the rest of the call of `self.log`
 
 
 class VectorizedStep:
@@ -37,8 +32,8 @@ class VectorizedStep:
     def __init__(self, local: LocalStep) -> None:
         self.local, self.module, self.bank = local, local.module, local.bank
         self._groups = ClientGroups(self.bank)
-        self._tensors = [tensor for rows in self.bank.matrices for tensor in rows.tensors]
-        self._places = [list(places_of(tensor, self.module)) for tensor in self._tensors]
+        self._view = ClientView(local)
+        self._tensors = self._view.tensors
         self._is_tried = False
         self._retries = 2
 
@@ -90,13 +85,12 @@ class VectorizedStep:
 
         def of_one_client(*arguments: Any) -> Any:
             *tensors, own_context, own_batch = arguments
-            with self._as_one_client(tensors, own_context) as logged:
+            with self._view.showing(tensors, own_context) as logged:
                 output = step(own_batch, *local.step_arguments)
-                now = [owner[name] for (owner, name), *_ in self._places]
+                replaced = self._view.replaced(tensors)
             loss, extra = loss_and_extra(output, self.module.trainer.accumulate_grad_batches)
             if loss is not None and loss.numel() != 1:
                 raise ValueError(f"training_step has returned a loss of shape {tuple(loss.shape)} instead of a scalar")
-            replaced = {number: tensor for number, tensor in enumerate(now) if tensor is not tensors[number]}
             return loss.reshape(()) if loss is not None and loss.dim() else loss, extra, logged, replaced
 
         try:
@@ -111,45 +105,11 @@ class VectorizedStep:
                 tensor.copy_(value.detach())
         return outputs
 
-    @contextmanager
-    def _as_one_client(self, tensors: Sequence[Tensor], context: dict[str, Tensor]) -> Iterator[list[LogCall]]:
-        """Inside, the module has these tensors and this ``client_context``, and ``self.log`` appends to a list."""
-        entries: list[tuple[dict[str, Any], str, Any]]
-        entries = [(owner, name, tensor) for places, tensor in zip(self._places, tensors) for owner, name in places]
-        entries += [(vars(self.module), "client_context", context)] if context else []
-        originals = [(owner, name, owner.get(name)) for owner, name, _ in entries]
-        logged: list[LogCall] = []
-        for owner, name, value in entries:
-            owner[name] = value
-        self.local.logs.of_wave = True
-        try:
-            with logging_by(self.module, partial(self._record, logged)):
-                yield logged
-        finally:
-            self.local.logs.of_wave = False
-            for owner, name, value in originals:
-                owner[name] = value
-
-    def _record(self, logged: list[LogCall], /, name: str, value: Any, *args: Any, **settings: Any) -> None:
-        if isinstance(value, Metric):
-            raise CannotVectorize(
-                f"self.log({name!r}, ...) logs a {type(value).__name__}, whose state would mix the vectorized "
-                "clients: log a tensor (for example from torchmetrics.functional)"
-            )
-        if isinstance(settings.get("batch_size"), Tensor):
-            raise CannotVectorize(
-                f"self.log({name!r}, ..., batch_size=...) is given a tensor, which would cover all vectorized "
-                "clients: pass an int"
-            )
-        if isinstance(value, Tensor):
-            value = value.detach().reshape(()) if value.numel() == 1 else value.detach()
-        logged.append((value, lambda values: self.local.logs.log(name, values, *args, **settings)))
-
     def _log(self, logged: list[LogCall], batch: Any, clients: Sequence[int]) -> None:
         if logged:
             with self.local.logs.capture(tree_map_only(Tensor, itemgetter(0), batch), clients=clients):
                 for values, log in logged:
-                    log(values)
+                    log(self.local, values)
 
     # --------------------------------------------------------------------------------------------------- gradients
 
@@ -211,12 +171,3 @@ class VectorizedStep:
         factors = (limit / (torch.linalg.vector_norm(norms, dim=0) + 1e-6)).clamp(max=1.0)  # as torch clips
         for gradient in gradients:
             gradient.mul_(beside(factors, gradient))
-
-
-def places_of(tensor: Tensor, module: nn.Module) -> Iterator[Place]:
-    """Where a module holds a parameter or a buffer; tied weights are in several places."""
-    for part in module.modules():
-        for owner in (part._parameters, part._buffers):
-            for name, value in owner.items():
-                if value is tensor:
-                    yield owner, name

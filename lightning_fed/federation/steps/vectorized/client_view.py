@@ -1,0 +1,80 @@
+"""Shows the user's step the tensors of one client while the module holds those of a vectorized group."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from torch import Tensor, nn
+from torchmetrics import Metric
+
+from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize
+from lightning_fed.second_pass import logging_by
+
+Place = tuple[dict[str, Any], str]  # where a module holds a tensor: a dictionary and a name in it
+LogCall = tuple[Any, partial[None]]  # a logged value, and the rest of the call of `self.log`
+
+
+class ClientView:
+    """Substitutes ``tensors``, the parameters and buffers that each client has of its own."""
+
+    def __init__(self, local: LocalStep) -> None:
+        self.local, self.module = local, local.module
+        self.tensors = [tensor for rows in local.bank.matrices for tensor in rows.tensors]
+        self._places = [list(places_of(tensor, self.module)) for tensor in self.tensors]
+
+    @contextmanager
+    def showing(self, tensors: Sequence[Tensor], context: dict[str, Tensor]) -> Iterator[list[LogCall]]:
+        """Inside, the module has these tensors and this ``client_context``, and ``self.log`` appends to a list."""
+        entries: list[tuple[dict[str, Any], str, Any]]
+        entries = [(owner, name, tensor) for places, tensor in zip(self._places, tensors) for owner, name in places]
+        entries += [(vars(self.module), "client_context", context)] if context else []
+        originals = [(owner, name, owner.get(name)) for owner, name, _ in entries]
+        logged: list[LogCall] = []
+        for owner, name, value in entries:
+            owner[name] = value
+        self.local.logs.of_wave = True
+        try:
+            with logging_by(self.module, partial(record_log, logged)):
+                yield logged
+        finally:
+            self.local.logs.of_wave = False
+            for owner, name, value in originals:
+                owner[name] = value
+
+    def replaced(self, shown: Sequence[Tensor]) -> dict[int, Tensor]:
+        """The tensors that the step has assigned in place of those shown, by their number."""
+        now = [owner[name] for (owner, name), *_ in self._places]
+        return {number: tensor for number, tensor in enumerate(now) if tensor is not shown[number]}
+
+
+def record_log(logged: list[LogCall], /, name: str, value: Any, *args: Any, **settings: Any) -> None:
+    if isinstance(value, Metric):
+        raise CannotVectorize(
+            f"self.log({name!r}, ...) logs a {type(value).__name__}, whose state would mix the vectorized "
+            "clients: log a tensor (for example from torchmetrics.functional)"
+        )
+    if isinstance(settings.get("batch_size"), Tensor):
+        raise CannotVectorize(
+            f"self.log({name!r}, ..., batch_size=...) is given a tensor, which would cover all vectorized "
+            "clients: pass an int"
+        )
+    if isinstance(value, Tensor):
+        value = value.detach().reshape(()) if value.numel() == 1 else value.detach()
+    logged.append((value, partial(replay_log, name, args, settings)))
+
+
+def replay_log(name: str, args: tuple[Any, ...], settings: dict[str, Any], local: LocalStep, values: Any) -> None:
+    local.logs.log(name, values, *args, **settings)
+
+
+def places_of(tensor: Tensor, module: nn.Module) -> Iterator[Place]:
+    """Where a module holds a parameter or a buffer; tied weights are in several places."""
+    for part in module.modules():
+        for owner in (part._parameters, part._buffers):
+            for name, value in owner.items():
+                if value is tensor:
+                    yield owner, name
