@@ -51,10 +51,13 @@ from benchmarks.speed.workloads import (
 
 BMM, VMAP = STACKED
 INTERLEAVED = "plain loop, interleaved"
+TRACED, COMPILED = f"{VECTORIZED}, traced", f"{VECTORIZED}, compiled"
 ON_RANKS = "two ranks: "
 SIDES = {
     "sequential": SEQUENTIAL,
     "vectorized": VECTORIZED,
+    "traced": TRACED,
+    "compiled": COMPILED,
     "interleaved": INTERLEAVED,
     "bmm": BMM,
     "vmap": VMAP,
@@ -130,6 +133,8 @@ def one_rank_sides(
         INTERLEAVED: lambda rounds: interleaved(work, data, rounds),
         SEQUENTIAL: lambda rounds: federated(work, data, rounds, logs_loss=args.log),
         VECTORIZED: lambda rounds: federated(work, data, rounds, logs_loss=args.log, **together),
+        TRACED: lambda rounds: federated(work, data, rounds, logs_loss=args.log, compile_clients="trace", **together),
+        COMPILED: lambda rounds: federated(work, data, rounds, logs_loss=args.log, compile_clients=True, **together),
     }
     if name in HAND_STACKED:
         sides[BMM] = lambda rounds: stacked(work, data, rounds, BMM)

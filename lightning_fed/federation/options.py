@@ -30,6 +30,7 @@ class Policy:
     shard_client: bool = False
     cross_evaluate: bool = False
     secure_aggregation: bool = False
+    compile_clients: bool | Literal["trace"] = False
 
     def __post_init__(self) -> None:
         check_counts(local_epochs=self.local_epochs, **given(local_steps=self.local_steps))
@@ -40,6 +41,13 @@ class Policy:
             )
         check_counts_or("pass", rounds_per_epoch=self.rounds_per_epoch)
         check_counts_or("auto", clients_per_step=self.clients_per_step)
+        if not isinstance(self.compile_clients, bool) and self.compile_clients != "trace":
+            raise ValueError(f"compile_clients={self.compile_clients!r} must be True, False or 'trace'.")
+        if self.compile_clients and self.clients_per_step == 1:
+            raise ValueError(
+                f"compile_clients={self.compile_clients!r} compiles the vectorized step. Set clients_per_step to a "
+                "number above 1 or to 'auto'."
+            )
         check_flags(
             log_clients=self.log_clients, save_client_models=self.save_client_models, shard_client=self.shard_client
         )

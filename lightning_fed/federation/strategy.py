@@ -84,6 +84,8 @@ class FederatedStrategy(Algorithm, StrategyHooks):
             (docs/guides/sharded-clients.md).
         clients_per_step: number of clients that train in one vectorized step (docs/guides/vectorized-clients.md); 1
             trains them sequentially, and ``"auto"`` times several values in the first steps and keeps the fastest.
+        compile_clients: whether to compile the vectorized step with TorchInductor. ``"trace"`` replays its graph
+            without compiling it, which needs no compiler.
         log_clients: whether to also log the epoch metrics of ``training_step`` per client, as ``name/client_3``.
         rows_device: where client models are stored and aggregated: on the training ``"device"``, or on the ``"cpu"``,
             from which each is copied to the device for training.
@@ -139,6 +141,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         "cross_evaluate",
         "secure_aggregation",
         "clients_per_step",
+        "compile_clients",
         "ranks_per_client",
         "shard_client",
         "log_clients",
@@ -195,6 +198,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         per_client: dict[Any, dict[str, Any]] | None = None,
         cross_evaluate: bool = False,
         secure_aggregation: bool = False,
+        compile_clients: bool | Literal["trace"] = False,
         accelerator: Accelerator | None = None,
         parallel_devices: list[torch.device] | None = None,
         cluster_environment: ClusterEnvironment | None = None,
@@ -213,6 +217,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
             float_buffers=float_buffers,
             evaluate=evaluate,
             clients_per_step=clients_per_step,
+            compile_clients=compile_clients,
             log_clients=log_clients,
             rows_device=rows_device,
             on_nonfinite=on_nonfinite,

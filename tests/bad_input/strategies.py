@@ -157,6 +157,7 @@ CATALOGUE: Catalogue = {
             "log_clients": FLAG,
             "save_client_models": FLAG,
             "cross_evaluate": FLAG,
+            "compile_clients": FLAG,
             "secure_aggregation": FLAG,
             "per_client": (3, "a", [1], {"a": 2}),
             "on_missing_state": CHOICE,

@@ -134,10 +134,13 @@ class JointStep:
         outcomes: list[Outcome] = []
         parts, left = joint.parts, set(range(len(joint.parts)))
         step = self.local.of_algorithm(self.local.lean(step))
+        full_size = clients_per_step
+        if self._vectorized.compiled is not None:
+            full_size = min(full_size, len(self.federation.exchange.share_of(self.federation.cohort)))
         try:
             for group in [group for group in self._vectorized.groups(joint, clients_per_step) if len(group) > 1]:
                 with self._profiler.profile(self._action):
-                    outcomes.append(self._vectorized.run(joint, group, optimizer, step))
+                    outcomes.append(self._vectorized.run(joint, group, optimizer, step, len(group) == full_size))
                 left.difference_update(group)
                 losses = outcomes[-1][0]
                 for member, number in enumerate(group if self.hooks.see_ends else ()):

@@ -223,6 +223,11 @@ class LocalStep:
         unscales_later = self.gradient_step is not None or getattr(optimizer, "_step_supports_amp_scaling", False)
         return scaler._scale if scaler is not None and unscales_later else None
 
+    @property
+    def changes_gradients(self) -> bool:
+        """Whether rules, the algorithm, callbacks or clipping change gradients before the optimizer's step."""
+        return bool(self._corrections or self._entrywise or self.module.trainer.gradient_clip_val)
+
     def call_entrywise(self, optimizer: Optimizer) -> None:
         """Let callbacks change the gradients where Lightning does not call them."""
         for callback in self._entrywise:

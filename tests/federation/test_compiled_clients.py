@@ -1,0 +1,173 @@
+"""Traced and compiled groups train like sequential clients, whatever the step reads from Python."""
+
+import shutil
+from functools import partial
+from types import SimpleNamespace
+
+import lightning.pytorch as pl
+import numpy as np
+import pytest
+import torch
+from federations import CLASSES, FEATURES, all_rows, clients, loaders, silent_trainer
+from torch import nn
+from vectorized_runs import CALLBACKS, OPTIMIZERS, STRATEGIES, Logging, rows_of, train
+
+from lightning_fed import GossipStrategy
+from lightning_fed.federation.steps.vectorized.compiled import step as compiled_step
+
+pytestmark = pytest.mark.integration
+FACTOR = 1.0
+
+
+def compare(module, name="gossip", mode="trace", tolerance=1e-10, callbacks=list, **settings):
+    """Check weights and logs against sequential training; returns the number of graphs in use."""
+    settings = {"num_clients": 6, "dataset": clients(6, 8, 0), "rounds": 3, "module": module, **settings}
+    alone, expected = train(STRATEGIES[name], 1, callbacks=callbacks(), **settings)
+    together, trainer = train(partial(STRATEGIES[name], compile_clients=mode), 3, callbacks=callbacks(), **settings)
+    np.testing.assert_allclose(rows_of(together), rows_of(alone), rtol=0, atol=tolerance)
+    torch.testing.assert_close(
+        trainer.callback_metrics, expected.callback_metrics, rtol=0, atol=max(tolerance, 1e-6), check_dtype=False
+    )
+    return len(together.fit.joint_step._vectorized.compiled.graphs)
+
+
+class Small(pl.LightningModule):
+    def __init__(self, change=lambda self: None, transform=lambda self, logits: logits):
+        super().__init__()
+        self.layer, self.change, self.transform = nn.Linear(FEATURES, CLASSES), change, transform
+        self.factor, self.nested, self.table = 1.0, SimpleNamespace(values={"factor": [1.0]}), torch.ones(CLASSES)
+        self.array = np.ones(1)
+
+    def on_train_epoch_start(self):
+        if self.current_epoch == 2:
+            self.change(self)
+
+    def training_step(self, batch, batch_idx):
+        loss = nn.functional.cross_entropy(self.transform(self, self.layer(batch[0])), batch[1])
+        self.log("loss", loss, on_epoch=True)
+        self.log("bias", self.layer.bias[0] + 0, on_epoch=True)
+        return loss
+
+    def configure_optimizers(self):
+        groups = [{"params": [self.layer.weight], "weight_decay": 0.1}, {"params": [self.layer.bias], "lr": 0.3}]
+        optimizer = torch.optim.SGD(groups, lr=0.1)
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [name if name in ("dfedsam", "fedprox") else pytest.param(name, marks=pytest.mark.slow) for name in STRATEGIES],
+)
+def test_twenty_rounds_with_buffers_dropout_and_logs_need_one_graph(name):
+    assert compare(partial(Logging, norm=name == "dfedsam"), name, rounds=20) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("g++") is None, reason="needs a C++ compiler")
+def test_compiled_sam_with_batch_norm_and_dropout():
+    assert compare(Logging, "dfedsam", True, rounds=20) == 1
+
+
+@pytest.mark.skipif(shutil.which("g++") is None, reason="needs a C++ compiler")
+def test_a_compiled_step_follows_the_scheduler():
+    assert compare(Small, mode=True, rounds=20) == 1
+
+
+def test_adam_with_clipping_accumulation_and_unequal_clients():
+    module = partial(Logging, norm=False, optimizer=OPTIMIZERS["adamw"])
+    assert compare(module, "dfedsam", dataset=clients(6), accumulate_grad_batches=2, gradient_clip_val=0.3)
+
+
+def test_a_rule_outside_the_graph():
+    assert compare(Small, callbacks=CALLBACKS["asam"]) == 1
+
+
+def test_mixed_precision():
+    assert compare(Small, precision="bf16-mixed", tolerance=0.02) == 1
+
+
+def test_convolutions():
+    def module():
+        built = Logging(norm=False)
+        images = nn.Linear(FEATURES, 32), nn.Unflatten(1, (2, 4, 4)), nn.Conv2d(2, 3, 3, padding=1), nn.ReLU(True)
+        built.net = nn.Sequential(*images, nn.MaxPool2d(2), nn.Dropout(0.2), nn.Flatten(), nn.Linear(12, CLASSES))
+        return built
+
+    assert compare(module) == 1
+
+
+def unchanged(self, logits=None):
+    return logits
+
+
+CHANGES = {
+    "attribute": (lambda self: setattr(self, "factor", 2.0), lambda self, x: x * self.factor, 2),
+    "nested": (lambda self: self.nested.values.update(factor=[2.0]), lambda s, x: x * s.nested.values["factor"][0], 2),
+    "epoch": (unchanged, lambda self, x: x * (1 + self.current_epoch), 3),
+    "rebound tensor": (lambda self: setattr(self, "table", self.table * 2), lambda self, x: x * self.table, 1),
+    "array": (lambda self: self.array.fill(2), lambda self, x: x * torch.as_tensor(self.array), 1),
+    "hook": (lambda self: self.layer.register_forward_hook(lambda *args: 2 * args[2]), unchanged, 2),
+    "gradient hook": (lambda self: self.layer.bias.register_hook(lambda g: 2 * g), unchanged, 2),
+    "frozen": (lambda self: self.layer.bias.requires_grad_(False), unchanged, 2),
+    "rho": (lambda self: setattr(self.trainer.strategy.local_rules[0], "rho", 0.5), unchanged, 1),
+}
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_a_later_change_is_followed(name):
+    *functions, graphs = CHANGES[name]
+    assert compare(partial(Small, *functions), "dfedsam" if name == "rho" else "gossip") == graphs
+
+
+def test_globals_and_closures_are_followed():
+    factor = 1.0
+
+    class Anneals(Small):
+        def on_train_epoch_start(self):
+            global FACTOR
+            nonlocal factor
+            FACTOR, factor = 1.0 + (self.current_epoch > 0), 1.0 + (self.current_epoch > 1)
+
+    assert compare(partial(Anneals, transform=lambda self, x: x * FACTOR * factor)) == 3
+
+
+@pytest.mark.parametrize(
+    ("transform", "reason"),
+    [
+        (lambda self, x: print(end="") or x, r"test_compiled_clients.py:\d+"),
+        (lambda self, x: x * torch.bernoulli(x.detach().sigmoid()), "draws random numbers"),
+        (lambda self, x: x * (1 + self.global_step / 10), "keep changing"),
+    ],
+)
+def test_an_untraceable_step_warns_once_and_runs_eagerly(transform, reason, monkeypatch):
+    monkeypatch.setattr(compiled_step, "MAX_GRAPHS", 2)
+    with pytest.warns(UserWarning, match=f"runs eagerly.*{reason}") as caught:
+        assert compare(partial(Small, transform=transform), "dfedsam") == 0
+    assert sum("runs eagerly" in str(warning.message) for warning in caught) == 1
+
+
+def test_a_failing_compiler_falls_back(monkeypatch):
+    def fail(*args, **kwargs):
+        raise RuntimeError("No working C++ compiler found")
+
+    monkeypatch.setattr("torch._inductor.compile_fx.compile_fx", fail)
+    with pytest.warns(UserWarning, match="runs eagerly.*No working C"):
+        assert compare(Small, mode=True) == 0
+
+
+def test_resuming_is_bitwise_identical(tmp_path):
+    def fit(rounds, path=None):
+        pl.seed_everything(3, verbose=False)
+        strategy = GossipStrategy(num_clients=6, clients_per_step=3, compile_clients="trace")
+        trainer = silent_trainer(strategy, max_epochs=rounds)
+        trainer.fit(Small(), loaders(clients(6, 8, 0))[0], ckpt_path=path)
+        assert strategy.fit.joint_step._vectorized.compiled.graphs
+        return trainer
+
+    fit(2).save_checkpoint(tmp_path / "two.ckpt")
+    np.testing.assert_array_equal(all_rows(fit(4, tmp_path / "two.ckpt").strategy), all_rows(fit(4).strategy))
+
+
+def test_sequential_clients_are_rejected():
+    with pytest.raises(ValueError, match="Set clients_per_step"):
+        GossipStrategy(compile_clients=True)
