@@ -391,3 +391,34 @@ def test_auto_trains_what_single_clients_train(caplog: pytest.LogCaptureFixture)
     alone = fit(Plain, 1, rounds=6, trainer={"precision": "64-true"})
     np.testing.assert_allclose(all_rows(strategy), all_rows(alone), rtol=0, atol=1e-10)
     assert 'clients_per_step="auto" selected' in caplog.text
+
+
+def test_auto_resumes_with_its_choice(tmp_path, monkeypatch, caplog):
+    def run(module, rounds, path=None):
+        pl.seed_everything(1, verbose=False)
+        trainer = silent_trainer(GossipStrategy(num_clients=6, clients_per_step="auto"), max_epochs=rounds)
+        trainer.fit(module(), loaders(clients(6, 8, 0))[0], ckpt_path=path)
+        return trainer
+
+    monkeypatch.setattr(ClientsPerStep, "_now", lambda self: self._begin + 1 / self._number)
+    whole = run(Plain, 7).strategy
+    run(Plain, 5).save_checkpoint(path := tmp_path / "five.ckpt")
+    monkeypatch.setattr(ClientsPerStep, "_now", lambda self: pytest.fail("timed again"))
+    resumed = run(Plain, 7, path).strategy
+    assert resumed.fit.joint_step.clients_per_step.selected == 8
+    np.testing.assert_array_equal(all_rows(resumed), all_rows(whole))
+    with caplog.at_level("INFO"):
+        run(Branches, 6, path)
+    assert "trains clients one by one" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("num_clients", "clients_per_step", "callbacks", "hints"),
+    [(8, 1, [], 1), (4, 1, [], 0), (8, 4, [], 0), (8, 1, [Watches()], 0)],
+)
+def test_a_sequential_fit_suggests_auto_once(num_clients, clients_per_step, callbacks, hints, monkeypatch, caplog):
+    monkeypatch.setattr(f"{ClientsPerStep.__module__}.HINT_STEPS", 2)
+    strategy = GossipStrategy(num_clients=num_clients, clients_per_step=clients_per_step)
+    with caplog.at_level("INFO"):
+        silent_trainer(strategy, max_epochs=2, callbacks=callbacks).fit(Plain(), loaders(clients(num_clients, 8, 0))[0])
+    assert len({id(record) for record in caplog.records if "often train faster" in record.message}) == hints

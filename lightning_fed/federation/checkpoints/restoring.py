@@ -89,6 +89,8 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
     for start, stop, content in blocks(saved, federation):
         if saved.weights and start in exchange.clients and content["running"] is not None:
             saved.logged.append(copy.deepcopy(content["running"]))
+        if range(start, stop) == exchange.clients:  # a rank with other clients times them again
+            bank.timed_group_size = content.get("clients_per_step")
         saved.positions |= copy.deepcopy(content.get("positions", {}))
         positions = dict(clients_of_block(federation, start, stop, content))
         for clients, state in content["clients"]:

@@ -76,6 +76,7 @@ class ClientBank:
         self.clients = clients
         self.one_model = one_model
         self.keeps_rows = keeps_rows
+        self.timed_group_size: int | None = None  # the choice of clients_per_step="auto"
         self.present: Sequence[int] = clients if keeps_rows else []
         self._slots: dict[int, int] = {}
         shared = [part for probe in probes for part in probe.modules()]

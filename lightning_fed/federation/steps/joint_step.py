@@ -21,7 +21,7 @@ from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
 from lightning_fed.federation.steps.phase_settings import PhaseSettings
-from lightning_fed.federation.steps.vectorized.clients_per_step import ClientsPerStep
+from lightning_fed.federation.steps.vectorized.clients_per_step import ClientsPerStep, VectorizationHint
 from lightning_fed.federation.steps.vectorized.refusals import WAY_OUT, CannotVectorize, check_vectorized
 from lightning_fed.federation.steps.vectorized.step import VectorizedStep
 from lightning_fed.sharpness.batch_graph import first_pass_options
@@ -56,6 +56,7 @@ class JointStep:
         self.hooks = ModuleHooks(self.local)
         setting = federation.policy.clients_per_step
         self.clients_per_step = ClientsPerStep(setting, self.local.device)
+        self._hint = VectorizationHint(self.local)
         self._vectorized = None if setting == 1 else VectorizedStep(self.local)
         if self._vectorized is not None:
             try:
@@ -70,7 +71,7 @@ class JointStep:
 
     def _stop_vectorizing(self, error: CannotVectorize, refusal: type[Exception]) -> None:
         """Train clients one by one after all, if that was left open; else raise the refusal."""
-        if self.clients_per_step.is_decided:
+        if not self.clients_per_step.may_give_up:
             setting = self.federation.policy.clients_per_step
             raise refusal(f"clients_per_step={setting}: {error}: {WAY_OUT}") from error
         self.clients_per_step.give_up(str(error))
@@ -94,6 +95,7 @@ class JointStep:
         joint, gradient_step = self.local.joint, self.local.gradient_step
         assert joint is not None
         lightning = self.hooks.of_client(lightning)
+        self.clients_per_step.resume(self.bank.timed_group_size)
         number = self.clients_per_step.begin(len(joint.parts))
         self.runs_clients = True
         try:
@@ -103,6 +105,8 @@ class JointStep:
         finally:
             self.runs_clients = False
         self.clients_per_step.end(len(joint.parts))
+        self.bank.timed_group_size = self.clients_per_step.selected
+        self._hint.count_step(len(joint.parts))
         if joint.parts:
             self._result = mean_result(outcomes)
         result = self._result  # of this rank's last step, if its clients are done: callbacks ask for a loss

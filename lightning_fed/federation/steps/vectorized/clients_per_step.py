@@ -10,11 +10,15 @@ from typing import Literal
 import torch
 
 from lightning_fed._lightning import rank_zero_info
+from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize, check_step_settings
 
 CANDIDATES = (1, 8, 32, 128)
 # Joint steps for each candidate, the first of which warms up and is not counted.
 JOINT_STEPS_TO_MEASURE = 4
 MARGIN = 0.9  # of the sequential time, which a candidate must reach: a smaller gain may be noise
+# A sequential fit suggests vectorization after this many joint steps of many clients with small models.
+HINT_STEPS, HINT_CLIENTS, HINT_PARAMETERS = 100, 8, 100_000
 
 
 class ClientsPerStep:
@@ -26,6 +30,9 @@ class ClientsPerStep:
     Args:
         setting: ``clients_per_step`` of the strategy.
         device: which does the work.
+
+    Attributes:
+        selected: the result of the timing, in this fit or in the one that it resumes.
     """
 
     def __init__(self, setting: int | Literal["auto"], device: torch.device) -> None:
@@ -34,6 +41,19 @@ class ClientsPerStep:
         self._number = 1 if setting == "auto" else setting
         self._seconds: dict[int, list[float]] = {}
         self._begin = 0.0
+        self.selected: int | None = None
+        self._probation = 0  # joint steps in which a resumed fit may still fall back
+
+    @property
+    def may_give_up(self) -> bool:
+        """Whether a step that cannot be vectorized falls back. A resumed fit may have another module or callbacks."""
+        return not self.is_decided or self._probation > 0
+
+    def resume(self, selected: int | None) -> None:
+        """Skip the timing if an earlier fit has finished it."""
+        if selected is not None and not self.is_decided:
+            self.is_decided, self._number, self.selected = True, selected, selected
+            self._probation = JOINT_STEPS_TO_MEASURE * len(CANDIDATES)
 
     def begin(self, num_parts: int) -> int:
         """How many clients the joint step that begins now should train together.
@@ -49,6 +69,7 @@ class ClientsPerStep:
 
     def end(self, num_parts: int) -> None:
         """The joint step is over. Decides when every candidate has been measured."""
+        self._probation -= num_parts > 1
         if self.is_decided or num_parts < 2:
             return
         self._seconds.setdefault(self._number, []).append((self._now() - self._begin) / num_parts)
@@ -64,6 +85,7 @@ class ClientsPerStep:
         taken = {number: 1e3 * median(seconds[1:]) for number, seconds in self._seconds.items()}
         fastest = min(taken, key=taken.__getitem__)
         self.is_decided, self._number = True, fastest if taken[fastest] <= MARGIN * taken[1] else 1
+        self.selected = self._number
         rank_zero_info(
             f'clients_per_step="auto" selected {self._number}. Milliseconds per local step and client: '
             + ", ".join(f"{number}: {milliseconds:.3g}" for number, milliseconds in sorted(taken.items()))
@@ -74,3 +96,27 @@ class ClientsPerStep:
         if self.device.type == "cuda":
             torch.cuda.synchronize(self.device)
         return time.perf_counter()
+
+
+class VectorizationHint:
+    """Tells a sequential fit once that it would probably gain from ``clients_per_step``."""
+
+    def __init__(self, local: LocalStep) -> None:
+        self._local, self._steps = local, 0
+
+    def count_step(self, num_parts: int) -> None:
+        if num_parts < HINT_CLIENTS:
+            return
+        self._steps += 1
+        if self._steps == HINT_STEPS and self._would_gain():
+            rank_zero_info('Small models often train faster with clients_per_step="auto" in the strategy.')
+
+    def _would_gain(self) -> bool:
+        federation = self._local.federation
+        if federation.policy.clients_per_step != 1 or federation.local_privacy is not None:
+            return False
+        try:
+            check_step_settings(self._local)
+        except CannotVectorize:
+            return False
+        return federation.bank.rows.width <= HINT_PARAMETERS

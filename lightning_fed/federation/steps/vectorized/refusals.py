@@ -51,6 +51,13 @@ def check_vectorized(local_step: LocalStep) -> None:
     Raises:
         CannotVectorize: naming the setting.
     """
+    check_step_settings(local_step)
+    if local_step.gradient_step is None:
+        check_optimizer(local_step.bank.training.optimizers[0])
+
+
+def check_step_settings(local_step: LocalStep) -> None:
+    """The part of :func:`check_vectorized` that runs no user code."""
     federation, module = local_step.federation, local_step.module
     ranks_per_client = len(federation.layout.ranks_of(federation.exchange.host))
     if not module.automatic_optimization:
@@ -72,7 +79,6 @@ def check_vectorized(local_step: LocalStep) -> None:
         optimizer = federation.bank.training.optimizers[0]
         if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
             raise CannotVectorize(f"the optimizer {type(optimizer).__name__} has hooks on the steps of single clients")
-        check_optimizer(optimizer)
 
 
 def check_optimizer(optimizer: Optimizer) -> None:
