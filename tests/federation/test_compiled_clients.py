@@ -14,6 +14,7 @@ from vectorized_runs import CALLBACKS, OPTIMIZERS, STRATEGIES, Logging, rows_of,
 
 from lightning_fed import GossipStrategy
 from lightning_fed.federation.steps.vectorized.compiled import step as compiled_step
+from lightning_fed.isolation.check import IsolationCheck
 
 pytestmark = pytest.mark.integration
 FACTOR = 1.0
@@ -65,7 +66,7 @@ def test_twenty_rounds_with_buffers_dropout_and_logs_need_one_graph(name):
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("g++") is None, reason="needs a C++ compiler")
 def test_compiled_sam_with_batch_norm_and_dropout():
-    assert compare(Logging, "dfedsam", True, rounds=20) == 1
+    assert compare(convolutional, "dfedsam", True, rounds=20) == 1
 
 
 @pytest.mark.skipif(shutil.which("g++") is None, reason="needs a C++ compiler")
@@ -86,14 +87,20 @@ def test_mixed_precision():
     assert compare(Small, precision="bf16-mixed", tolerance=0.02) == 1
 
 
-def test_convolutions():
-    def module():
-        built = Logging(norm=False)
-        images = nn.Linear(FEATURES, 32), nn.Unflatten(1, (2, 4, 4)), nn.Conv2d(2, 3, 3, padding=1), nn.ReLU(True)
-        built.net = nn.Sequential(*images, nn.MaxPool2d(2), nn.Dropout(0.2), nn.Flatten(), nn.Linear(12, CLASSES))
-        return built
+def convolutional():
+    module = Logging(norm=False)
+    images = nn.Linear(FEATURES, 32), nn.Unflatten(1, (2, 4, 4)), nn.Conv2d(2, 3, 3, padding=1), nn.BatchNorm2d(3)
+    head = nn.ReLU(inplace=True), nn.MaxPool2d(2), nn.Dropout(0.2), nn.Flatten(), nn.Linear(12, CLASSES)
+    module.net = nn.Sequential(*images, *head)
+    return module
 
-    assert compare(module) == 1
+
+def test_convolutions():
+    assert compare(convolutional) == 1
+
+
+def test_the_isolation_check_passes():
+    assert compare(Small, callbacks=lambda: [IsolationCheck()]) == 1
 
 
 def unchanged(self, logits=None):
