@@ -17,20 +17,6 @@ TRAINER_SUBCOMMANDS = {
     "test": "Evaluate a model on the test set.",
     "predict": "Run a model on the prediction set.",
 }
-# Name, module whose `main` takes the rest of the command line, and what `lightning-fed --help` says.
-OWN_SUBCOMMANDS = {
-    "check": ("lightning_fed.cli.check", "Check that each client trains as if it were alone."),
-    "compare": ("lightning_fed.cli.compare", "Compare algorithms or settings over several seeds."),
-    "configs": ("lightning_fed.cli.configs", "Write the example configurations into ./configs."),
-    "doctor": ("lightning_fed.cli.doctor.command", "Check training, resuming and bandwidth on this hardware."),
-    "hub": ("lightning_fed.cli.hub", "Run the hub through which sites communicate."),
-    "identity": ("lightning_fed.cli.identity", "Create the key and certificate of a site or a hub."),
-    "launch": ("lightning_fed.cli.launch", "Launch the ranks of a site, or fault-tolerant ranks."),
-    "merge": ("lightning_fed.cli.merge", "Merge several models into one."),
-    "report": ("lightning_fed.cli.report", "Write an HTML report of a run or a comparison."),
-    "sample": ("lightning_fed.cli.sample", "Generate images with a trained model."),
-    "status": ("lightning_fed.cli.status", "Show which sites are connected to a hub."),
-}
 WITHOUT_TORCH = ("hub", "identity", "status")
 
 
@@ -43,12 +29,15 @@ def main() -> None:
         case [subcommand, *arguments] if subcommand in WITHOUT_TORCH:
             for package in ("lightning_fed", "lightning_fed.cli"):
                 skip_initialization(package)
-            sys.exit(import_module(OWN_SUBCOMMANDS[subcommand][0]).main(arguments))
+            sys.exit(import_module(f"lightning_fed.cli.{subcommand}").main(arguments))
         case _:
             import_module("lightning_fed.cli").main()
 
 
 def print_help() -> None:
+    skip_initialization("lightning_fed")
+    from lightning_fed.configuration.subcommands import OWN_SUBCOMMANDS
+
     print("usage: lightning-fed [--help] [--version] SUBCOMMAND ...\n")
     print("Federated and decentralized training for PyTorch Lightning.\n\nsubcommands:")
     for name, summary in (TRAINER_SUBCOMMANDS | {name: each[1] for name, each in OWN_SUBCOMMANDS.items()}).items():

@@ -10,7 +10,7 @@ from importlib import import_module
 from lightning_fed._lightning import ArgsType
 from lightning_fed.cli.errors import concise_errors
 from lightning_fed.configuration.federated_cli import FederatedCLI
-from lightning_fed_command import OWN_SUBCOMMANDS
+from lightning_fed.configuration.subcommands import OWN_SUBCOMMANDS
 
 __all__ = ["FederatedCLI", "main"]
 

@@ -54,13 +54,13 @@ from lightning_fed.configuration.strategy_names import (
     unknown_strategy,
     with_expanded_strategy,
 )
+from lightning_fed.configuration.subcommands import OWN_SUBCOMMANDS
 from lightning_fed.configuration.unknown_options import with_suggestion
 from lightning_fed.data import ClientDataModule
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import peek
 from lightning_fed.federation.extensions.sites.metrics_file import metrics_path
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed_command import OWN_SUBCOMMANDS
 
 SHORT_NAME_PACKAGES = (
     "lightning_fed.callbacks",
