@@ -22,7 +22,7 @@ class Extension:
     def setup(self, trainer: Trainer, patches: Patches) -> None:
         """Adapt the Trainer, before the ``setup`` of callbacks and of the module."""
 
-    def load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """A fit resumes from a checkpoint."""
 
     def check_module(self, module: LightningModule) -> None:
@@ -67,7 +67,7 @@ class Extension:
     def end_epoch(self, trainer: Trainer) -> None:
         """A training epoch has ended, and its logs have not been published yet."""
 
-    def save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Add optional keys with plain values to a checkpoint."""
 
     def end_training(self, trainer: Trainer) -> None:

@@ -75,12 +75,12 @@ class Companion(EngineCallback):
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         self._wandb.on_save_checkpoint(checkpoint)
         for extension in self.federation.extensions:
-            extension.save_checkpoint(checkpoint)
+            extension.on_save_checkpoint(checkpoint)
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         self._wandb.on_load_checkpoint(checkpoint)
         for extension in self.federation.extensions:
-            extension.load_checkpoint(checkpoint)
+            extension.on_load_checkpoint(checkpoint)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._restore(trainer)  # Lightning calls no teardown hook after an exception

@@ -96,13 +96,13 @@ class DPSGD(Extension):
             if last is not None and trainer.lightning_module is self._trained:
                 self._ledger.account = last.account
 
-    def load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         if self._ledger is not None and self._is_fitting:
-            self._ledger.load_checkpoint(checkpoint)
+            self._ledger.on_load_checkpoint(checkpoint)
 
-    def save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         if self._ledger is not None:
-            self._ledger.save_checkpoint(checkpoint)
+            self._ledger.on_save_checkpoint(checkpoint)
 
     def reset(self, module: LightningModule) -> None:
         """A module that goes on training keeps what it has spent, also in a new Trainer or from other weights."""

@@ -51,13 +51,13 @@ class Ledger:
         self._spent_at_end: dict[str, Any] | None = None  # of the account's last fit, if that has finished
         self._is_announced = self._is_open = self._is_on_disk = self.has_lost_steps = False
 
-    def load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         sites = checkpoint[SITES_KEY]
         earlier = {client: f"{checkpoint[KEY]['seed']}-{client}" for client in range(sites["count"])}
         saved = checkpoint.get(LEDGER_KEY, {"accounts": earlier, "known": dict.fromkeys(earlier.values())})
         self.account, self._known = saved["accounts"].get(sites["origin"], ""), dict(saved["known"])
 
-    def save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         checkpoint[LEDGER_KEY] = {"accounts": dict(self._accounts), "known": dict(self._known)}
 
     def announce(self) -> None:

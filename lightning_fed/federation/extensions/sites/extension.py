@@ -138,7 +138,7 @@ class FaultTolerantSites(Sites):
         self._fast_forward = FastForward(self.federation, trainer)
         patches.wrap(trainer.fit_loop, "run", self._fast_forward.run)
 
-    def load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         saved = checkpoint.get(HISTORY_KEY, {})
         is_valid = saved.get("sites") == self._names
         self._ranks.history = ReportHistory(saved["latest"], saved["outages"]) if is_valid else ReportHistory()
@@ -164,7 +164,7 @@ class FaultTolerantSites(Sites):
         self._fast_forward.skip_rounds()
         return loader
 
-    def save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         history = self._ranks.history
         checkpoint[HISTORY_KEY] = {"sites": self._names, "latest": history.latest, "outages": history.outages}
 
