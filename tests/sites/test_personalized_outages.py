@@ -1,6 +1,7 @@
 """Personalized strategies at fault-tolerant sites: a site that is down is like a client that is not sampled."""
 
 import struct
+import time
 import warnings
 from copy import deepcopy
 
@@ -73,6 +74,22 @@ def test_fault_tolerance_changes_no_result(sizes, norm, tmp_path):
             assert distance(strict.pop("weights"), tolerant["weights"]) < 1e-6, name
             for key, expected in strict.items():
                 assert tolerant[key] == pytest.approx(expected, rel=1e-6, abs=1e-6), (name, key)
+
+
+def start_slowly(site):
+    look = Snapshots.newest_state
+
+    def look_late(snapshots, after):
+        time.sleep(2 * site)
+        return look(snapshots, after)
+
+    Snapshots.newest_state = look_late
+    return in_both_modes(site, ["local"], False)["local"]
+
+
+def test_a_slow_site_skips_no_round_of_local_training(tmp_path):
+    for strict, tolerant in run_sites((1, 1), tmp_path, start_slowly):
+        assert tolerant["personal"] == strict["personal"]
 
 
 class Pause(Callback):

@@ -27,4 +27,5 @@ class LocalTrainingStrategy(PersonalizedStrategy):
     supports_fault_tolerance = True
 
     def server_step(self, rows: Tensor) -> None:
-        pass
+        if self.is_elastic:  # wait for the running sites: one that falls behind would skip the rounds of the others
+            self.exchange.average(rows.new_zeros(len(rows), 1), self._weights_in(None))
