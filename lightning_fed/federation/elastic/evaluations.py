@@ -1,6 +1,6 @@
 """After a fault-tolerant fit, sites stay in contact to combine the results of ``validate`` and ``test``.
 
-A program may make such a call at some sites only. So each call begins with a roll call, which waits for a site only
+A program may make such a call at some sites only. So each call begins with a rendezvous, which waits for a site only
 while its process runs and has not begun another fit, and at most for a timeout.
 """
 
@@ -14,7 +14,7 @@ from typing import Any
 from lightning_fed.federation.elastic.meetings import Meetings
 from lightning_fed.federation.elastic.transport import Network
 
-ROLL_CALL, RESULTS, END = range(3)  # the steps of a call
+RENDEZVOUS, RESULTS, END = range(3)  # the steps of a call
 
 _open: dict[int, Evaluations] = {}  # by process id, since a fork inherits it
 
@@ -33,7 +33,7 @@ class Evaluations:
         with suppress(RuntimeError):
             while not self._sites:
                 self._calls += 1
-                self._meetings.advance(self._calls, ROLL_CALL)
+                self._meetings.advance(self._calls, RENDEZVOUS)
                 methods = self._meetings.agree("method", method, timeout=timeout)
                 if self.network.rank not in methods:  # the others have gone on without this site
                     break
