@@ -84,12 +84,12 @@ class DecaysByTokens(CountsTokens):
     def on_train_batch_end(self, trainer, pl_module, outputs, batch, batch_idx):
         super().on_train_batch_end(trainer, pl_module, outputs, batch, batch_idx)
         for group in trainer.optimizers[0].param_groups:
-            group["lr"] = 1 / self.tokens
+            group["weight_decay"] = 1 / self.tokens
 
 
 class DecaysEarly(CountsTokens):
     def on_train_batch_start(self, trainer, pl_module, batch, batch_idx):
-        trainer.optimizers[0].param_groups[0]["lr"] = 0.1 / (1 + self.tokens)
+        trainer.optimizers[0].param_groups[0]["weight_decay"] = 0.1 / (1 + self.tokens)
 
 
 class CountsInModule(pl.Callback):
@@ -99,7 +99,7 @@ class CountsInModule(pl.Callback):
 
 
 @pytest.mark.parametrize("callback", [DecaysByTokens, DecaysEarly])
-def test_a_counter_that_sets_the_rate_is_named_once(callback):
+def test_a_shared_counter_that_changes_the_optimizer_is_named_once(callback):
     (message,) = warnings_of(Net(), callback())
     assert f"{callback.__name__}.tokens counts over all clients" in message and "attribute of the module" in message
 

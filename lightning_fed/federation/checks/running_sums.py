@@ -13,11 +13,10 @@ from lightning_fed._lightning import Callback, LightningModule, rank_zero_warn
 from lightning_fed.federation.callbacks.hook_analysis import bodies_of, user_functions, writes_in_place
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.callback_hooks import Hook
-from lightning_fed.federation.steps.hooks_in_use import END, START
+from lightning_fed.federation.steps.hooks_in_use import END, IN_A_STEP, START
 from lightning_fed.module_state.shared_values import is_users, names_in
 
 ADDITIONS = {"add_", "addmm_", "addr_", "index_add_", "scatter_add_"}
-STEP_HOOKS = "on_before_zero_grad", "on_before_backward", "on_after_backward", "on_before_optimizer_step"
 CONTROLS = {"setattr", "lr_schedulers", "lr_scheduler_configs"}
 
 
@@ -42,20 +41,14 @@ def warn_of_summed_buffers(federation: Federation, module: LightningModule) -> N
                     return
 
 
-def warn_of_callback_counters(federation: Federation, callbacks: list[Callback], per_client: list[Hook]) -> None:
-    """Warn about a callback that counts in every client's turn, and changes the optimizer, the module or the batch."""
-    for callback in callbacks if federation.num_clients > federation.layout.num_hosts else ():
-        hooks = [hook for owner, hook in per_client if owner is callback]
-        hooks += [getattr(callback, name) for name in STEP_HOOKS]
-        in_turns = [function for hook in hooks for function in user_functions(hook, callback)]
-        counter = next((name for function in in_turns for name, _ in sums_in(function, may_be_read=True)), None)
-        around = (function for name in (START, END) for function in user_functions(getattr(callback, name), callback))
-        if counter is not None and any(map(affects_training, [*in_turns, *around])):
-            rank_zero_warn(
-                f"{type(callback).__name__}.{counter} counts over all clients of a process, which share the callback. "
-                "If training depends on it, clients affect each other. Keep it in an attribute of the module, which "
-                "is per client, or compute it from trainer.global_step. IsolationCheck tests whether it matters."
-            )
+def shared_counter(callback: Callback, per_client: list[Hook]) -> str | None:
+    """What a callback counts in every client's turn, if it also changes the optimizer, the module or the batch."""
+    hooks = [hook for owner, hook in per_client if owner is callback]
+    hooks += [getattr(callback, name) for name in IN_A_STEP]
+    in_turns = [function for hook in hooks for function in user_functions(hook, callback)]
+    counter = next((name for function in in_turns for name, _ in sums_in(function, may_be_read=True)), None)
+    around = (function for name in (START, END) for function in user_functions(getattr(callback, name), callback))
+    return counter if counter is not None and any(map(affects_training, [*in_turns, *around])) else None
 
 
 def nodes_in(function: FunctionType) -> list[ast.AST]:

@@ -15,10 +15,12 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.clients.callback_numbers import INITIAL, PREFIX, locate
 from lightning_fed.federation.clients.change_detector import ChangeDetector
 from lightning_fed.federation.clients.placement import host_mask, moved
 from lightning_fed.federation.clients.places import CONTENTS, Place, detached_places
 from lightning_fed.federation.clients.plain_form import MissingObject, is_short_data, restored, to_plain
+from lightning_fed.federation.clients.reset_numbers import ResetNumbers
 from lightning_fed.federation.clients.results import Results
 from lightning_fed.federation.clients.shared_writes import SharedWrites
 from lightning_fed.federation.clients.united_values import Union, as_numbers, counters_in
@@ -60,6 +62,7 @@ class OwnValues:
         shared: Iterable[nn.Module] = (),
         num_clients: int = 1,
     ) -> None:
+        self._module, self._resets = module, ResetNumbers()
         self.places: dict[str, Place] = {}
         self._begin: dict[str, Any] = {}
         self._of: dict[int, dict[str, Any]] = {}
@@ -189,14 +192,28 @@ class OwnValues:
     def _add(self, place: Place, begin: Any) -> None:
         self.places[place.name], self._begin[place.name], self.detector.is_stale = place, begin, True
 
+    def add_place(self, place: Place, begin: Any, of_clients: dict[int, Any]) -> None:
+        """Make a place outside the module per client, with the values of the clients that have changed it."""
+        self._add(place, begin)
+        for client, value in of_clients.items():
+            self._of.setdefault(client, {})[place.name] = value
+        place.put(begin if self._client is None else of_clients.get(self._client, copied(begin)))
+
     def _drop_replaced(self) -> None:
         """Forget the places in objects that hooks have replaced: all clients start again from the new ones."""
         begin = {place.id: self._begin[name] for name, place in self.places.items()}
         for name in detached_places(self.places.values(), begin):
+            self._note_resets(name, {})
             self._results.take(name, None)
             for values in (self.places, self._begin, self._of_all, self._shown, *self._of.values()):
                 values.pop(name, None)
             self.detector.is_stale = True
+        self._resets.warn()
+
+    def _note_resets(self, name: str, after: dict[str, Any]) -> None:
+        """A hook has changed a place, whose numbers are now ``after``."""
+        if self._client is None and name in self._shown:
+            self._resets.note(self.places[name], self._numbers_in(name, self._shown[name]), self._numbers, after)
 
     def verify_tracking(self) -> None:
         """At the end of an epoch, check the values that were assumed to be unchanged; see :class:`LeafWatcher`."""
@@ -296,13 +313,15 @@ class OwnValues:
             return
         self._drop_replaced()
         for name, before, now in self._written():
+            after = {path: number for path, number, _ in self._numbers_in(name, now)}
+            self._note_resets(name, after)
             for values in (*self._of.values(), self._of_all, self._begin):
                 if name in values or values is not self._of_all:
                     values[name] = self._union.rebased(values.get(name, self._begin[name]), before, now)
-            after = {path: number for path, number, _ in self._numbers_in(name, now)}
             for path, number, _ in self._numbers_in(name, before):
                 if not equal(number, after.get(path)):
                     self._numbers.pop(path, None)
+        self._resets.warn()
 
     def add_up(self) -> None:
         """The fit is over: turn integers into totals over clients, since they usually count something."""
@@ -337,6 +356,8 @@ class OwnValues:
             place, is_results = self.places[name], name in self._results
             if is_results and type(value) is not deque and not place.in_plain_object and not is_short_data(value):
                 continue
+            if name.startswith(PREFIX) and self._begin[name] is not ABSENT:  # a callback's state_dict has the mean
+                state[INITIAL + name] = to_plain(self._begin[name], {})
             try:
                 state[name] = to_plain(value, self.detector.graph.references)
             except TypeError as error:
@@ -380,6 +401,8 @@ class OwnValues:
                 own[name] = restored(state[name], self.detector.graph.nodes, mask, device)
                 first = aliases.setdefault(id(self._begin[name]), own[name])
                 own[name] = first if is_leaf(self._begin[name]) and equal(first, own[name]) else own[name]
+        for name in (name for name in self.places if INITIAL + name in state):
+            self._begin[name] = restored(state[INITIAL + name], {}, host_mask(self._begin[name]), device)
         waiting = {name: value for name, value in state.items() if name not in own}
         if not self._is_training:
             self._pending[client] = waiting, on_host, device
@@ -390,8 +413,9 @@ class OwnValues:
         self._hide()
         self.detector.scan()
         memo: dict[int, Any] = {}
-        for name in names:
-            if name not in self.places and (place := self.detector.graph.locate(name)) is not None:
+        for name in (name for name in names if name not in self.places and not name.startswith(INITIAL)):
+            trainer = getattr(self._module, "_trainer", None)
+            if place := locate(name, trainer) if name.startswith(PREFIX) else self.detector.graph.locate(name):
                 is_temporary = place.is_frozen or place.key is None  # so its id must not get into the memo
                 self._add(place, copied(place.get(), None if is_temporary else memo, self.detector.common))
         if was_shown:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -14,6 +15,7 @@ from lightning_fed.federation.clients.values import marks_of
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.steps.hooks_in_use import END, START, shows_batches
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.rate_callbacks import RateCallback
 
 Hook = tuple[Callback, Callable[..., Any]]
 
@@ -23,12 +25,14 @@ class CallbackHooks:
 
     Attributes:
         per_client: the hooks that run in each client's turn, by name.
-        is_calling: one of them is running.
+        watched: by the id of a callback, what runs its hooks to see whether they set the learning rate.
+        is_calling: a per-client hook is running.
     """
 
     def __init__(self, local: LocalStep) -> None:
         self._local, self._module = local, local.module
         self.per_client: dict[str, list[Hook]] = {START: [], END: []}
+        self.watched: dict[int, RateCallback] = {}
         self.is_calling = False
         self._after_transfer: list[Callable[..., Any]] = []
         self._is_seen = True  # some callback has a batch hook
@@ -60,8 +64,9 @@ class CallbackHooks:
         module, self.is_calling = self._module, True
         try:
             for callback, hook in self.per_client[name]:
+                run = partial(self.watched[id(callback)].run, hook) if id(callback) in self.watched else hook
                 with Patch(callback, "log", module.log):  # which collects the values of all clients
-                    hook(module.trainer, module, *outputs, part.batch, self._local.batch_idx)
+                    run(module.trainer, module, *outputs, part.batch, self._local.batch_idx)
         finally:
             self.is_calling = False
         self._local.bank.clear_probe_gradients()

@@ -308,6 +308,8 @@ class JointStep:
     def _finish(self, joint: JointBatch) -> None:
         self.local.part = None
         self.local.schedulers.end_step()
+        for watched in self.hooks.callbacks.watched.values():
+            watched.decide()
         self.federation.consensus_is_stale = True
         # What callbacks and hooks draw must not depend on which client this rank has trained last.
         ambient = derive_seed(Stream.ROUND, self.federation.seed, joint.round, joint.index)

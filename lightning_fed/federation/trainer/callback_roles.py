@@ -19,9 +19,11 @@ from lightning_fed._lightning import (
     WeightAveraging,
 )
 from lightning_fed.federation.callbacks.hook_analysis import UNKNOWN, Argument, reads, user_functions, writes_in_place
-from lightning_fed.federation.checks.running_sums import warn_of_callback_counters
+from lightning_fed.federation.checks.running_sums import shared_counter
+from lightning_fed.federation.clients.callback_numbers import named_callbacks
 from lightning_fed.federation.fit import Fit
-from lightning_fed.federation.steps.hooks_in_use import END, START, EngineCallback, is_in_use
+from lightning_fed.federation.steps.hooks_in_use import END, IN_A_STEP, START, EngineCallback, is_in_use
+from lightning_fed.federation.steps.rate_callbacks import RateCallback
 from lightning_fed.module_state.shared_values import names_in
 
 ONCE_PER_STEP = (ProgressBar, Checkpoint, EarlyStopping, ThroughputMonitor, WeightAveraging)
@@ -33,6 +35,7 @@ OF_ALL_CLIENTS = {
 WEIGHTS = {"parameters", "named_parameters", "get_parameter", "state_dict", "weight", "bias", "forward", "eval"}
 # A hook that uses one of these needs a client's gradients, or asks for the consensus model itself when it is due.
 OF_A_CLIENT = {"grad", "undisturbed", "refresh_consensus"}
+MAY_SET_RATES = (START, END, *IN_A_STEP, "on_train_epoch_start", "on_train_epoch_end")
 COPIES = {"clone", "deepcopy", "AveragedModel"}  # with which a hook may create an average in its first call
 
 
@@ -123,7 +126,23 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         has_readers |= reads_weights
         has_averages |= is_average
         has_writers |= hook.reads_weights and hook.may_write and not is_average
-    per_client = hooks.callbacks.per_client
-    warn_of_callback_counters(federation, callbacks, per_client[START] + per_client[END])
+    if federation.num_clients > 1:
+        watch_rates(fit, module)
     # A write such as clipping may change nothing in the consensus model, and would silently miss the clients.
     between.show_consensus(has_readers and not has_writers, has_averages and not has_writers)
+
+
+def watch_rates(fit: Fit, module: LightningModule) -> None:
+    """Watch the callbacks that have a hook in the clients' turns for whether they set the learning rate."""
+    hooks = fit.joint_step.hooks.callbacks
+    per_client = hooks.per_client[START] + hooks.per_client[END]
+    for name, callback in named_callbacks(module.trainer):
+        used = [hook for hook in MAY_SET_RATES if is_in_use(hook, callback, Callback)]
+        has_turns = not {*used}.isdisjoint(IN_A_STEP) or any(owner is callback for owner, _ in per_client)
+        if isinstance(callback, EngineCallback) or not has_turns:
+            continue
+        watched = RateCallback(name, callback, fit.joint_step.local, shared_counter(callback, per_client))
+        hooks.watched[id(callback)] = watched
+        fit.patches.hide_from_copies(callback)
+        for hook in used:
+            fit.patches.wrap(callback, hook, watched.run)

@@ -1,0 +1,64 @@
+"""Warns when an epoch hook resets a per-client number in a dictionary or a plain object: it probably wanted a total."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.clients.callback_numbers import PREFIX
+from lightning_fed.federation.clients.places import CONTENTS, Place
+from lightning_fed.federation.clients.united_values import is_number
+
+MOST_NAMES = 6  # in a warning
+
+
+class ResetNumbers:
+    """Collects the numbers that hooks reset, and names those of each place once."""
+
+    def __init__(self) -> None:
+        self._known: set[str] = set()
+        self._paths: list[str] = []
+
+    def note(
+        self,
+        place: Place,
+        shown: Iterable[tuple[str, Any, Any]],
+        of_clients: Mapping[str, Sequence[float]],
+        after: Mapping[str, Any],
+    ) -> None:
+        """A hook has changed a place.
+
+        Args:
+            place: which is per client.
+            shown: the path of each number that the hook saw, the number, and its value before the steps.
+            of_clients: by path, the numbers of which it saw the mean.
+            after: by path, the numbers that it has left.
+        """
+        for path, number, begin in () if place.name in self._known else shown:
+            starts = (0, begin) if is_number(begin) else (0,)
+            is_mean = len(of_clients.get(path, ())) > 1 and (path != place.name or place.in_plain_object)
+            if is_mean and number not in starts and after.get(path, 0) in starts:
+                self._known.add(place.name)
+                self._paths.append(path)
+
+    def warn(self) -> None:
+        """Name the numbers that were noted since the last call."""
+        if not self._paths:
+            return
+        names, self._paths = ", ".join(map(expression, self._paths[:MOST_NAMES])), []
+        rank_zero_warn(
+            f"An epoch hook resets {names}. Each client counts in its own copy, so the hook saw the mean over clients "
+            "and not their total. For figures of all clients, use torchmetrics.SumMetric for a count or "
+            "torchmetrics.MeanMetric for an average, as an attribute of the module."
+        )
+
+
+def expression(path: str) -> str:
+    """A path as the user writes it: ``counts['hits']`` for ``counts[].hits``."""
+    return re.sub(re.escape(CONTENTS) + r"\.(\d+$|.*)", subscript, path.removeprefix(PREFIX))
+
+
+def subscript(key: re.Match[str]) -> str:
+    return f"[{key[1]}]" if key[1].isdecimal() else f"[{key[1]!r}]"

@@ -1,0 +1,91 @@
+"""An epoch hook that resets a count in a dictionary or a plain object saw the mean over clients, and is told so."""
+
+import warnings
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+import torch
+from federations import FastClassifier, clients, silent_trainer
+from torch.utils.data import DataLoader
+from torchmetrics import SumMetric
+
+from lightning_fed import FedAvgStrategy
+
+
+def warnings_of(make, count, reset, num_clients=3, epochs=3):
+    class Counting(FastClassifier):
+        def training_step(self, batch, batch_idx):
+            count(self, len(batch[0]))
+            return super().training_step(batch, batch_idx)
+
+        def on_train_epoch_end(self):
+            reset(self)
+
+    module = Counting(norm=False)
+    module.counts = make()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer = silent_trainer(FedAvgStrategy(num_clients=num_clients), max_epochs=epochs)
+        trainer.fit(module, DataLoader(clients(num_clients), 8))
+    return [text for each in caught if "epoch hook resets" in (text := str(each.message))]
+
+
+def in_entry(module, size):
+    module.counts["samples"] += size
+
+
+def in_attribute(module, size):
+    module.counts.samples += size
+
+
+def in_list(module, size):
+    module.counts[1] += size
+
+
+def dictionary():
+    return {"samples": 0}
+
+
+def meter():
+    return SimpleNamespace(samples=0)
+
+
+RESETS = {
+    "assigned": (dictionary, in_entry, lambda module: module.counts.update(samples=0), "counts['samples']"),
+    "replaced": (dictionary, in_entry, lambda module: setattr(module, "counts", dictionary()), "counts['samples']"),
+    "cleared": (Counter, in_entry, lambda module: module.counts.clear(), "counts['samples']"),
+    "meter": (meter, in_attribute, lambda module: setattr(module.counts, "samples", 0), "counts.samples"),
+    "new meter": (meter, in_attribute, lambda module: setattr(module, "counts", meter()), "counts.samples"),
+    "list": (lambda: [0, 0], in_list, lambda module: setattr(module, "counts", [0, 0]), "counts[1]"),
+    "tensor": (
+        lambda: SimpleNamespace(samples=torch.zeros(())),
+        in_attribute,
+        lambda module: module.counts.samples.zero_(),
+        "counts.samples",
+    ),
+}
+
+
+@pytest.mark.parametrize("epochs", [1, 3])
+@pytest.mark.parametrize("name", RESETS)
+def test_the_number_is_named_once(name, epochs):
+    *program, expression = RESETS[name]
+    (message,) = warnings_of(*program, epochs=epochs)
+    assert f"resets {expression}." in message and "mean over clients" in message and "SumMetric" in message
+
+
+def test_no_warning_where_nothing_is_lost():
+    assert not warnings_of(*RESETS["assigned"][:3], num_clients=1)
+    assert not warnings_of(dictionary, in_entry, lambda module: None)
+    assert not warnings_of(lambda: {"samples": 0, "scale": 1.0}, in_entry, lambda module: module.counts.update(scale=0))
+
+
+def test_the_advised_metric_gathers_the_total():
+    def read(module):
+        totals.append(int(module.counts.compute()))
+        module.counts.reset()
+
+    totals = []
+    assert not warnings_of(SumMetric, lambda module, size: module.counts.update(size), read)
+    assert totals == [10 + 12 + 14] * 3
