@@ -54,6 +54,11 @@ def test_a_name_takes_the_number_of_clients_from_the_data(strategy):
     assert strategy("--trainer.strategy=scaffold").num_clients == 20
 
 
+def test_a_name_may_state_the_number_of_clients(strategy):
+    made = strategy("--trainer.strategy=fedprox:7", "--data.num_clients=7")
+    assert (made.num_clients, made.mu) == (7, 0.1)
+
+
 def test_a_name_with_options_keeps_its_objects(strategy):
     made = strategy("--trainer.strategy=fedbuff", "--trainer.strategy.buffer_size=2")
     assert repr(made.clock) == repr(StrategyRegistry.get("fedbuff").clock)

@@ -87,6 +87,7 @@ if TYPE_CHECKING or PACKAGE == UNIFIED:
     from lightning.pytorch.strategies.launchers.launcher import _Launcher
     from lightning.pytorch.strategies.launchers.subprocess_script import _SubprocessScriptLauncher
     from lightning.pytorch.strategies.strategy import _ForwardRedirection
+    from lightning.pytorch.trainer.connectors.data_connector import _request_dataloader
     from lightning.pytorch.trainer.connectors.logger_connector.logger_connector import _LoggerConnector
     from lightning.pytorch.trainer.states import TrainerFn
     from lightning.pytorch.tuner import Tuner
@@ -181,6 +182,7 @@ else:
     from pytorch_lightning.strategies.launchers.launcher import _Launcher
     from pytorch_lightning.strategies.launchers.subprocess_script import _SubprocessScriptLauncher
     from pytorch_lightning.strategies.strategy import _ForwardRedirection
+    from pytorch_lightning.trainer.connectors.data_connector import _request_dataloader
     from pytorch_lightning.trainer.connectors.logger_connector.logger_connector import _LoggerConnector
     from pytorch_lightning.trainer.states import TrainerFn
     from pytorch_lightning.tuner import Tuner

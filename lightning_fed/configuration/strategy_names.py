@@ -28,7 +28,10 @@ RECIPES = {
 
 
 def strategy_config(name: object) -> dict[str, Any] | None:
-    """The config of ``fedprox``, ``FedProx`` or ``FedProxStrategy``; None for a class or an unknown name."""
+    """The config of ``fedprox``, ``FedProx``, ``FedProxStrategy`` or ``fedprox:10``; None for another name."""
+    base, _, count = str(name).rpartition(":")
+    if isinstance(name, str) and count.isdecimal() and (config := strategy_config(base)) is not None:
+        return {**config, "init_args": {**config["init_args"], "num_clients": int(count)}}
     if not isinstance(name, str) or _short(name) not in SHORT_NAMES:
         return None
     if any(name in (each.__name__, f"lightning_fed.{each.__name__}") for each in subclasses(Strategy)):

@@ -57,6 +57,7 @@ from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.federation.trainer.checkpointing import Checkpointing
+from lightning_fed.federation.trainer.client_count import ClientCount
 from lightning_fed.federation.trainer.client_setup import ClientSetup
 from lightning_fed.federation.trainer.companion import Companion
 from lightning_fed.federation.trainer.data_loading import DataLoading
@@ -67,7 +68,8 @@ class FederatedStrategy(Algorithm, StrategyHooks):
     """Trains a federation of clients inside one ``Trainer.fit``; the base of every algorithm.
 
     Args:
-        num_clients: number of clients, N; by default one per rank, or per group of ``ranks_per_client`` ranks.
+        num_clients: number of clients, N; by default that of partitioned training data, and otherwise one per rank,
+            or per group of ``ranks_per_client`` ranks.
         participation: the client sampling rule; by default all clients take part in every round.
         local_rule: a change to the local step (SAM, a proximal term), or a list of them; by default none.
         local_epochs: number of passes over a client's shard per round.
@@ -272,6 +274,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         self._checkpointing = Checkpointing(self.fit, self._data_loading)
         self._client_setup = ClientSetup(self.fit, self._checkpointing, self._data_loading)
         self._given_seed = seed
+        self._counts_clients = num_clients is None and data != "own"
         self._until_teardown = Patches()
         self.sample_privacy, self.on_missing_state = sample_privacy, on_missing_state
         self._dp_sgd = federation.local_privacy = None if sample_privacy is None else DPSGD(sample_privacy, self)
@@ -344,9 +347,6 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         model.trainer._accelerator_connector.use_distributed_sampler = False
         if model.trainer.state.fn == TrainerFn.FITTING:
             self.optimizers = []  # those of an earlier fit
-        data = model.trainer.datamodule  # type: ignore[attr-defined]
-        if getattr(data, "counts_clients", False) and self.federation.policy.data != "own":
-            self._num_clients = self._num_clients or data.num_clients
         self.federation.extensions = self._extensions()
         Companion.accompany(model.trainer, self.fit)
 
@@ -362,6 +362,13 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         if self._dp_sgd is not None:
             extensions.append(self._dp_sgd)
         return extensions
+
+    @override
+    def setup_environment(self) -> None:
+        if self._counts_clients:
+            ClientCount(self, self.fit, self._checkpointing).connect(super().setup_environment)
+        else:
+            super().setup_environment()
 
     @override
     def setup_distributed(self) -> None:
@@ -412,12 +419,12 @@ class FederatedStrategy(Algorithm, StrategyHooks):
 
     def _worker_results(self) -> dict[str, Any]:
         """What a forked or spawned rank returns to the process that started it."""
-        results = {"client_metrics": self.fit.client_metrics}
+        results = {"client_metrics": self.fit.client_metrics, "num_clients": self._num_clients}
         return results if self._dp_sgd is None else {**results, "accountants": self._dp_sgd.accountants}
 
     def _take_worker_results(self, trainer: Trainer, results: dict[str, Any]) -> None:
         self._note_use(trainer)
-        self.fit.client_metrics = results["client_metrics"]
+        self.fit.client_metrics, self._num_clients = results["client_metrics"], results["num_clients"]
         if trainer.state.fn == TrainerFn.FITTING:
             self._checkpointing.was_fitted_in_workers = True
             if self._dp_sgd is not None:

@@ -31,6 +31,7 @@ from lightning_fed.strategies.collapse.fedloge import FedLoGeStrategy
 from lightning_fed.strategies.collapse.ggeur import GGEURStrategy
 from lightning_fed.strategies.compressed.econtrol import EControlStrategy
 from lightning_fed.strategies.compressed.fed_econtrol import FedEControlStrategy
+from lightning_fed.strategies.counted_names import accept_counted_names
 from lightning_fed.strategies.distillation.fedftg import FedFTGStrategy
 from lightning_fed.strategies.distillation.fedgen import FedGenStrategy
 from lightning_fed.strategies.distillation.fedproto import FedProtoStrategy
@@ -288,3 +289,4 @@ def register_names() -> list[str]:
 
 
 SHORT_NAMES = register_names()
+accept_counted_names()
