@@ -10,6 +10,7 @@ python examples/recipes/hessian_lr.py
 from typing import Any
 
 from lightning.pytorch import LightningModule, Trainer, seed_everything
+from torch.optim import SGD
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.callbacks import HessianSpectrum
@@ -25,6 +26,8 @@ class HessianLearningRate(HessianSpectrum):
         self.fraction, self.max_lr = fraction, max_lr
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if not isinstance(trainer.optimizers[0], SGD):
+            raise ValueError("HessianLearningRate uses the stability limit of SGD. Train with torch.optim.SGD.")
         _, largest = self.curves["largest"][-1]
         for group in trainer.optimizers[0].param_groups:
             curvature = max(largest + group["weight_decay"], 1e-12)

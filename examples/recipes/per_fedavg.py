@@ -2,7 +2,8 @@
 
 One half of a minibatch adapts the model, and the other half measures the loss. With ``first_order=False``, the gradient
 includes the exact Hessian of the first half, where the method draws a third minibatch. Before an evaluation, clients
-fine-tune at the rate alpha for an epoch instead of a single step.
+adapt for an epoch instead of a single step. These are the plain gradient steps of size alpha that the model was trained
+for. The module's optimizer, scheduler and clipping apply only to the global model and to any ``own_parameters``.
 
 python examples/recipes/per_fedavg.py
 """
@@ -16,6 +17,7 @@ from torch import Tensor
 
 from lightning_fed import FineTunedFedAvgStrategy
 from lightning_fed.data import DigitsDataModule
+from lightning_fed.federation.algorithm import Local
 from lightning_fed.modules import ImageClassifier
 from lightning_fed.second_pass import untraced
 from lightning_fed.strategies.personalized.step_changes import substituted
@@ -25,8 +27,9 @@ class PerFedAvg(FineTunedFedAvgStrategy):
     """For a ``training_step`` that maps a sequence of tensors to a loss, ignores its index, and has no BatchNorm."""
 
     def __init__(self, *, alpha: float = 0.05, first_order: bool = True, **personalized: Any) -> None:
-        super().__init__(weighting="uniform", finetune_lr=alpha, **personalized)
+        super().__init__(weighting="uniform", **personalized)
         self.alpha, self.first_order = alpha, first_order
+        self.adapted: list[tuple[slice | list[int], Tensor]] = []
 
     def loss_at(self, weights: dict[str, Tensor], batch: Sequence[Tensor]) -> Tensor:
         with substituted(self.lightning_module, weights):
@@ -42,6 +45,19 @@ class PerFedAvg(FineTunedFedAvgStrategy):
         with untraced(self.lightning_module), torch.set_grad_enabled(not self.first_order):
             gradients = torch.func.grad(self.loss_at)(weights, support)
         return self.loss_at({name: weights[name] - self.alpha * gradients[name] for name in weights}, query)
+
+    def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
+        if self.phases[self.joint_batch.phase].after_mix:
+            is_finite = g.isfinite().all(dim=1, keepdim=True)  # under fp16, a step that overflows is skipped
+            self.adapted.append((local.slots, torch.where(is_finite, y - self.alpha * g, y)))
+
+    def after_joint_step(self, joint: Any) -> None:
+        """Replace the steps that the module's optimizer has taken during the adaptation."""
+        while self.adapted:
+            self.bank.bind_nothing()  # store what the optimizer has written, so that it can be overwritten
+            slots, weights = self.adapted.pop()
+            models, _ = self.models_named("personal")
+            models[slots, : weights.shape[1]] = weights.to(models)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from itertools import combinations
 import numpy as np
 import pytest
 import torch
+from federations import FastClassifier, clients, loaders, silent_trainer
 from recipe_files import recipe
 
 from lightning_fed.testing import check_algorithm
@@ -89,6 +90,45 @@ def test_per_fedavg(first_order, left_out, alpha=0.2):
 
     strategy = partial(recipe("per_fedavg.py")["PerFedAvg"], alpha=alpha, first_order=first_order, personalize_every=1)
     check_algorithm(strategy, equations, leave_out=[*left_out, "BatchNorm"])
+
+
+def scheduled(parameters):
+    optimizer = torch.optim.SGD(parameters, lr=0.1, momentum=0.9)
+    return [optimizer], [{"scheduler": torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5), "interval": "step"}]
+
+
+@pytest.mark.parametrize("clients_per_step", [1, 2])
+@pytest.mark.parametrize(
+    ("optimizer", "clip"),
+    [
+        (partial(torch.optim.AdamW, lr=3e-3, weight_decay=0.1), None),
+        (partial(torch.optim.SGD, lr=0.1, momentum=0.9, nesterov=True, weight_decay=0.1), None),
+        (partial(torch.optim.SGD, lr=0.1), 0.01),
+        (scheduled, None),
+    ],
+    ids=["adamw", "momentum and decay", "clipping", "scheduler"],
+)
+def test_per_fedavg_adapts_by_plain_steps(optimizer, clip, clients_per_step, alpha=0.2):
+    class Module(FastClassifier):
+        def configure_optimizers(self):
+            return optimizer(self.parameters())
+
+    module, data = Module(norm=False, dropout=0.0), clients(2, smallest=8, step=0)
+    strategy = recipe("per_fedavg.py")["PerFedAvg"](
+        alpha=alpha, num_clients=2, finetune_epochs=3, clients_per_step=clients_per_step
+    )
+    trainer = silent_trainer(strategy, max_epochs=2, gradient_clip_val=clip, limit_val_batches=0)
+    trainer.fit(module, loaders(data, batch_size=8)[0])
+    for client, shard in enumerate(strategy.shards):
+        adapted = FastClassifier(norm=False, dropout=0.0)
+        adapted.load_state_dict(module.state_dict())
+        plain = torch.optim.SGD(adapted.parameters(), lr=alpha)
+        for _ in range(3):
+            plain.zero_grad()
+            adapted.training_step(torch.utils.data.default_collate([data[i] for i in shard]), 0).backward()
+            plain.step()
+        expected = torch.nn.utils.parameters_to_vector(adapted.parameters())
+        torch.testing.assert_close(strategy.personal_model(client).parameters, expected)
 
 
 def bipartition(members, updates):

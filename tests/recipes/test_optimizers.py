@@ -207,6 +207,13 @@ def test_hessian_lr(nesterov, max_lr):
     assert_fedavg_follows(step, Classifier(network()), [rate])
 
 
+def test_hessian_lr_needs_sgd():
+    rate = recipe("hessian_lr.py")["HessianLearningRate"](top=1, steps=4, probes=2)
+    trainer = silent_trainer("auto", callbacks=[rate], limit_val_batches=0)
+    with pytest.raises(ValueError, match="stability limit of SGD"):
+        trainer.fit(ImageClassifier(network(), optimizer="adamw"), DataLoader(TensorDataset(X, Y), 10))
+
+
 @pytest.mark.parametrize(
     "name", ["adamomentum", "hessian_lr", "local_forward_gradient", "saddle_free_newton", "smb", "tract"]
 )
