@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from federations import FastClassifier, clients, loaders, silent_trainer
 from server_equations import at_worst_point, rows
 
 from lightning_fed import (
@@ -20,6 +21,7 @@ from lightning_fed import (
     FedSpeedStrategy,
     FedSWAStrategy,
     MoFedSAMStrategy,
+    PowerOfChoice,
     ScaffoldMStrategy,
     ScaffoldStrategy,
 )
@@ -257,3 +259,22 @@ CASES = [
 @pytest.mark.parametrize(("make", "equations", "bytes_per_round"), CASES)
 def test_the_algorithm_is_the_papers(make, equations, bytes_per_round) -> None:
     print(check_algorithm(make, equations, bytes_per_round))
+
+
+@pytest.mark.parametrize(
+    ("settings", "ages"),
+    [
+        ({}, []),
+        ({"cohort_size": 2}, ["25"]),
+        ({"cohort_size": 2, "anchors": 0.8}, []),
+        ({"cohort_fraction": 0.1, "anchors": 0.8}, ["12.5"]),
+        ({"participation": PowerOfChoice(2, 3)}, ["25"]),
+        ({"anchors": 0.05}, ["20"]),
+    ],
+)
+def test_fedamd_warns_of_stale_gradients(settings, ages, recwarn) -> None:
+    strategy = FedAMDStrategy(num_clients=10, local_steps=1, **settings)
+    trainer = silent_trainer(strategy, max_epochs=2, limit_val_batches=0)
+    trainer.fit(FastClassifier(norm=False), loaders(clients(10))[0])
+    stale = [str(warning.message) for warning in recwarn if "stale" in str(warning.message)]
+    assert [text.partition("every ")[2].split()[0] for text in stale] == ages

@@ -13,7 +13,7 @@ from lightning_fed.federation.checks.settings import listed_rules
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.federation.steps.rules import LocalRule
-from lightning_fed.strategies.drift.gradient_change import GradientChange
+from lightning_fed.strategies.drift.gradient_change import GradientChange, warn_if_stale
 from lightning_fed.strategies.server.server import ServerStrategy
 
 
@@ -24,14 +24,13 @@ class FedAMDStrategy(ServerStrategy):
     one, all are anchors in the first round.
 
     Args:
-        anchors: probability that a sampled client is an anchor. 0.2 is the default of the authors' code.
+        anchors: probability that a sampled client is an anchor. The authors' 0.2 is too low for small cohorts.
         local_rule: additional rules that modify the local step.
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
     shared, own, sent_down = ("G",), ("V_i", "v", "last_y"), ("x", "G")
-    needs_uniform_weights = needs_plain_steps = True
-    may_skip_updates = True  # in rounds without miners
+    needs_uniform_weights = needs_plain_steps = may_skip_updates = True  # a round without miners makes no update
     G: Tensor
     V_i: Tensor
     v: Tensor
@@ -60,6 +59,7 @@ class FedAMDStrategy(ServerStrategy):
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         super().start_round(rows, buffers, exchange)
+        warn_if_stale(self, self.anchors)
         self.v = self.x.new_tensor(self.miners[exchange.present]) * self.G
         self.last_y = self.x.expand_as(self.v).clone()
 

@@ -1,4 +1,4 @@
-"""The local rule of FedAMD: how a minibatch's gradient has changed since the last step."""
+"""The two parts of FedAMD's gradient estimate: the change since the last step, and the age of the stored gradients."""
 
 from __future__ import annotations
 
@@ -8,8 +8,27 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.steps.rules import LocalGradient, LocalRule
 from lightning_fed.sharpness import beside
+from lightning_fed.strategies.server.server import ServerStrategy
+
+MAX_AGE = 10  # rounds; on Fashion-MNIST, 12.5 cost 10 points of accuracy and 50 cost 40
+
+
+def warn_if_stale(strategy: ServerStrategy, anchors: float) -> None:
+    """Warn before the first round if clients are too rarely anchors, which renew their stored gradients."""
+    if strategy.round > 0:
+        return
+    num_clients, rule = strategy.num_clients, strategy.participation
+    cohorts = rule.forecast(MAX_AGE, num_clients, strategy.seed)
+    size = sum(map(len, cohorts)) / len(cohorts) if cohorts else getattr(rule, "size", num_clients)
+    if size and (age := num_clients / (size * anchors)) > MAX_AGE:
+        rank_zero_warn(
+            f"FedAMD's stored gradients go stale: with {size:g} of {num_clients} clients per round and "
+            f"anchors={anchors}, each is renewed only every {age:.3g} rounds, which can cost much accuracy. Raise "
+            f"anchors (to 0.8 or more) or the cohort size until that is at most {MAX_AGE}, or use FedAvgStrategy."
+        )
 
 
 class GradientChange(LocalRule):
