@@ -5,9 +5,9 @@ To record a format, or a release in ``ARCHIVED``, run this file with the release
     git archive RELEASE lightning_fed | tar -x -C TREE
     PYTHONPATH=TREE python tests/stored_runs.py FORMAT_OR_RELEASE [NAME ...]
 
-Format 1 is commit 9fc7b35, format 2 is commit 4a2a8ab, and format 3 was recorded before its release, 71a68c7. Each run
-stores one checkpoint from the middle of training and the outcome of the uninterrupted run. With names, only these runs
-are recorded and the rest of the archive is kept.
+Format 1 is commit 9fc7b35, and format 2 is commit 4a2a8ab. Formats 3 and 4 were recorded before their releases; 71a68c7
+and ffbceafd both write format 3. Each run stores one checkpoint from the middle of training and the outcome of the
+uninterrupted run. With names, only these runs are recorded and the rest of the archive is kept.
 """
 
 import multiprocessing
@@ -25,11 +25,11 @@ from unittest.mock import patch
 
 import numpy as np
 import torch
-import yaml
 from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import TorchCheckpointIO
 from ranks import run_ranks
+from stored_commands import compare, fit_table, predictions, write_table
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 
@@ -100,6 +100,27 @@ class StatefulModel(Model):
         return super().training_step((batch[0] - self.center, batch[1]), batch_idx) + pull
 
 
+class CountingModel(Model):
+    """Each client has its own numbers in a dictionary."""
+
+    def __init__(self):
+        super().__init__()
+        self.seen = {"steps": 0, "mean": 0.0}
+
+    def training_step(self, batch, batch_idx):
+        self.seen["steps"] += 1
+        self.seen["mean"] += (batch[0].mean().item() - self.seen["mean"]) / self.seen["steps"]
+        return super().training_step((batch[0] - self.seen["mean"], batch[1]), batch_idx)
+
+
+class HeadFirstModel(Model):
+    """Its head is not its last submodule."""
+
+    def __init__(self):
+        super().__init__(norm=False)
+        self._modules["second"] = self._modules.pop("second")
+
+
 class WrappingIO(TorchCheckpointIO):
     """Writes files that only it can read."""
 
@@ -139,6 +160,11 @@ def loader_of(client):
     return DataLoader(Subset(unpartitioned().dataset, shard.tolist()), batch_size=6, shuffle=True)
 
 
+def named_clients():
+    shards = dict(zip(("c", "a", "d", "b"), np.split(np.arange(72), [12, 30, 42])))
+    return DataLoader(FederatedDataset(unpartitioned().dataset, shards), batch_size=6, shuffle=True)
+
+
 def two_unequal_clients():
     dataset = FederatedDataset(unpartitioned().dataset, np.split(np.arange(30), [12]))
     return DataLoader(dataset, batch_size=6)
@@ -163,7 +189,8 @@ def images():
 class Run:
     """Four epochs, saved after ``step`` or, if that is None, after the third epoch.
 
-    ``sites`` are the ranks of each site; ``data`` then takes the site's number.
+    ``sites`` are the ranks of each site; ``data`` then takes the site's number. With ``hub``, they connect through one.
+    A run with ``stops`` is saved after ``max_steps`` has ended it at ``step``.
     """
 
     strategy: Callable | None = None
@@ -175,6 +202,8 @@ class Run:
     sites: tuple[int, ...] = ()
     clients: int = 4
     context: Callable = nullcontext
+    hub: bool = False
+    stops: bool = False
 
 
 def gossip(name, method, **settings):
@@ -193,6 +222,20 @@ def later(name, **settings):
 def dp_sgd(**settings):
     privacy = fed.SampleLevelPrivacy(clip=1.0, noise_multiplier=1.5, delta=1e-2, secret_seed=1)
     return fed.FedAvgStrategy(cohort_size=3, sample_privacy=privacy, **settings)
+
+
+def target_epsilon(**settings):
+    privacy = fed.SampleLevelPrivacy(clip=1.0, target_epsilon=5.0, delta=1e-2, secret_seed=1)
+    return fed.FedAvgStrategy(sample_privacy=privacy, **settings)
+
+
+def private_site(**settings):
+    privacy = fed.SampleLevelPrivacy(clip=1.0, noise_multiplier=1.5, delta=1e-2)
+    return fed.FedAvgStrategy(sample_privacy=privacy, **settings)
+
+
+def fedadam(**settings):
+    return fed.FedAvgStrategy(cohort_size=3, server_optimizer=partial(fed.FedAdam, lr=0.05), **settings)
 
 
 def adaptive_clipping(**settings):
@@ -327,8 +370,25 @@ RESTORED = {
 RUNS |= RESTORED
 ARCHIVED["4a2a8ab"] = [*RESTORED, "random_graph"]
 
+WITHOUT_NORM = partial(Model, False)
+ADDED = {
+    "stateless": Run(fedadam, step=None),
+    "stopped": Run(KEEPING, data=SHUFFLED, stops=True),
+    "numbers_in_a_dict": Run(KEEPING, module=CountingModel),
+    "found_head": Run(later("FedPerStrategy", per_client={"a": {"lr_scale": 0.1}}), 12, HeadFirstModel, named_clients),
+    "vectorized": Run(partial(fed.FedAvgStrategy, clients_per_step="auto"), module=WITHOUT_NORM),
+    "heuristic": Run(partial(KEEPING, clients_per_step="heuristic"), module=WITHOUT_NORM),
+    "target_epsilon": Run(target_epsilon, None, WITHOUT_NORM, trainer=partial(dict, accumulate_grad_batches=3)),
+    "hub": Run(partial(fed.FedAvgStrategy, **PERSONAL), data=loader_of, sites=(1, 1), hub=True),
+    "ledger": Run(private_site, None, WITHOUT_NORM, loader_of, sites=(1, 1)),
+}
+RUNS |= ADDED
+ARCHIVED["ffbceafd"] = [*ADDED]
+WITHOUT_CLIENT_MODELS = ("stateless", "target_epsilon", "ledger")  # saved between rounds
+COMMANDS = {"1": [], "4a2a8ab": [], "ffbceafd": ["comparison", "table"]}  # only a comparison for the others
 
-def fit(name, folder, ckpt_path=None, ranks=1, step=None, site=None, **changes):
+
+def fit(name, folder, ckpt_path=None, ranks=1, step=None, site=None, max_steps=-1, **changes):
     """Train in ``folder``, which becomes the working directory; returns the outcome and the number of batches."""
     os.chdir(folder)
     seed_everything(5, verbose=False)
@@ -339,11 +399,14 @@ def fit(name, folder, ckpt_path=None, ranks=1, step=None, site=None, **changes):
     saving.dirpath = "checkpoints"  # the constructor would store an absolute path in the checkpoint
     settings["callbacks"] = [*settings.get("callbacks", []), batches, saving]
     settings |= {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+    settings["max_steps"] = max_steps
     clients = {"num_clients": run.clients} if site is None else {"data": "own"}
     strategy = run.strategy(**clients, **changes) if run.strategy else "auto"
     trainer = Trainer(strategy=strategy, accelerator="cpu", devices=ranks, max_epochs=4, **settings)
     with run.context():
         trainer.fit(module, run.data() if site is None else run.data(site), ckpt_path=ckpt_path)
+    if max_steps > 0:
+        trainer.save_checkpoint(CHECKPOINT)
     outcome = {key: value.tolist() for key, value in module.state_dict().items()}
     if run.strategy:
         outcome |= {"round": strategy.round, "bytes": int(strategy.exchange.total_bytes)}
@@ -358,11 +421,23 @@ def fit_site(site, name, ckpt_path):
     return fit(name, ".", ckpt_path, site=site)
 
 
+def through_hub(sizes, folder, *call):
+    """As ``run_sites``, with new keys. Only the roster and the certificates are copied into the folder."""
+    from hub_runs import run_hub_sites
+    from hubs import running_hub
+
+    with tempfile.TemporaryDirectory() as keys, running_hub(keys, dict(zip(("north", "south"), sizes))) as hub:
+        for file in (hub.roster_path, *hub.folder.glob("*.crt")):
+            shutil.copy(file, folder)
+        return run_hub_sites(hub, folder, *call)
+
+
 def fit_sites(name, folder, ckpt_path=None):
     """As ``fit``, with each site in a folder of its own; the outcome has the entries of all ranks."""
     from site_runs import run_sites  # earlier releases have no sites
 
-    outcomes, batches = zip(*run_sites(RUNS[name].sites, folder, fit_site, name, ckpt_path))
+    run = through_hub if RUNS[name].hub else run_sites
+    outcomes, batches = zip(*run(RUNS[name].sites, folder, fit_site, name, ckpt_path))
     return {f"{rank}/{key}": value for rank, each in enumerate(outcomes) for key, value in each.items()}, batches[0]
 
 
@@ -376,21 +451,6 @@ def stored_clients(folder):
         }
         for path in paths
     }
-
-
-def compare(**settings):
-    """A comparison of one run, in the working directory."""
-    from lightning_fed.comparison import compare
-
-    strategy = {"class_path": "lightning_fed.FedAvgStrategy", "init_args": {"num_clients": 2, "local_steps": 1}}
-    base = {
-        "trainer": {"accelerator": "cpu", "devices": 1, "max_epochs": 2, "strategy": strategy},
-        "model": {"class_path": "lightning_fed.modules.ImageClassifier", "init_args": {"model": "mlp"}},
-        "data": {"class_path": "lightning_fed.data.DigitsDataModule", "init_args": {"num_clients": 2}},
-    }
-    base["trainer"] |= {"logger": False, "enable_checkpointing": False}
-    Path("base.yaml").write_text(yaml.safe_dump(base))
-    return compare("base.yaml", **{"variants": {"FedAvg": {}}, "seeds": 1, "out": "out", **settings})
 
 
 def archive_of(version):
@@ -409,10 +469,20 @@ def record(name, folder):
     os.chdir(folder)
     if name == "comparison":
         compare()
+    elif name == "table":
+        record_table()
     else:
         record_fit(name, folder)
-    for path in [*folder.rglob("log.txt"), *folder.rglob("*.png")]:
-        path.unlink()
+    for pattern in ("log.txt", "output", "*.png", "*.result"):
+        for path in [*folder.rglob(pattern)]:
+            path.unlink()
+
+
+def record_table():
+    write_table()
+    finished = predictions(fit_table(3))
+    shutil.rmtree("logs")
+    torch.save({"finished": finished, "saved": predictions(fit_table(2))}, "expected.pt")
 
 
 def record_fit(name, folder):
@@ -422,7 +492,9 @@ def record_fit(name, folder):
     else:
         result = run_ranks(2, fit, name, folder, None, 2, timeout=600)[0] if run.ranks == 2 else fit(name, folder)
     expected = dict(zip(("outcome", "batches"), result))
-    if name not in OF_ALL_FORMATS:
+    if run.stops:
+        fit(name, folder, max_steps=run.step)
+    if name not in OF_ALL_FORMATS and name not in WITHOUT_CLIENT_MODELS:
         expected["clients"] = stored_clients(folder)
     if run.data is images:
         expected["samples"] = type(run.module()).load_from_checkpoint(CHECKPOINT).sample(2, seed=1)
@@ -439,8 +511,7 @@ def main(version, *names):
     with tempfile.TemporaryDirectory() as root:
         if names and archive_of(version).exists():
             unpack(version, root)
-        comparison = [] if IS_FORMAT_1 or version == "4a2a8ab" else ["comparison"]
-        for name in names or [*ARCHIVED.get(version, OF_ALL_FORMATS), *comparison]:
+        for name in names or [*ARCHIVED.get(version, OF_ALL_FORMATS), *COMMANDS.get(version, ["comparison"])]:
             record(name, Path(root, name))
         with tarfile.open(archive_of(version), "w:xz") as archive:
             archive.add(root, ".", filter=anonymous)
