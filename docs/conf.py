@@ -1,5 +1,8 @@
 """How ``make docs`` turns the documentation into a site. The repository's root is the source, so links hold in both."""
 
+import sys
+from pathlib import Path
+
 from docutils.writers.html5_polyglot import HTMLTranslator
 from pygments.lexers.special import TextLexer
 from sphinx.application import Sphinx
@@ -12,7 +15,8 @@ project = html_title = "lightning_fed"
 release = lightning_fed.__version__
 copyright = "the lightning_fed authors"
 
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
+sys.path.append(str(Path(__file__).parent))
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "equations"]
 root_doc = "docs/index"
 include_patterns = ["*.md", "*/README.md", "docs/**"]
 exclude_patterns = [".*", "build", "lightning_fed", "runs", "tests"]

@@ -2,15 +2,7 @@
 
 Shapes: B = samples of a batch, C = classes, K = classes that have samples, d = numbers of a feature.
 
-With class means mu_c, their unweighted mean mu_G, M the rows mu_c - mu_G, N samples, within-class covariance
-``Sigma_W = sum (h - mu_y)(h - mu_y)^T / N`` and between-class covariance ``Sigma_B = M^T M / K``:
-
-* NC1, features of a class become equal: ``tr(Sigma_W Sigma_B^+) / K``;
-* NC2, class means become a simplex equiangular tight frame (ETF): ``M M^T`` becomes a multiple of ``I - 11^T / K``;
-* NC3, the classifier's rows become the class means: ``||W / ||W||_F - M / ||M||_F||_F``;
-* NC4, the classifier chooses the nearest class mean.
-
-Each is zero at collapse. All arithmetic is float64: in float32 a pseudo-inverse of Sigma_B may be wrong by any factor.
+All arithmetic is float64: in float32 a pseudo-inverse of Sigma_B may be wrong by any factor.
 """
 
 from __future__ import annotations
@@ -27,6 +19,18 @@ from lightning_fed.metrics.exact_metric import Float64Sums
 
 class NeuralCollapse(ClassMoments):
     """NC1, NC2 and NC3 from a stream of features, without storing them.
+
+    Of N samples, each has features h (the classifier's input) and a label y. The K classes have the means mu_c, whose
+    unweighted mean is mu_G, and M has the rows ``mu_c - mu_G``. The classifier is ``W h + b``. Matrix norms are
+    Frobenius norms, and each measure is zero at collapse::
+
+        Sigma_W = sum (h - mu_y)(h - mu_y)^T / N        within-class covariance
+        Sigma_B = M^T M / K                             between-class covariance
+
+        NC1 = tr(Sigma_W pinv(Sigma_B)) / K
+        NC2 = || M M^T / ||M M^T|| - (I - 11^T / K) / sqrt(K - 1) ||
+        NC3 = || W / ||W|| - M / ||M|| ||
+        NC4 = share of samples with argmax_c (W h + b)_c != argmin_c ||h - mu_c||
 
     Classes without samples are ignored, also in the classifier; :attr:`missing` lists them.
 

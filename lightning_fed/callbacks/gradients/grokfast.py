@@ -38,11 +38,16 @@ class SlowPart(TypedDict):
 class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
     """Amplifies the slowly varying component of the gradients, before clipping and the optimizer step.
 
-    ``g <- g + lamb h``, with ``h <- alpha h + (1 - alpha) g`` from ``h = g`` at the first step (``"ema"``, as in the
-    paper's code) or h the mean of the last ``window`` gradients, the present one included (``"ma"``). The filter runs
-    after accumulation, reduction over ranks and unscaling, and ignores steps that the fp16 loss scaler skips. An L2
-    penalty inside the optimizer is added after the filter; with ``h = g`` a filter divides its relative weight by
-    ``1 + lamb``.
+    At each optimizer step, the ``filter`` updates h, the slow part of the gradient g::
+
+        "ema"   h <- alpha h + (1 - alpha) g            h = g at the first step
+        "ma"    h  = mean of the last window gradients  including this one
+
+        g <- g + lamb h                                 once warmup gradients have been seen
+
+    The filter runs after accumulation, reduction over ranks and unscaling, and ignores steps that the fp16 loss scaler
+    skips. An L2 penalty inside the optimizer is added after the filter; with ``h = g`` a filter divides its relative
+    weight by ``1 + lamb``.
 
     Under a federated strategy each client filters its own gradients. The filter state is part of the client's optimizer
     state: it is cleared each round with ``optimizer_state="reset"`` and retained with ``"keep"``.

@@ -57,11 +57,21 @@ class MicroBatch(NamedTuple):
 class SharpnessAware(GradientCallback, EngineCallback):
     """SAM (Foret et al. 2021, equations 2 and 3) or ASAM (Kwon et al. 2021) around any optimizer.
 
-    Before each optimizer step, the callback perturbs the weights by ``e = rho g / ||g||``, computes
-    ``g_S = grad L(w + e)`` on the same minibatches and restores w exactly. Clipping and the optimizer then see ``g_S``.
-    The optimizer's weight decay is applied at w and does not affect ``e``. Logs, metrics, buffers (BatchNorm
-    statistics) and random numbers are those of the first pass, and the second one sees the same dropout masks. With
-    accumulation the second pass replays the whole window.
+    Before each optimizer step, the callback moves the weights w to the nearby point of highest loss, to first order,
+    takes the gradient there and restores w exactly. With g the gradient at w, and norms over all ``parameters``::
+
+        e   = rho g / ||g||                     the perturbation
+        g_S = gradient at w + e                 on the same minibatches
+        the optimizer steps from w along (1 - share) g + share g_S; by default g_S
+
+        adaptive:       e = rho t^2 g / ||t g||,  t = |w| + eta for weights, 1 for biases
+        any p:          e = rho sign(g) (|g| / ||g||_q)^(q - 1),  1/p + 1/q = 1
+        every_n_steps:  steps in between follow g + reuse (||g|| / ||g_v||) g_v,
+                        where g_v is the part of the last g_S that was orthogonal to its g
+
+    Clipping sees the optimizer's direction. The optimizer's weight decay is applied at w and does not affect ``e``.
+    Logs, metrics, buffers (BatchNorm statistics) and random numbers are those of the first pass, and the second one
+    sees the same dropout masks. With accumulation the second pass replays the whole window.
 
     Under a federated strategy each client computes its own perturbation, including vectorized clients.
 
@@ -70,8 +80,8 @@ class SharpnessAware(GradientCallback, EngineCallback):
     loss at ``w + e`` was not finite, and under fp16 ``sam/overflows``, steps that the loss scaler skipped because of
     either pass.
 
-    With ``share`` below 1 the step goes along ``(1 - share) g + share g_S``, which penalizes the gradient's norm by
-    finite differences: ``L + share rho ||grad L||`` (Zhao, Zhang, Hu, ICML 2022, arXiv 2202.03599).
+    A ``share`` below 1 penalizes the gradient's norm by finite differences: ``L + share rho ||grad L||`` (Zhao, Zhang,
+    Hu, ICML 2022, arXiv 2202.03599).
 
     Args:
         rho: radius of the perturbation. The papers use 0.05 for SAM and 0.5 for ASAM.

@@ -26,20 +26,12 @@ UNTYPICAL_ETA = 0.03
 class CompressedMean:
     """Estimates the mean of the clients' vectors ``g_i`` (gradients), from one compressed message each a step.
 
-    ========== ======================== ========================== ============== =====================================
-    method     message ``D_i``          error ``e_i``              ``h_i``        estimate
-    ========== ======================== ========================== ============== =====================================
-    econtrol   ``C(eta e_i + g_i-h_i)`` ``e_i += g_i - h_i - D_i`` ``h_i += D_i`` ``h += mean D``; Gao, Islamov, Stich
-    ef21       ``C(g_i - h_i)``                                    ``h_i += D_i`` ``h += mean D``; Richtarik et al. 2021
-    ef         ``C(e_i + g_i)``         ``e_i += g_i - D_i``                      ``mean D``; Seide et al. 2014
-    none       ``C(g_i)``                                                         ``mean D``
-    ========== ======================== ========================== ============== =====================================
-
-    So EF21 is EControl with ``eta = 0``, and EF is EControl with ``eta = 1`` whose ``h`` stays 0.
+    :class:`~lightning_fed.strategies.compressed.error_feedback.ErrorFeedbackStrategy` has the equations.
+    EF21 is EControl with ``eta = 0``, and EF is EControl with ``eta = 1`` whose ``h`` stays 0.
 
     Args:
         compressor: C.
-        method: see the table.
+        method: the kind of error feedback.
         eta: of EControl; None: the compressor's delta, but at least ``UNTYPICAL_ETA`` if that is a worst case that says
             little. If ``C(v) = delta v``, what was left out comes back within ``2 / delta`` steps for any eta from
             ``delta / 4`` on, and later for a smaller one; the noise in h grows with ``1 + eta / delta``.

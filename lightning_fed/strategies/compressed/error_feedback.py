@@ -46,10 +46,21 @@ def compresses(algorithm: str) -> OptionConstraints:
 class ErrorFeedbackStrategy(FederatedStrategy):
     """Clients have a vector ``g_i`` each, and estimate its mean h from ``C(eta e_i + g_i - h_i)`` (EControl).
 
+    With C the ``compressor``, client i sends the message ``D_i`` to all others. It keeps ``h_i``, its estimate of its
+    gradient ``g_i``, and ``e_i``, the error that compression has left so far. By ``error_feedback``::
+
+        "econtrol"   D_i  = C(eta e_i + g_i - h_i)
+                     e_i <- e_i + g_i - h_i - D_i
+                     h_i <- h_i + D_i                 h <- h + mean_i D_i
+        "ef21"       the same with eta = 0
+        "ef"         D_i  = C(e_i + g_i)
+                     e_i <- e_i + g_i - D_i           h  = mean_i D_i
+        "none"       D_i  = C(g_i)                    h  = mean_i D_i
+
     Args:
         compressor: C; by default the largest 1 % of the entries.
-        error_feedback: ``"econtrol"``; or ``"ef21"``, ``"ef"`` and ``"none"``, see
-            :class:`~lightning_fed.federation.exchange.error_feedback.CompressedMean`.
+        error_feedback: ``"econtrol"``, ``"ef21"`` (Richtarik et al. 2021), ``"ef"`` (Seide et al. 2014), or ``"none"``
+            for unbiased compressors.
         eta: how strongly EControl feeds its error back; by default the compressor's delta, but at least 0.03 for
             ``TopK``, ``ScaledSign`` and ``LowRank``. The paper's theory needs ``delta / 400``, its experiments tune it;
             with much larger ones a run diverges.

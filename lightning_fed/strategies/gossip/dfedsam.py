@@ -13,8 +13,15 @@ from lightning_fed.topology import Topology, TopologyName
 class DFedSAMStrategy(GossipStrategy):
     """SAM at every local step, then Q gossip steps (Algorithm 1; Q > 1 is DFedSAM-MGS).
 
-    Each client, from ``y = x_i``: ``e = rho g(y) / ||g(y)||``, ``y <- y - eta g(y + e)`` on the same minibatch; then
-    ``x_i <- sum_l w_il y_l``, Q times. The paper's local optimizer is SGD without momentum.
+    In each round, client i starts from its own model, ``y_i = x_i``. g is the gradient of its minibatch, lr the
+    learning rate of the module's optimizer (here SGD), and w the mixing matrix of the ``topology``::
+
+        at each local step:
+            e    = rho g(y_i) / ||g(y_i)||      one norm over all parameters
+            y_i <- y_i - lr g(y_i + e)          on the same minibatch
+        then gossip_steps times:
+            y_i <- sum_j w_ij y_j               all clients at once
+        x_i <- y_i
 
     Args:
         topology: the communication topology, or the short name of a topology that needs no arguments.

@@ -44,10 +44,17 @@ UNDER_WAY = (
 class MoDeSTStrategy(FederatedStrategy):
     """Decentralized training in which a hash selects each round's participants and aggregators.
 
-    Every node computes from its own view who is asked for round k: the nodes in the order of ``md5("<node>-<k>")``.
-    The first ``sample_size`` that answer a ping are the sample, the first ``num_aggregators`` the aggregators. A
-    participant sends its model to the aggregators of round k + 1. An aggregator that has enough of them sends their
-    uniform mean to the sample of round k + 1. Views (who is a member, and when last active) accompany every model.
+    Every node keeps a *view* of who is a member and when each was last active, which accompanies every model. From its
+    view alone, a node computes the participants S(k) and the aggregators A(k) of round k::
+
+        order(k) = the members active within activity_window, sorted by md5("<node>-<k>")
+        S(k)     = the first sample_size of order(k) that answer a ping
+        A(k)     = the first num_aggregators of order(k) that answer a ping
+
+        each i in S(k):     y_i <- the first average x_j that arrives
+                            trains y_i on its own data, and sends it to A(k+1)
+        each j in A(k+1):   waits for m = ceil(success_fraction sample_size) models
+                            x_j <- (sum of these y_i) / m, and sends it to S(k+1)
 
     Three variants have been published. The defaults, and several aggregators, are those of the MoDeST code of 2023 (de
     Vos et al., arXiv 2302.13837v1). ``success_rounding="down"``, ``aggregation_timeout=300`` and ``min_models=3`` are

@@ -74,12 +74,19 @@ class Noise:
 class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
     """f-distill (Xu et al. 2025, arXiv 2502.15681), of which DMD2 (arXiv 2405.14867) is the reverse KL.
 
-    The student ``x = G(sigma_max z)`` minimizes an f-divergence from the teacher's distribution to its own, at all
-    noise levels. Two further networks are trained alongside it: the *fake score* F, a denoiser of the student's
-    samples, and a discriminator, whose logit is the logarithm of the density ratio ``r`` of teacher (data) over
-    student. With ``h(r) = f''(r) r^2``, the student's gradient at x is
+    The student G minimizes an f-divergence between the teacher's distribution and its own, at all noise levels. Two
+    further networks are trained alongside it: the *fake score* F, a denoiser of the student's samples, and a
+    discriminator D between data and those samples. F and the ``teacher`` both estimate the clean image. With standard
+    normal z and n, and the default ``objective``::
 
-        ``h(r) (F(x_sigma; sigma) - teacher(x_sigma; sigma))``, times a weight of sigma.
+        x       = G(student_sigma z)
+        x_sigma = x + sigma n                   sigma is drawn from noise
+        r       = exp D(x_sigma)                the density ratio, data over student
+        h(r)    = f''(r) r^2                    f is the divergence
+
+        gradient of G's loss at x = h(r) (F(x_sigma) - teacher(x_sigma)) / mean |x - teacher(x_sigma)|
+                                    + gan.weight * gradient of softplus(-D(x_sigma))
+        loss of F                 = fake_weighting(sigma) mean (F(x_sigma) - x)^2
 
     Updates alternate: the first of every ``student_every`` trains the student, and the others train F and the
     discriminator.

@@ -31,9 +31,14 @@ class ConsistencyTraining(TaughtGenerator):
     """Improved consistency training (Song, Dhariwal 2023, arXiv 2310.14189), distillation, and easy consistency tuning.
 
     The model f maps every point of the probability flow's trajectory to its end, the image; at ``sigma_min`` it is the
-    identity, exactly. With a pair of noise levels a < b, an image x and one noise z for both::
+    identity, exactly. For an image x, one noise z, and two noise levels a < b that ``pairs`` draws::
 
-        loss = weight d(f(x + b z; b), stop_gradient f(x + a z; a)),    d = sqrt(||.||^2 + c^2) - c
+        estimate = f(x + b z; b)
+        target   = f(x + a z; a)                without gradient
+        loss     = weight (sqrt(||estimate - target||^2 + huber_c^2) - huber_c)
+
+        weight   = 1 / (b - a), or 1 for "fixed" pairs
+        with a teacher, its Heun step from x + b z down to a replaces x + a z
 
     The target has the same weights (no moving average) and the same dropout mask. Logged: ``train/loss``,
     ``train/discretization_steps`` (the levels N(k) of the grid), and ``val/loss`` with the finest pairs and noise that
