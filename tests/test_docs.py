@@ -53,7 +53,8 @@ CODE_BLOCK = re.compile(r"```.*?```", re.DOTALL)
 
 def test_the_readmes_example_trains_the_federation(in_tmp_path: Path) -> None:
     names = execute(ROOT / "README.md", example(ROOT / "README.md", "quickstart"))
-    strategy, trainer = names["strategy"], names["trainer"]
+    trainer = names["trainer"]
+    strategy = trainer.strategy
     assert strategy.round == trainer.max_epochs
     row_bytes, neighbours = 4 * 6186, 2
     assert strategy.exchange.total_bytes == strategy.round * 20 * neighbours * row_bytes
