@@ -205,7 +205,7 @@ def test_an_interrupted_launcher_leaves_no_orphan(
     await_pids(tmp_path, "0-0", "1-0")
     launcher.send_signal(number)
     launcher.communicate(timeout=DEADLINE)
-    assert launcher.returncode == 1
+    assert launcher.returncode == (130 if number == signal.SIGINT else 1)
     assert not descendants(tmp_path)
 
 

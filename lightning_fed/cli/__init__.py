@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import sys
 import warnings
-from contextlib import nullcontext
+from contextlib import ExitStack
 from importlib import import_module
 
+from lightning_fed._interrupts import exiting_on_interrupt
 from lightning_fed._lightning import ArgsType
 from lightning_fed.cli.errors import concise_errors
 from lightning_fed.configuration.federated_cli import FederatedCLI
@@ -26,7 +27,10 @@ def main(args: ArgsType = None) -> None:
     # Lightning's use of torch's trees, of which a user can change nothing.
     warnings.filterwarnings("ignore", ".*LeafSpec")
     arguments = sys.argv[1:] if args is None else args
-    with concise_errors() if args is None else nullcontext():  # a caller in Python gets the exception
+    with ExitStack() as stack:
+        if args is None:  # a caller in Python gets the exception
+            stack.enter_context(concise_errors())
+            stack.enter_context(exiting_on_interrupt())
         if isinstance(arguments, list) and arguments[:1] and arguments[0] in OWN_SUBCOMMANDS:
             module, _ = OWN_SUBCOMMANDS[arguments[0]]
             sys.exit(import_module(module).main(arguments[1:]))

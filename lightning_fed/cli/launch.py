@@ -51,6 +51,7 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from types import FrameType
 
+from lightning_fed._interrupts import STATUS, interruptible
 from lightning_fed.cli.errors import ConciseParser
 from lightning_fed.federation.elastic.addresses import INTERFACE_VARIABLE, interface_with
 from lightning_fed.federation.elastic.secret import Signatures, SignedStore, drawn_secret
@@ -105,6 +106,7 @@ class Launcher:
         self.variables = {**(drawn_secret() if len(ranks) == num_ranks else {}), **(variables or {})}
         self.running: dict[int, subprocess.Popen] = {}
         self.succeeded: list[int] = []
+        self.failure_code = 1  # of the launcher, if too few ranks succeed
         self._patience = float("inf")  # when ranks that have been asked to end are killed
 
     def run(self) -> int:
@@ -185,6 +187,7 @@ class Launcher:
     def _pass_on(self, number: int, frame: FrameType | None) -> None:
         """Tell the ranks of a signal; the second time they are killed."""
         self._patience = 0.0 if self.interrupted else time.monotonic() + self.grace_period
+        self.failure_code = STATUS if number == signal.SIGINT else 1
         for process in self.running.values():
             process.send_signal(number)
 
@@ -242,7 +245,8 @@ def main(argv: list[str] | None = None) -> int:
         return 0
     mine, (host, port) = settings.of_this_machine, settings.store
     try:
-        client = store or connect_store(host, port, settings.start_timeout)
+        with interruptible():
+            client = store or connect_store(host, port, settings.start_timeout)
     except ConnectionError:
         _say(
             f"{who} cannot reach the store at {host}:{port} within {settings.start_timeout:g} "
@@ -267,7 +271,7 @@ def main(argv: list[str] | None = None) -> int:
     elif store is None and succeeded and not launcher.interrupted:  # else it may return
         with suppress(RuntimeError):  # the store may be gone
             counts.add("launch/ended", len(mine))
-    return 0 if succeeded >= (len(mine) if settings.sites else 1) else 1
+    return 0 if succeeded >= (len(mine) if settings.sites else 1) else launcher.failure_code
 
 
 def _launch_with_hub(settings: argparse.Namespace) -> int:
@@ -293,7 +297,7 @@ def _launch_with_hub(settings: argparse.Namespace) -> int:
         while _is_needed_again(launcher, settings, run_file):
             launcher.run_again()
     _say(f"{len(launcher.succeeded)} of {len(mine)} ranks succeeded")
-    return 0 if len(launcher.succeeded) == len(mine) else 1
+    return 0 if len(launcher.succeeded) == len(mine) else launcher.failure_code
 
 
 def _is_needed_again(launcher: Launcher, settings: argparse.Namespace, run_file: Path) -> bool:

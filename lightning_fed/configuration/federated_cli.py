@@ -233,7 +233,10 @@ class FederatedCLI(LightningCLI):
             with Patches() as patches:
                 keep_last_current(self.trainer, patches)
                 super()._run_subcommand(subcommand)
-        except (SystemExit, KeyboardInterrupt):  # Lightning exits after Ctrl-C and SIGTERM
+        except (SystemExit, KeyboardInterrupt) as error:  # Lightning exits after Ctrl-C and SIGTERM
+            if isinstance(error.__context__, KeyboardInterrupt):
+                # Lightning has killed the other ranks. The thread that watches this list would now kill this one.
+                getattr(self.trainer.strategy.launcher, "procs", []).clear()
             if subcommand == "fit" and self.trainer.interrupted and self.trainer.is_global_zero:
                 print(f"\n{self._how_to_resume()}", flush=True)
             raise

@@ -18,13 +18,13 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch.multiprocessing import ProcessExitedException
-from torch.multiprocessing.spawn import spawn
 
 import lightning_fed
 from lightning_fed._lightning import LightningEnvironment, lightning
 from lightning_fed.checks import check_counts, check_seconds, given
 from lightning_fed.cli.doctor.bandwidth import measure_bandwidth
 from lightning_fed.cli.doctor.cluster import Cluster, SingleProcess, launched_cluster
+from lightning_fed.cli.doctor.processes import run_processes
 from lightning_fed.cli.doctor.training import STRATEGIES, compare, fit, resumed_fit, weights_of
 from lightning_fed.cli.errors import ConciseParser
 from lightning_fed.federation.exchange.process_groups import destroy_groups
@@ -63,7 +63,7 @@ def main(argv: list[str]) -> int:
     if cluster.environment is not LightningEnvironment:
         return Doctor(cluster, options).run()
     try:
-        spawn(run_local_rank, (cluster, options, LightningEnvironment().main_port), nprocs=cluster.devices)
+        run_processes(run_local_rank, (cluster, options, LightningEnvironment().main_port), cluster.devices)
     except ProcessExitedException as error:
         print(f"FAILED: {error}", file=sys.stderr)
         return 1

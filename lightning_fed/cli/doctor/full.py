@@ -15,11 +15,12 @@ from pathlib import Path
 from textwrap import indent
 from typing import NamedTuple
 
-from torch.multiprocessing.spawn import ProcessException, start_processes
+from torch.multiprocessing.spawn import ProcessException
 
 from lightning_fed._lightning import LightningEnvironment
 from lightning_fed.cli.doctor import device_checks, performance, rank_checks
 from lightning_fed.cli.doctor.cluster import Cluster, SingleProcess
+from lightning_fed.cli.doctor.processes import run_processes
 from lightning_fed.cli.doctor.workload import Unavailable
 from lightning_fed.federation.exchange.process_groups import destroy_groups
 
@@ -88,7 +89,7 @@ def run_isolated(check: HardwareCheck, cluster: Cluster) -> Verdict:
         log.touch()
         try:
             arguments = check, cluster, LightningEnvironment().main_port, log, result
-            start_processes(run_rank, arguments, check.ranks, start_method=start_method(cluster))
+            run_processes(run_rank, arguments, check.ranks, start_method(cluster))
         except ProcessException as error:
             output = log.read_text(errors="replace")
             cause = "timed out; raise --timeout if it was only slow" if "Timeout (" in output else error.msg

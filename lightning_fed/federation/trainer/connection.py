@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import signal
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from lightning_fed._interrupts import interruptible
 from lightning_fed._lightning import TrainerFn
 from lightning_fed.federation.checks.settings import check_transport
 from lightning_fed.federation.elastic.addresses import gloo_listening_at
@@ -86,7 +88,8 @@ class Connection:
 
     def _meet_ranks(self, layout: Layout, known: Exchange | None, init_process_group: Callable[[], None]) -> None:
         starts_group = not dist.is_initialized()
-        init_process_group()
+        with interruptible(lambda: self.strategy.launcher and self.strategy.launcher.kill(signal.SIGTERM)):
+            init_process_group()
         if starts_group and ":nccl" in dist.get_backend():  # Lightning does this only for the plain name "nccl"
             atexit.register(destroy_groups)
         ranks = self._new_ranks(layout)
