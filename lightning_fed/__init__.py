@@ -1,6 +1,8 @@
 """Federated and decentralized training for PyTorch Lightning: pass one strategy to the Trainer."""
 
+from lightning_fed import _interrupts  # noqa: F401  before the slow imports
 from lightning_fed._lightning import mismatch as _lightning_mismatch
+from lightning_fed._version import __version__
 from lightning_fed.aggregation.centered_clipping import CenteredClipping
 from lightning_fed.aggregation.pre_aggregation import Bucketing, NearestNeighborMixing
 from lightning_fed.aggregation.robust import (
@@ -124,8 +126,6 @@ from lightning_fed.strategies.weights.fedce import FedCE
 from lightning_fed.strategies.weights.feddisco import FedDisco
 from lightning_fed.strategies.weights.fednova import FedNova
 from lightning_fed.strategies.weights.ida import IDA
-
-__version__ = "0.2.0"
 
 __all__ = [
     "IDA",

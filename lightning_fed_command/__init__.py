@@ -5,8 +5,9 @@ It is outside ``lightning_fed``, because importing that package must register th
 
 from __future__ import annotations
 
+import signal
 import sys
-from importlib import import_module, metadata
+from importlib import import_module
 from importlib.util import find_spec, module_from_spec
 
 __all__: list[str] = []
@@ -21,15 +22,19 @@ WITHOUT_TORCH = ("hub", "identity", "status")
 
 
 def main() -> None:
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # until the imports are done; see lightning_fed/_interrupts.py
     match sys.argv[1:]:
         case ["--version"]:
-            print("lightning-fed", metadata.version("lightning_fed"))
+            skip_initialization("lightning_fed")
+            print("lightning-fed", import_module("lightning_fed._version").__version__)
         case ["--help" | "-h"]:
             print_help()
         case [subcommand, *arguments] if subcommand in WITHOUT_TORCH:
             for package in ("lightning_fed", "lightning_fed.cli"):
                 skip_initialization(package)
-            sys.exit(import_module(f"lightning_fed.cli.{subcommand}").main(arguments))
+            with import_module("lightning_fed._interrupts").exiting_on_interrupt():
+                sys.exit(import_module(f"lightning_fed.cli.{subcommand}").main(arguments))
         case _:
             import_module("lightning_fed.cli").main()
 

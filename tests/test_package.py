@@ -53,6 +53,7 @@ def test_an_installed_wheel_runs_every_command_of_the_readme(tmp_path: Path) -> 
     (wheel,) = built.glob("*.whl")
     run(sys.executable, "-m", "pip", "--python", python, "install", "--no-deps", "--no-index", wheel, cwd=tmp_path)
     assert (installed / "lightning_fed" / "py.typed").is_file()
+    assert wheel.name.startswith(f"lightning_fed-{lightning_fed.__version__}-")
 
     program = environment / "bin" / "lightning-fed"
     run(program, "configs", cwd=tmp_path)
@@ -68,5 +69,7 @@ def test_an_installed_wheel_runs_every_command_of_the_readme(tmp_path: Path) -> 
     assert "on patients.csv" in report.read_text()
 
 
-def test_the_citation_is_of_this_version() -> None:
-    assert f"version: {lightning_fed.__version__}\n" in (ROOT / "CITATION.cff").read_text()
+def test_the_changelog_begins_with_this_version() -> None:
+    newest = re.findall(r"^## (.*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[0]
+    release, is_unreleased, _ = lightning_fed.__version__.partition(".dev")
+    assert newest.split()[0] == release and ("unreleased" in newest) == bool(is_unreleased)
