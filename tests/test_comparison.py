@@ -143,10 +143,28 @@ def test_a_failed_run_tells_its_traceback(tmp_path: Path) -> None:
     for log, told in {
         "Epoch 1\nTraceback (most recent call last):\n  File\nValueError: no\n": "Traceback (most recent call last):",
         "Epoch 1\nerror: no such file\n\n": "error: no such file",
+        "Epoch 1\nerror: no such file\nA note.\n": "error: no such file",
         "": "the log is empty",
     }.items():
         tmp_path.joinpath("log.txt").write_text(log)
         assert run.failure().splitlines()[0] == told
+
+
+def test_a_repeated_error_is_reported_once(tmp_path: Path, monkeypatch, capsys) -> None:
+    def fail(self, arguments, environment, log, stop):
+        variant = environment["WANDB_JOB_TYPE"]
+        error = "KeyError: 'other'" if variant == "C" else f"OSError: cannot write {log.parent}/samples"
+        log.write_text(f"Epoch 0\nTraceback (most recent call last):\n  File '{variant}.py'\n{error}\n")
+        return False
+
+    monkeypatch.setattr("lightning_fed.comparison.workers.Worker.run", fail)
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    spec = {"base": BASE, "out": str(tmp_path / "out"), "variants": {"A": {}, "B": {}, "C": {}}, "seeds": 2}
+    tmp_path.joinpath("it.yaml").write_text(yaml.safe_dump(spec))
+    assert command.main(["--config", str(tmp_path / "it.yaml")]) == 1
+    shown = "".join(capsys.readouterr())
+    assert shown.count("cannot write") == shown.count("KeyError") == 1
+    assert "6 of 6 runs have failed (A: 2, B: 2, C: 2)" in shown
 
 
 @pytest.mark.integration
@@ -176,7 +194,7 @@ def test_an_interrupted_comparison_goes_on(tmp_path: Path) -> None:
     while not done.exists() and first.poll() is None:
         time.sleep(0.1)
     first.send_signal(signal.SIGINT)
-    assert first.wait(60) != 0
+    assert first.wait(60) == 130
     finished = done.stat().st_mtime_ns
     second = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert second.returncode != 0 and "failed: broken, seed 0" in second.stderr + second.stdout

@@ -21,6 +21,7 @@ from lightning_fed._lightning import Namespace
 from lightning_fed.comparison import compare
 from lightning_fed.comparison.configs import check_names_differ
 from lightning_fed.comparison.names import with_quoted_variants
+from lightning_fed.comparison.runs import RunsFailed
 from lightning_fed.configuration.federated_cli import FederatedParser
 
 
@@ -52,7 +53,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ValueError as error:
         parser.error(str(error))
     except RuntimeError as error:
-        print(error, file=sys.stderr)
+        print(error.summary if isinstance(error, RunsFailed) else error, file=sys.stderr)  # its runs have told why
         return 1
     except KeyboardInterrupt:
         command = shlex.join(["lightning-fed", "compare", *(sys.argv[1:] if arguments is None else arguments)])

@@ -21,7 +21,7 @@ from lightning_fed.comparison.inputs import INPUTS, changed_inputs, record_input
 from lightning_fed.comparison.metric import check_metric, direction_of
 from lightning_fed.comparison.names import variant_folders
 from lightning_fed.comparison.results import SETTINGS, History, Results, as_markdown
-from lightning_fed.comparison.runs import DONE, Run, run_all
+from lightning_fed.comparison.runs import DONE, Run, failure_of, run_all
 from lightning_fed.comparison.variants import Variant, read_variant, warn_of_mixed_evaluation
 from lightning_fed.comparison.wandb_runs import wandb_loggers
 from lightning_fed.comparison.workers import Workers
@@ -137,10 +137,7 @@ def compare(
         runs = [*itertools.chain(*final.values())]
         failed = run_missing(runs, "runs")
     if failed:
-        raise RuntimeError(
-            f"{failed[0].failure()}\n\n{len(failed)} of {len(runs)} runs have failed; the first, {failed[0].name}, as "
-            f"above. More is in {failed[0].folder / 'log.txt'}. The same command runs them again, and nothing else."
-        )
+        raise failure_of(failed, len(runs))
     results = Results({name: [*map(history_with_rounds, runs)] for name, runs in final.items()}, metric, mode, target)
     results.write(folder)
     warn_of_unspent_budget(runs, budget)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass, field
@@ -17,6 +19,7 @@ from lightning_fed.comparison.configs import Config, as_saved, listed, redirect_
 from lightning_fed.comparison.record import DIVERGED
 from lightning_fed.comparison.wandb_runs import with_labels, without_labels
 from lightning_fed.comparison.workers import Workers
+from lightning_fed.compat.storage.format_2 import FromFormat2
 from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
 from lightning_fed.federation.strategy import FederatedStrategy
 
@@ -63,7 +66,7 @@ class Run:
         Raises:
             ValueError: if the folder is unreadable or has a newer format.
         """
-        is_earlier_format = bool(check_folder(self.folder))
+        predates_format_3 = any(isinstance(each, FromFormat2) for each in check_folder(self.folder))
         path = self.folder / "config.yaml"
         if not path.exists():
             return False
@@ -79,7 +82,7 @@ class Run:
         except ValueError:
             return True
         before, now = strategy_arguments(old), strategy_arguments(new)
-        if is_earlier_format and (before.get("optimizer_state"), now.get("optimizer_state")) == ("reset", None):
+        if predates_format_3 and (before.get("optimizer_state"), now.get("optimizer_state")) == ("reset", None):
             before["optimizer_state"] = None  # each is the default of its release
             if now.get("local_steps") == 1:
                 rank_zero_warn(
@@ -101,10 +104,32 @@ class Run:
         return self.folder / file_name
 
     def failure(self) -> str:
-        """What its log ends with: a traceback, or else a line."""
+        """What its log ends with: a traceback or an error message, or else a line."""
         log = self.folder.joinpath("log.txt").read_text(errors="replace").strip() or "the log is empty"
-        begin = log.rfind("Traceback (most recent call last)")
+        begin = max(log.rfind("Traceback (most recent call last)"), f"\n{log}".rfind("\nerror: "))
         return log[begin:] if begin >= 0 else log.splitlines()[-1]
+
+    def error(self) -> str:
+        """Its failure without the stack and its own folder, which is the same for runs that fail alike."""
+        lines = self.failure().replace(str(self.folder), "").splitlines()
+        return "\n".join(line for line in lines if not line.startswith(" "))
+
+
+class RunsFailed(RuntimeError):
+    """Has the first failure and, as ``summary``, the runs that have failed."""
+
+    summary = ""
+
+
+def failure_of(failed: Sequence[Run], total: int) -> RunsFailed:
+    counts = Counter(run.variant for run in failed)
+    summary = (
+        f"{len(failed)} of {total} runs have failed ({', '.join(f'{name}: {n}' for name, n in counts.items())}). "
+        f"The log of the first is {failed[0].folder / 'log.txt'}. The same command runs them again, and nothing else."
+    )
+    error = RunsFailed(f"{failed[0].failure()}\n\n{summary}")
+    error.summary = summary
+    return error
 
 
 def strategy_arguments(config: Config) -> Config:
@@ -129,13 +154,14 @@ def what_is_set(config: Any) -> Any:
 def run_all(runs: Sequence[Run], group: str, workers: Workers, what: str, check: Callable[[Run], object]) -> list[Run]:
     """Run those that are not done, so many at a time; returns those that have failed.
 
+    Each error is printed for the first run that has it.
     An interrupt, or an error of ``check`` for a finished run, ends all of them, and the next call begins them anew.
     """
     for run in runs:
         if run.is_done:
             check(run)
     waiting = [run for run in runs if not run.has_result]
-    stop, failed = Event(), []
+    stop, failed, reported = Event(), [], set()
     bar = tqdm(total=len(runs), initial=len(runs) - len(waiting), desc=what)
     with ThreadPoolExecutor(workers.jobs) as pool, bar:
         futures = {pool.submit(run_one, run, group, workers, stop): run for run in waiting}
@@ -146,7 +172,10 @@ def run_all(runs: Sequence[Run], group: str, workers: Workers, what: str, check:
                     check(run)
                 else:
                     failed += [] if run.has_result else [run]
-                    bar.write(f"failed: {run.name}: {run.failure().splitlines()[-1]} ({run.folder / 'log.txt'})")
+                    if (error := run.error()) not in reported:
+                        reported.add(error)
+                        told = run.failure().splitlines()[-1] if run.has_result else run.failure()
+                        bar.write(f"failed: {run.name} ({run.folder / 'log.txt'}):\n{told}", file=sys.stderr)
                 bar.update()
         except BaseException:
             stop.set()
