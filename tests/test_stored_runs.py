@@ -1,6 +1,8 @@
 """What each format and release has stored opens and resumes; unreadable and newer files are reported and kept."""
 
 import json
+import lzma
+import re
 import shutil
 from pathlib import Path
 from unittest.mock import patch
@@ -10,13 +12,15 @@ import pytest
 import torch
 import yaml
 from ranks import run_ranks
+from stored_commands import compare, fit_table, predictions
 from stored_runs import (
     ARCHIVED,
     CHECKPOINT,
     OF_ALL_FORMATS,
     RUNS,
+    WITHOUT_CLIENT_MODELS,
     Model,
-    compare,
+    archive_of,
     fit,
     fit_sites,
     four_clients_are_many,
@@ -24,8 +28,16 @@ from stored_runs import (
     unpack,
 )
 
-from lightning_fed import GossipStrategy, UserLevelPrivacy, client_models, newest_complete_checkpoint
+from lightning_fed import (
+    GossipStrategy,
+    UserLevelPrivacy,
+    client_models,
+    export_client,
+    load_fedins,
+    newest_complete_checkpoint,
+)
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
+from lightning_fed.cli import main
 from lightning_fed.compat.storage import FORMAT, FORMAT_KEY, NewerFormatError
 from lightning_fed.compression import TopK
 from lightning_fed.configuration.federated_cli import ReadyToFit
@@ -33,7 +45,8 @@ from lightning_fed.federation.checkpoints.durable_files import DurableCheckpoint
 from lightning_fed.federation.checkpoints.manifest import begin_change, hash_of, tidy
 from lightning_fed.federation.checkpoints.saving import remove_checkpoint
 from lightning_fed.federation.checkpoints.settings import plain, require_equal
-from lightning_fed.modules import DiffusionTraining, FDistill
+from lightning_fed.hub.roster import read_roster
+from lightning_fed.modules import DiffusionTraining, FDistill, TabularModel
 from lightning_fed.modules.diffusion import load_denoiser
 from lightning_fed.report import write_report
 from lightning_fed.topology import ErdosRenyi
@@ -46,7 +59,8 @@ ON_ONE_RANK = [(version, name) for version in FORMATS for name in OF_ALL_FORMATS
 ON_ONE_RANK += [run for run in OF_RELEASES if run not in SHARDED + SITES]
 # Wrong in the release: asynchronous clients restarted from other BatchNorm statistics than the server had sent them.
 CORRECTED = {("71a68c7", "fedbuff"): ("norm.running_mean", "norm.running_var")}
-NEWER = f"has format {FORMAT + 1}, which is newer"
+NEWER = f"has format {FORMAT + 1}, which is newer .*formats 1 to {FORMAT}"
+TABLE = f"logs/goods/version_0/{CHECKPOINT}"
 
 
 @pytest.fixture
@@ -102,12 +116,61 @@ def test_resumes_on_two_ranks(enter, monkeypatch):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("release", "name"), SITES)
+@pytest.mark.parametrize(("release", "name"), [run for run in SITES if run[1] != "ledger"])
 def test_sites_resume_from_their_own_folders(release, name, enter):
     assert_resumed(*fit_sites(name, enter(release, name), CHECKPOINT))
 
 
-@pytest.mark.parametrize(("release", "name"), [run for run in OF_RELEASES if run[1] not in OF_ALL_FORMATS])
+@pytest.mark.integration
+def test_sites_count_the_steps_that_only_their_stored_ledgers_have(enter):
+    outcome, _ = fit_sites("ledger", enter("ffbceafd", "ledger"), CHECKPOINT)
+    uninterrupted = torch.load("expected.pt")["outcome"]
+    assert outcome["0/round"] == uninterrupted["0/round"]
+    assert all(now > before for now, before in zip(outcome["0/client epsilons"], uninterrupted["0/client epsilons"]))
+
+
+def test_a_stored_roster_names_its_sites(enter):
+    roster = read_roster(enter("ffbceafd", "hub") / "roster.yaml")
+    assert [site.name for site in roster.sites] == ["north", "south"]
+
+
+@pytest.mark.parametrize("version", [*ARCHIVED, *FORMATS])
+def test_no_private_key_is_stored(version):
+    assert b"PRIVATE KEY" not in lzma.decompress(archive_of(version).read_bytes())
+
+
+def remove_directories():
+    (directory,) = Path("checkpoints").glob("*.federation-*")
+    shutil.rmtree(directory)
+
+
+def test_a_file_of_clients_without_state_resumes_alone(enter):
+    folder = enter("ffbceafd", "stateless")
+    remove_directories()
+    assert_resumed(*fit("stateless", folder, CHECKPOINT))
+
+
+@pytest.mark.parametrize("version", ["71a68c7", 3, FORMAT])
+def test_clients_restart_without_their_directory(version, enter):
+    folder = enter(version, "choco")
+    remove_directories()
+    with pytest.warns(UserWarning, match="all clients at the global model"):
+        outcome, batches = fit("choco", folder, CHECKPOINT, on_missing_state="restart")
+    assert 0 < batches < torch.load("expected.pt")["batches"] and outcome["round"] > 0
+
+
+def test_a_table_model_predicts_and_its_run_is_found(enter):
+    enter("ffbceafd", "table")
+    expected = torch.load("expected.pt")
+    assert predictions(TabularModel.load_from_checkpoint(TABLE)) == pytest.approx(expected["saved"], abs=2e-5)
+    module = fit_table(3, "--ckpt_path=last")
+    assert Path(module.trainer.ckpt_path).samefile(TABLE)
+    assert predictions(module) == pytest.approx(expected["finished"], abs=2e-5)
+
+
+@pytest.mark.parametrize(
+    ("release", "name"), [run for run in OF_RELEASES if run[1] not in (*OF_ALL_FORMATS, *WITHOUT_CLIENT_MODELS)]
+)
 def test_client_models_are_those_that_the_release_read(release, name, enter):
     found = stored_clients(enter(release, name))
     assert sum(map(len, found.values())) >= 2
@@ -208,29 +271,59 @@ def test_the_command_line_reads_migrated_hyperparameters(enter):
     assert cli.config.fit.ckpt_path == CHECKPOINT
 
 
-def make_newer(manifest=True):
-    torch.save({**torch.load(CHECKPOINT), FORMAT_KEY: FORMAT + 1}, CHECKPOINT)
+def make_newer(manifest=True, checkpoint=CHECKPOINT):
+    torch.save({**torch.load(checkpoint), FORMAT_KEY: FORMAT + 1}, checkpoint)
     for path in Path().rglob("manifest.json") if manifest else ():
         text = json.dumps({FORMAT_KEY: FORMAT + 1}).encode()
         path.write_bytes(text + b"\n" + hash_of(text) + b"\n")
         begin_change(path.parent)
 
 
-@pytest.mark.parametrize("manifest", [True, False])
-def test_a_newer_checkpoint_is_reported_and_untouched(manifest, enter):
+@pytest.mark.parametrize("newer", ["file and manifest", "file", "file without a directory"])
+def test_a_newer_checkpoint_is_reported_and_untouched(newer, enter):
     folder = enter(FORMAT, "choco")
-    make_newer(manifest)
+    make_newer("manifest" in newer)
+    if "without" in newer:
+        remove_directories()
     before = contents(folder)
     for use in (
         lambda: newest_complete_checkpoint("checkpoints"),
         lambda: client_models(CHECKPOINT),
         lambda: fit("choco", folder, CHECKPOINT),
+        lambda: fit("choco", folder, "last"),
         lambda: fit("choco", folder),
+        lambda: load_fedins(Model(), CHECKPOINT),
     ):
         with pytest.raises(ValueError, match=NEWER):
             use()
     with pytest.warns(UserWarning, match=NEWER):
         remove_checkpoint(Path(CHECKPOINT), DurableCheckpointIO())
+    assert contents(folder) == before
+
+
+def test_commands_report_a_newer_checkpoint_and_keep_it(enter, capsys):
+    folder, current = enter("ffbceafd", "table"), f"../stopped/{CHECKPOINT}"
+    make_newer(checkpoint=TABLE)
+    shutil.copy(TABLE, "alone.ckpt")
+    before = contents(folder)
+    for command in (
+        "report logs/goods",
+        f"merge --checkpoints {TABLE} --out merged.ckpt",
+        f"merge --checkpoints {current} alone.ckpt --out merged.ckpt",
+        f"merge --checkpoints {current} --out alone.ckpt",
+        "sample --checkpoint alone.ckpt --out grid.png",
+    ):
+        with pytest.raises(SystemExit) as stop:
+            main(command.split())
+        assert stop.value.code and re.search(NEWER, capsys.readouterr().err), command
+    for use in (
+        lambda: fit_table(3, "--ckpt_path=last"),
+        lambda: fit_table(3, "--ckpt_path=alone.ckpt"),
+        lambda: TabularModel.load_from_checkpoint("alone.ckpt"),
+        lambda: export_client(current, 0, "alone.ckpt"),
+    ):
+        with pytest.raises(NewerFormatError, match=NEWER):
+            use()
     assert contents(folder) == before
 
 
@@ -303,7 +396,7 @@ def test_a_new_argument_with_a_default_keeps_checkpoints_valid():
             require_equal(saved, {"rules": plain(rules)}, "last.ckpt")
 
 
-@pytest.mark.parametrize("version", [*FORMATS[1:], "71a68c7"])
+@pytest.mark.parametrize("version", [*FORMATS[1:], "71a68c7", "ffbceafd"])
 @pytest.mark.filterwarnings("ignore:The stored runs of")
 def test_a_comparison_is_not_repeated_after_arguments_were_added(version, enter):
     (path,) = enter(version, "comparison").rglob("config.yaml")
@@ -316,6 +409,15 @@ def test_a_comparison_is_not_repeated_after_arguments_were_added(version, enter)
     assert Path("out/table.md").read_text() == table
     with pytest.raises(ValueError, match="other settings"):
         compare(variants={"FedAvg": {"trainer.strategy.init_args.mu": 0.1}})
+
+
+def test_a_comparison_of_format_3_is_outdated_if_it_chose_to_reset_the_optimizers(enter):
+    (path,) = enter("ffbceafd", "comparison").rglob("config.yaml")
+    config = yaml.safe_load(path.read_text())
+    config["trainer"]["strategy"]["init_args"]["optimizer_state"] = "reset"
+    path.write_text(yaml.safe_dump(config))
+    with pytest.raises(ValueError, match="other settings"):
+        compare()
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,7 @@ from lightning_fed.comparison.metric import direction_of
 from lightning_fed.configuration.federated_cli import ReadyToFit
 from lightning_fed.configuration.last_run import EXPERIMENT
 from lightning_fed.federation.checkpoints.client_models import client_models
+from lightning_fed.federation.checkpoints.manifest import peek
 from lightning_fed.federation.checkpoints.saving import KEY
 from lightning_fed.merging.average import Models, Weights, average
 from lightning_fed.merging.judge import Judge
@@ -130,6 +131,8 @@ def _check(options: argparse.Namespace) -> None:
         raise ValueError(f"--out {out} is a folder: name a file in it.")
     if out.exists() and any(Path(path).exists() and out.samefile(path) for path in options.checkpoints):
         raise ValueError(f"--out {out} is one of the checkpoints to merge, which would be lost: name another file.")
+    if out.is_file():
+        peek(out)  # a checkpoint of a newer format is never replaced
     if options.config is None and (options.method != "uniform" or options.picture is not None):
         raise ValueError(
             "--picture and all methods except uniform need validation data: add --config with the training config."

@@ -17,6 +17,7 @@ from torchmetrics import MeanSquaredError
 
 from lightning_fed._lightning import LightningModule, rank_zero_info
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_names, check_numbers, given
+from lightning_fed.compat.storage import upgrade_checkpoint, versioned
 from lightning_fed.data import ClientDataModule
 from lightning_fed.federation.launch.agreement import require_agreement
 
@@ -89,6 +90,12 @@ class TabularModel(LightningModule):
             require_agreement(federation, "preprocessing", facts, "Declare the same columns everywhere.")
         if self._preprocessing:
             self._encode_data()
+
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        versioned(checkpoint)  # the preprocessing has this package's format under any strategy
+
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        upgrade_checkpoint(checkpoint)
 
     def get_extra_state(self) -> str:
         return self._preprocessing

@@ -13,9 +13,10 @@ from typing import Any
 
 from lightning_fed.compat.storage.format_1 import FromFormat1
 from lightning_fed.compat.storage.format_2 import FromFormat2
+from lightning_fed.compat.storage.format_3 import FromFormat3
 from lightning_fed.compat.storage.migration import Migration, StoredFederation
 
-MIGRATIONS: tuple[Migration, ...] = (FromFormat1(), FromFormat2())
+MIGRATIONS: tuple[Migration, ...] = (FromFormat1(), FromFormat2(), FromFormat3())
 FORMAT = len(MIGRATIONS) + 1
 FORMAT_KEY = "lightning_fed_format"
 
@@ -25,7 +26,7 @@ class NewerFormatError(ValueError):
 
 
 def migrations_for(content: Mapping[str, Any], path: object, unversioned: int = 1) -> Sequence[Migration]:
-    """The migrations that bring a file's content to the current format, in order.
+    """The migrations that bring a file's content to the current format, in order; none if it can be read as it is.
 
     Args:
         content: of the file.
@@ -45,7 +46,7 @@ def migrations_for(content: Mapping[str, Any], path: object, unversioned: int = 
             f"{name} has format {version}, which is newer than this release of lightning_fed can read (formats 1 to "
             f"{FORMAT}): upgrade lightning_fed."
         )
-    return MIGRATIONS[version - 1 :]
+    return [migration for migration in MIGRATIONS[version - 1 :] if migration.changes_content]
 
 
 def versioned(content: dict[str, Any]) -> dict[str, Any]:

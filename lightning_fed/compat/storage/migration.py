@@ -42,6 +42,8 @@ class StoredFederation:
 class Migration:
     """Converts one format to the next. Each method edits its argument in place, and by default changes nothing."""
 
+    changes_content = True  # if not, files of the earlier format are read as current ones
+
     def checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """A ``.ckpt`` file, federated or not: weights, hyperparameters and callback states."""
 

@@ -16,7 +16,7 @@ from lightning_fed.compat.storage import federation_migrations, upgrade_checkpoi
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, path_of, read_mapped
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
-from lightning_fed.federation.checkpoints.manifest import directories_for, examine
+from lightning_fed.federation.checkpoints.manifest import directories_for, examine, peek
 from lightning_fed.federation.checkpoints.references import resolved
 from lightning_fed.federation.checkpoints.saving import KEY, block_name
 from lightning_fed.federation.checkpoints.sharded_files import read_shards, row_of
@@ -163,6 +163,7 @@ def export_client(checkpoint: str | Path, client: int | str, path: str | Path, *
         rank_zero_warn(f"Client {index} has the id {ids[index]!r}. For the id {client}, pass the string '{client}'.")
     if directories_for(path_of(path)):
         raise ValueError(f"path={str(path)!r} is a federated checkpoint, which would be lost. Choose another file.")
+    peek(path_of(path))  # a checkpoint of a newer format is never replaced
     model = models[index]
     kept = {key: value for key, value in model.checkpoint.items() if key not in ("callbacks", "lr_schedulers")}
     DurableCheckpointIO().save_checkpoint({**kept, "state_dict": dict(model)}, str(path))

@@ -49,7 +49,7 @@ def without_models(content: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 def can_restart_clients(header: Mapping[str, Any], path: Path) -> bool:
-    """Whether the header tells where training stands; earlier formats keep some of that in the directory."""
+    """Whether the header tells where training stands; formats 1 and 2 keep some of that in the directory."""
     return not is_private(header) and not federation_migrations(header, path)
 
 

@@ -14,6 +14,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 
 from lightning_fed.checks import check_counts, check_names
+from lightning_fed.compat.storage import upgrade_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import followed, path_of, read_mapped
 from lightning_fed.strategies.personalized.head import Head
 from lightning_fed.strategies.personalized.instance_hooks import InstanceHooks
@@ -39,7 +40,7 @@ class PoolSettings:
         """The module's pool, which is created unless an earlier fit or a checkpoint has given it one."""
         if (pool := pool_of(module)) is None:
             head = self.head if stored_head is None else Head(glob.escape(stored_head))
-            head.find(module, needs_body=False)
+            head.find(module, needs_body=False, kind="linear")
             layers = adaptable_layers(module, head.linear, self.layers)
             return add_pool(module, head.linear, layers, self.pool_size, self.top_k, seed)
         if (found := (len(pool.keys), pool.top_k)) != (self.pool_size, self.top_k):
@@ -110,7 +111,7 @@ def load_fedins(module: AnyModule, checkpoint: str | Path) -> AnyModule:
     Raises:
         ValueError: if the checkpoint has no pool.
     """
-    state = read_mapped(followed(path_of(checkpoint))).get("state_dict", {})
+    state = upgrade_checkpoint(read_mapped(followed(path_of(checkpoint))), checkpoint).get("state_dict", {})
     if (head_name := pooled_head(state)) is None:
         raise ValueError(f"{str(checkpoint)!r} has no FedIns pool. Load it with load_from_checkpoint instead.")
     if pool_of(module) is not None:
