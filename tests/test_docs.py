@@ -42,7 +42,8 @@ from lightning_fed.testing import Problem, check_algorithm
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 LINKING = [
     *PAGES,
-    *(ROOT / page for page in ("CHANGELOG.md", "CONTRIBUTING.md", "benchmarks/README.md", "examples/README.md")),
+    *(ROOT / page for page in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")),
+    *(ROOT / folder / "README.md" for folder in ("benchmarks", "examples")),
 ]
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 CODE_BLOCK = re.compile(r"```.*?```", re.DOTALL)
@@ -51,6 +52,7 @@ CODE_BLOCK = re.compile(r"```.*?```", re.DOTALL)
 # -------------------------------------------------------------------------------------------------- the examples run
 
 
+@pytest.mark.essential
 def test_the_readmes_example_trains_the_federation(in_tmp_path: Path) -> None:
     names = execute(ROOT / "README.md", example(ROOT / "README.md", "quickstart"))
     trainer = names["trainer"]
