@@ -2,16 +2,18 @@ PYTHON ?= python3
 BIN := .venv/bin
 MINUTES := 30
 EXPERIMENTS := econtrol dfedsam grokfast
+SEEDS :=
 WORKERS := 2
 # Some tests take seconds and most milliseconds: a worker that is done takes over from the others.
 PYTEST := $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal --durations 15
+MAIN := not integration and not gpu and not slow
 
 # Small models on few cores: more threads per process spin against each other, 5 to 100 times slower.
 export OMP_NUM_THREADS := 1
 # Where it is set, each of the many processes compiles all packages anew, which takes longer than most tests.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-sites reproduce docs test test-all test-gpu test-integration test-ray test-slow chaos lint clean
+.PHONY: demo demo-sites reproduce docs test test-all test-gpu test-integration test-main test-ray test-slow costly-tests chaos lint clean
 
 .venv: .venv/installed
 
@@ -42,7 +44,7 @@ demo-sites: .venv/runtime
 
 # The experiments of the headline methods that take minutes. It resumes if interrupted.
 reproduce: .venv/runtime
-	$(BIN)/python -m benchmarks.papers.reproduce $(EXPERIMENTS)
+	$(BIN)/python -m benchmarks.papers.reproduce $(EXPERIMENTS) $(if $(SEEDS),--seeds $(SEEDS))
 
 # Every page is read anew, or a warning would be none the second time.
 docs: .venv/documented
@@ -54,21 +56,30 @@ lint: .venv/installed
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-test: lint
-	$(PYTEST) -m "not integration and not gpu and not slow"
+# Together, since the linters use one core.
+test: .venv/installed
+	$(MAKE) --no-print-directory --jobs 2 lint test-main
+
+test-main: .venv/installed
+	$(PYTEST) -m "$(MAIN)"
+
+# Measures which unmarked tests are too costly for `make test`. Use idle cores.
+costly-tests: .venv/installed
+	$(PYTEST) -m "$(MAIN)" --record-costly
 
 test-integration: .venv/installed
 	$(PYTEST) -m "integration and not gpu and not slow"
 
-# Soak tests, kill loops and training to convergence: the only tier that CI does not run.
+# Soak tests, training to convergence, and the cases that CI leaves out of large grids: the only tier that it skips.
 test-slow: .venv/installed
 	$(PYTEST) -m "slow and not gpu"
+	PYTHONPATH=tests $(PYTEST) -p gpu.plugin -m "slow and gpu"
 
 test-all: test test-integration test-gpu test-slow
 
 # On the GPUs of this machine, or else on emulated ones (needs g++ and a CUDA build of torch). A skipped test fails.
 test-gpu: .venv/installed
-	PYTHONPATH=tests $(PYTEST) -p gpu.plugin -m gpu
+	PYTHONPATH=tests $(PYTEST) -p gpu.plugin -m "gpu and not slow"
 
 # Apart from the others, which skip it without Ray: 250 MB for one page.
 test-ray: .venv/installed

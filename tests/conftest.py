@@ -20,6 +20,8 @@ import torch
 from hypothesis import given, settings
 from ranks import end_idle_ranks
 
+pytest_plugins = ["tiers"]
+
 # Before any library reads them, and for the processes that tests start.
 os.environ["WANDB_MODE"] = "offline"
 os.environ["OMP_NUM_THREADS"] = "1"
@@ -138,3 +140,20 @@ def in_tmp_path(tmp_path, monkeypatch):
     """The test's working directory is its tmp_path, which is returned: loggers and checkpoints write there."""
     monkeypatch.chdir(tmp_path)
     return tmp_path
+
+
+@pytest.fixture(
+    params=[
+        pytest.param("one mode", marks=pytest.mark.essential),
+        pytest.param("all modes", marks=pytest.mark.integration),
+    ]
+)
+def check_algorithm(request):
+    """``check_algorithm``, in its first mode for ``make test`` and in all modes for the integration tier."""
+    from lightning_fed.testing import check  # only after the environment is set
+
+    def check_modes(make_strategy, equations, bytes_per_round=None, leave_out=(), **options):
+        later = [mode for mode in check.MODES if mode not in leave_out][1:] if request.param == "one mode" else []
+        return check.check_algorithm(make_strategy, equations, bytes_per_round, [*leave_out, *later], **options)
+
+    return check_modes

@@ -19,12 +19,19 @@ def each_value(**axes):
     return pytest.mark.parametrize(tuple(axes), list(cases))
 
 
-def integration_except(cases, *chosen):
-    """Mark all cases as integration tests, except those chosen for ``make test``."""
+def marked_except(mark, cases, chosen):
     assert all(case in cases for case in chosen)
     return [
-        pytest.param(
-            *(case if isinstance(case, tuple) else [case]), marks=() if case in chosen else pytest.mark.integration
-        )
+        pytest.param(*(case if isinstance(case, tuple) else [case]), marks=() if case in chosen else mark)
         for case in cases
     ]
+
+
+def integration_except(cases, *chosen):
+    """Mark all cases as integration tests, except those chosen for ``make test``."""
+    return marked_except(pytest.mark.integration, cases, chosen)
+
+
+def slow_except(cases, *chosen):
+    """Leave all cases to ``make test-slow``, except those chosen for CI."""
+    return marked_except(pytest.mark.slow, cases, chosen)

@@ -70,6 +70,7 @@ def assert_same(one: dict[str, Any], other: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("name", integration_except(STRATEGIES, "fedavg-cohort", "dfedsam"))
+@pytest.mark.essential
 def test_two_ranks_equal_one(name: str) -> None:
     alone = on_one_rank(name)
     results = run_ranks(2, federation, name, 2)
@@ -80,6 +81,7 @@ def test_two_ranks_equal_one(name: str) -> None:
 @pytest.mark.parametrize(
     "name", integration_except(["fedavg-full", "fedavg-cohort", "gossip-cohort", "dfedsam"], "fedavg-full")
 )
+@pytest.mark.essential
 def test_four_ranks_equal_one(name: str) -> None:
     alone = on_one_rank(name)
     for result in run_ranks(4, federation, name, 4):

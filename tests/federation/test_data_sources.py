@@ -11,7 +11,7 @@ import pytest
 import torch
 from data_sources import Numbers, Recorder, fit, loss_of, numbers, stream, table, unequal_streams, weights
 from federations import Classifier, samples, silent_trainer
-from gpu.training import STRATEGIES, Net
+from gpu.training import BY_FAMILY, Net
 from gpu.training import strategy as named_strategy
 from lightning.pytorch.utilities import CombinedLoader
 from marks import ignore_checkpoint_notices
@@ -206,7 +206,7 @@ def test_a_subclass_that_ignores_the_partition_is_rejected():
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize("name", BY_FAMILY)
 def test_every_strategy_trains_on_own_loaders_as_on_indexed_shards(name):
     datasets, results = [samples(size, seed=size) for size in (6, 8, 8, 11)], []
     for clients in (datasets, datasets.__getitem__):

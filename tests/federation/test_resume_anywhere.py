@@ -135,8 +135,9 @@ CASES = [(name, "plain") for name in STRATEGIES] + [("gossip", name) for name in
 
 @pytest.mark.parametrize(
     ("name", "trainer"),
-    integration_except(CASES, *((name, "plain") for name in ("fedavg", "in waves", "choco", "econtrol", "modest"))),
+    integration_except(CASES, ("fedavg", "plain"), ("modest", "plain")),
 )
+@pytest.mark.essential
 def test_every_joint_step_is_a_place_to_stop(name: str, trainer: str, tmp_path: Path) -> None:
     whole = fit(name, tmp_path, **TRAINERS[trainer])
     np.testing.assert_equal(fit(name, tmp_path, saves=True, **TRAINERS[trainer]), whole)

@@ -8,7 +8,6 @@ import pytest
 import torch
 from federations import FastClassifier, clients, loaders, silent_trainer
 from gpu import training
-from marks import integration_except
 from ranks import run_ranks
 
 from lightning_fed import (
@@ -137,7 +136,7 @@ def test_a_private_run_keeps_its_secrets_out_of_the_file_and_cannot_restart(tmp_
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("name", integration_except(training.STRATEGIES, "fedavg", "modest"))
+@pytest.mark.parametrize("name", training.BY_FAMILY)
 def test_every_strategy_resumes_exactly_or_restarts(name, tmp_path):
     def run(resume=None, callbacks=(), **options):
         torch.manual_seed(0)

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 import torch
-from gpu.training import STRATEGIES, Net, SaveAfter, assert_same, fit, result, strategy
+from gpu.training import BY_FAMILY, Net, SaveAfter, assert_same, fit, result, strategy
 from lightning.pytorch.plugins import MixedPrecision
 from lora_networks import SCALING
 from torch.optim import SGD, Adagrad, Adam, AdamW
@@ -28,7 +28,7 @@ def head_of(state):
     return state["net.4.base_layer.weight"] + SCALING * b @ a
 
 
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize("name", BY_FAMILY)
 def test_mixed_precision_follows_float32(name, tmp_path):
     def weights(**settings):
         trainer = fit(strategy(name), module=partial(Net, norm=False), limit_val_batches=0, **settings)

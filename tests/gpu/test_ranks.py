@@ -9,7 +9,7 @@ import pytest
 from elastic_ranks import ElasticRanks
 from gpu.emulation import device
 from gpu.processes import emulate, needs_emulation, run_gpu_ranks
-from gpu.training import STRATEGIES, SaveAfter, fit, result, strategy
+from gpu.training import STRATEGIES, SaveAfter, cpu_reference, fit, result, strategy
 
 pytestmark = pytest.mark.gpu
 
@@ -42,7 +42,7 @@ def test_every_strategy_on_two_gpus_matches_one_cpu(tmp_path):
     first, second = run_gpu_ranks(2, train_all, tmp_path)
     np.testing.assert_equal(first, second)
     for name, found in first:
-        np.testing.assert_allclose(found, weights(fit(strategy(name), "cpu")), rtol=0, atol=1e-4, err_msg=name)
+        np.testing.assert_allclose(found, weights(cpu_reference(name)), rtol=0, atol=1e-4, err_msg=name)
 
 
 class KillSecondRank(pl.Callback):
@@ -69,7 +69,7 @@ def test_fault_tolerant_ranks_match_one_cpu():
     for name in names:
         np.testing.assert_array_equal(results[0][name][1], results[1][name][1])
         if name != "modest":  # its aggregators take whichever models arrive first
-            np.testing.assert_allclose(results[0][name][1], weights(fit(strategy(name), "cpu")), rtol=0, atol=1e-4)
+            np.testing.assert_allclose(results[0][name][1], weights(cpu_reference(name)), rtol=0, atol=1e-4)
 
 
 @pytest.mark.parametrize("name", ["fedavg", "gossip"])

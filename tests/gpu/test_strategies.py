@@ -6,10 +6,11 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from gpu.training import (
-    STRATEGIES,
+    BY_FAMILY,
     Net,
     SaveAfter,
     assert_same,
+    cpu_reference,
     fit,
     public_subclasses,
     strategy,
@@ -28,7 +29,7 @@ from lightning_fed.strategies.weights.client_weights import ClientWeights
 pytestmark = pytest.mark.gpu
 
 
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize("name", BY_FAMILY)
 def test_fit_resume_and_validate_across_devices(name, tmp_path):
     def run(accelerator, rows_device="device", save=None, resume=None):
         callbacks = [SaveAfter(tmp_path / f"{save}.ckpt")] if save else []
@@ -47,7 +48,7 @@ def test_fit_resume_and_validate_across_devices(name, tmp_path):
         assert logged["val/loss"] == pytest.approx(float(cpu.callback_metrics["val/loss"]), abs=1e-4)
 
 
-@pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.parametrize("name", BY_FAMILY)
 def test_vectorized_clients_with_monitoring(name, tmp_path):
     def run(accelerator, **options):
         made, monitor = strategy(name, clients_per_step=2, **options), FederationMonitor(tmp_path, plots=False)
@@ -127,7 +128,7 @@ def test_options(name, options, tmp_path):
 
 def test_bfloat16_messages_change_little():
     """All minibatches have four samples. BatchNorm over two amplifies rounding errors, on the CPU as well."""
-    assert_same(fit(strategy("gossip", message_dtype="bf16")), fit(strategy("gossip"), "cpu"), tolerance=1e-2)
+    assert_same(fit(strategy("gossip", message_dtype="bf16")), cpu_reference("gossip"), tolerance=1e-2)
 
 
 def test_differential_privacy(tmp_path):
@@ -163,4 +164,4 @@ def test_second_fit_continues(name, rows_device):
     trainer = fit(strategy(name, rows_device=rows_device), max_epochs=1)
     trainer.fit_loop.max_epochs = 2
     trainer.fit(trainer.lightning_module, training_loader(), validation_loader())
-    assert_same(trainer, fit(strategy(name), "cpu"))
+    assert_same(trainer, cpu_reference(name))

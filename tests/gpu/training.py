@@ -1,10 +1,13 @@
 """A tiny federation that the GPU tests train on several devices and compare."""
 
+from functools import cache
+
 import lightning.pytorch as pl
 import torch
 from federations import samples, silent_trainer, small_network
 from lightning.pytorch.strategies import StrategyRegistry
 from lora_networks import with_lora
+from marks import slow_except
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
@@ -12,6 +15,12 @@ from lightning_fed import PersonalizedStrategy
 from lightning_fed.strategies import PRESETS, SHORT_NAMES
 
 STRATEGIES = [name for name in SHORT_NAMES if name not in PRESETS]  # presets only set options of these
+ONE_PER_FAMILY = (
+    *("fedavg", "fedlama", "scaffold", "ditto", "fedetf", "fedex-lora", "ifca", "heterofl", "fedgen", "fedbuff"),
+    *("gossip", "ad-psgd", "dfedsam", "modest", "econtrol", "choco", "diff2"),
+)
+# For a feature of the engine in which algorithms take no part: CI runs one per family, and `make test-slow` the rest.
+BY_FAMILY = slow_except(STRATEGIES, *ONE_PER_FAMILY)
 # Replaces defaults that are too large for four clients with two minibatches each.
 SMALL = {
     "diloco": {"local_steps": 2},
@@ -81,6 +90,12 @@ def fit(strategy, accelerator="gpu", module=Net, resume=None, data=None, **setti
     trainer = silent_trainer(strategy, accelerator=accelerator, **{"max_epochs": 2, **settings})
     trainer.fit(module(), *data or (training_loader(), validation_loader()), ckpt_path=resume)
     return trainer
+
+
+@cache
+def cpu_reference(name):
+    """The Trainer of a strategy's plain fit on the CPU, which tests share and must not change."""
+    return fit(strategy(name), "cpu")
 
 
 def result(trainer):

@@ -33,7 +33,7 @@ def test_the_module_zoo(module, strategy):
 
 
 @integration
-@pytest.mark.parametrize("name", training.STRATEGIES)
+@pytest.mark.parametrize("name", training.BY_FAMILY)
 def test_every_strategy(name):
     check = IsolationCheck(1, timeout=60)
     training.fit(training.strategy(name), "cpu", callbacks=[check])

@@ -24,7 +24,6 @@ from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.plan.randomness import Stream
 from lightning_fed.modules.networks import lenet
 from lightning_fed.privacy import Secret
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.ranks import on_ranks
 
 CLIP, NOISE, DELTA, SEED = 0.8, 1.3, 1e-3, 6  # a seed with empty minibatches
@@ -64,7 +63,7 @@ def dp_sgd(problem, y, client, round, sizes):
     return y
 
 
-def test_fedavg_follows_the_equations():
+def test_fedavg_follows_the_equations(check_algorithm):
     sizes = []
 
     def equations(problem):
@@ -84,7 +83,7 @@ def test_fedavg_follows_the_equations():
     assert 0 in sizes and max(sizes) > 4
 
 
-def test_gossip_follows_the_equations():
+def test_gossip_follows_the_equations(check_algorithm):
     def equations(problem):
         rows, models = np.tile(problem.start, (6, 1)), []
         for round in range(problem.rounds):

@@ -22,7 +22,6 @@ from lightning_fed.data import ClientLoaders, FederatedDataset
 from lightning_fed.privacy import PoissonSample, Secret
 from lightning_fed.strategies.server.aggregation import EarlierFits
 from lightning_fed.strategies.server.diff2_noise import smoothness_for
-from lightning_fed.testing import check_algorithm
 
 CLIP, NOISE, SEED = 0.4, 0.7, 742  # a seed whose cohorts include empty ones
 SECRET = Secret.draw(SEED)
@@ -38,7 +37,7 @@ def clipped(vector, bound):
 
 
 @pytest.mark.parametrize(("sampling", "adapts"), [("poisson", False), ("fixed", True), ("poisson", True)])
-def test_dp_fedavg_follows_the_equations(sampling, adapts):
+def test_dp_fedavg_follows_the_equations(sampling, adapts, check_algorithm):
     sizes, bits, expected_size = [], set(), 2 if sampling == "poisson" else None
 
     def equations(problem):
@@ -147,7 +146,7 @@ def test_unsupported_settings(make, message):
 
 
 @pytest.mark.parametrize(("is_private", "smoothness"), [(True, 0.3), (True, None), (False, None)])
-def test_diff2_follows_the_equations(is_private, smoothness):
+def test_diff2_follows_the_equations(is_private, smoothness, check_algorithm):
     def equations(problem):
         x, before, v, models = problem.start, None, None, []
         c2 = smoothness or 0.5 / math.sqrt(3 - 1) * 6 / (0.5 * NOISE * math.sqrt(len(x)))

@@ -15,7 +15,9 @@ from lightning_fed.testing import check_algorithm
 SLOW_MODES = ["two learning rates", "resumed", "two ranks"]
 
 
-@pytest.fixture(params=["quick", pytest.param("all", marks=[pytest.mark.slow, pytest.mark.integration])])
+@pytest.fixture(
+    params=[pytest.param("quick", marks=pytest.mark.essential), pytest.param("all", marks=pytest.mark.slow)]
+)
 def left_out(request):
     return SLOW_MODES if request.param == "quick" else []
 

@@ -18,7 +18,6 @@ from lightning_fed.data import ClientLoaders
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.strategies.adapters import random_bases
 from lightning_fed.strategies.adapters.truncation import truncate_into
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.check import SEED
 
 pytestmark = pytest.mark.filterwarnings("ignore:FedExLoRAStrategy changes the base weights")
@@ -115,12 +114,12 @@ LORA = {
 
 
 @pytest.mark.parametrize("rule", LORA)
-def test_lora_rule(rule):
+def test_lora_rule(rule, check_algorithm):
     equations, formula = partial(lora_equations, rule=rule), partial(lora_bytes, rule=rule)
     check_algorithm(lambda **federation: with_lora(LORA[rule](**federation)), equations, formula)
 
 
-def test_fedpeft():
+def test_fedpeft(check_algorithm):
     trains = np.repeat([False, True, True, True], TENSORS)
 
     def equations(problem):
@@ -161,7 +160,7 @@ def ferret(problem, K=7, server_lr=0.8):
     return seen, sent
 
 
-def test_ferret(monkeypatch):
+def test_ferret(monkeypatch, check_algorithm):
     def formula(problem, round):
         S, before = problem.cohort(round), {i for each in range(round) for i in problem.cohort(each)}
         down = sum(min(31, 21 * len(missed(problem, i, round))) if i in before else 31 for i in S)

@@ -31,7 +31,7 @@ from lightning_fed import (
 from lightning_fed.attacks import SignFlip
 from lightning_fed.federation.plan.virtual_clock import Distribution
 from lightning_fed.strategies.asynchronous.compass import Compass
-from lightning_fed.testing import Problem, check_algorithm
+from lightning_fed.testing import Problem
 from lightning_fed.testing.problem import BATCH, ReferenceModel
 
 SECONDS_PER_STEP = np.array([0.5, 0.7, 1.1, 0.3, 0.9, 2.0])
@@ -193,7 +193,7 @@ def fedcompass(problem: Problem, least: int, most: int, e: float, eta_g: float) 
         ),
     ],
 )
-def test_the_algorithm_is_the_papers(make: partial[AsynchronousStrategy], equations: Any) -> None:
+def test_the_algorithm_is_the_papers(make: partial[AsynchronousStrategy], equations: Any, check_algorithm) -> None:
     def strategy(**federation: Any) -> AsynchronousStrategy:
         return make(**{"clock": clock(*SECONDS_PER_STEP), **make.keywords, **federation})
 

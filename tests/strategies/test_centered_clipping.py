@@ -14,7 +14,6 @@ from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.exchange.robust_mixing import COLUMNS, robust_mix_
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.strategies.server.aggregation import RobustMean
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.problem import ReferenceModel
 
 
@@ -53,7 +52,7 @@ def ring(problem, tau):
 
 
 @pytest.mark.parametrize("tau", [None, 0.2])
-def test_a_server_follows_the_equations(tau):
+def test_a_server_follows_the_equations(tau, check_algorithm):
     check_algorithm(
         partial(FedAvgStrategy, robust=CenteredClipping(radius=tau), weighting="uniform"),
         partial(server, tau=tau),
@@ -62,7 +61,7 @@ def test_a_server_follows_the_equations(tau):
 
 
 @pytest.mark.parametrize("tau", [None, 0.2])
-def test_gossip_follows_the_equations(tau):
+def test_gossip_follows_the_equations(tau, check_algorithm):
     def sent(problem, round):
         S = problem.cohort(round)
         edges = sum((i + 1) % problem.num_clients in S for i in S)
@@ -73,7 +72,7 @@ def test_gossip_follows_the_equations(tau):
     check_algorithm(make, partial(ring, tau=tau), sent, leave_out=["sampled cohort"] if tau is None else [])
 
 
-def test_a_message_of_several_vectors_is_clipped_as_one():
+def test_a_message_of_several_vectors_is_clipped_as_one(check_algorithm):
     def scaffold(problem):
         x, models = problem.start, []
         c, c_i, v = 0 * x, np.zeros((problem.num_clients, len(x))), np.zeros(2 * len(x))

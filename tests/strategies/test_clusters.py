@@ -12,7 +12,6 @@ from scipy.stats import multivariate_normal
 from lightning_fed import FedEMStrategy, FedGMMStrategy, FedRCStrategy, IFCAStrategy
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation
 from lightning_fed.strategies.clusters import gaussians
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.check import SEED
 from lightning_fed.testing.problem import CLASSES, FEATURES, HIDDEN
 
@@ -73,7 +72,7 @@ def ifca(problem, count=3):
     return seen
 
 
-def test_ifca():
+def test_ifca(check_algorithm):
     def sent(problem, round):
         return len(problem.cohort(round)) * (4 * model_bytes(problem) + 8)
 
@@ -139,7 +138,7 @@ MIXTURES = {
 
 
 @pytest.mark.parametrize("method", MIXTURES)
-def test_mixture(method):
+def test_mixture(method, check_algorithm):
     kind, numbers = MIXTURES[method]
 
     def sent(problem, round):

@@ -14,7 +14,7 @@ from single_fit import check_fit
 from lightning_fed import ClientCurriculum, FedAvgStrategy, GossipStrategy, PowerOfChoice
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.strategies.cohorts import client_curriculum
-from lightning_fed.testing import Problem, check_algorithm
+from lightning_fed.testing import Problem
 from lightning_fed.testing.check import SEED
 from lightning_fed.testing.problem import CLASSES, FEATURES, HIDDEN, heterogeneous_data
 
@@ -84,7 +84,7 @@ def bytes_of_curriculum(problem: Problem, round: int) -> int:
         ),
     ],
 )
-def test_the_cohort_is_the_papers(rule: Any, equations: Any, bytes_per_round: Any) -> None:
+def test_the_cohort_is_the_papers(rule: Any, equations: Any, bytes_per_round: Any, check_algorithm) -> None:
     def make(**federation: Any) -> FedAvgStrategy:
         return FedAvgStrategy(participation=rule(), weighting="uniform", **federation)
 

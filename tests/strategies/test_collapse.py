@@ -23,7 +23,6 @@ from lightning_fed import CCVRStrategy, FedETFStrategy, FedLoGeStrategy, GGEURSt
 from lightning_fed.strategies.collapse.domains import draw_means
 from lightning_fed.strategies.collapse.moments import ClassSums
 from lightning_fed.strategies.collapse.sparse_etf import sparse_etf
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.problem import CLASSES, HIDDEN, LAYERS
 
 P = sum(LAYERS)
@@ -69,7 +68,7 @@ def fedetf(problem):
     return seen
 
 
-def test_fedetf():
+def test_fedetf(check_algorithm):
     def with_scale(problem, round):
         return 2 * len(problem.cohort(round, 0)) * (model_bytes(problem) + 8)
 
@@ -115,7 +114,7 @@ def held_classes(problem):
 MOMENTS, COVARIANCE = 8 * (1 + HIDDEN + HIDDEN * (HIDDEN + 1) // 2), 8 * HIDDEN * (HIDDEN + 1) // 2
 
 
-def test_ccvr():
+def test_ccvr(check_algorithm):
     def sent(problem, round):
         calibration = problem.num_clients * model_bytes(problem) + held_classes(problem) * MOMENTS
         return 2 * len(problem.cohort(round)) * model_bytes(problem) + (round in (1, 3, 4)) * calibration
@@ -164,7 +163,7 @@ def ggeur(problem, cross_domain):
 
 
 @pytest.mark.parametrize("cross_domain", [0.0, 0.4])
-def test_ggeur(cross_domain):
+def test_ggeur(cross_domain, check_algorithm):
     def sent(problem, round):
         S, N, held = len(problem.cohort(round)), problem.num_clients, held_classes(problem)
         down = N * CLASSES * COVARIANCE + (N - 1) * held * 8 * HIDDEN if cross_domain else held * COVARIANCE
@@ -217,7 +216,7 @@ def fedloge(problem, mask_absent=True):
     return seen
 
 
-def test_fedloge(monkeypatch):
+def test_fedloge(monkeypatch, check_algorithm):
     monkeypatch.setattr("lightning_fed.strategies.collapse.fedloge.sparse_etf", lambda *_: FIXED)
     make = partial(FedLoGeStrategy, norm=0.5, new_clients=1, personalize_every=2)
     check_algorithm(make, fedloge, lambda problem, round: 2 * len(problem.cohort(round, 0)) * model_bytes(problem))

@@ -41,7 +41,7 @@ from lightning_fed import BEERStrategy, CDProxSGTStrategy, ChocoStrategy, DProxS
 from lightning_fed.compression import Identity, TopK
 from lightning_fed.federation.steps.rules import SharpnessAwareRule
 from lightning_fed.proximal import L1Norm
-from lightning_fed.testing import Problem, check_algorithm
+from lightning_fed.testing import Problem
 from lightning_fed.topology import OnePeerExponential
 
 
@@ -171,6 +171,7 @@ def assert_equal(history: State, paper: Iterator[State]) -> State:
 
 
 @pytest.mark.parametrize("name", METHODS)
+@pytest.mark.essential
 def test_the_trajectory_of_every_client_is_the_papers(name: str) -> None:
     make, paper, bytes_to_each = METHODS[name]
     strategy = make()
@@ -230,7 +231,7 @@ def tracked(problem: Problem, mixed_first: bool) -> np.ndarray:
 
 
 @pytest.mark.parametrize("make", [DSGTStrategy, DProxSGTStrategy])
-def test_gradient_tracking_in_every_way_to_train(make: Any) -> None:
+def test_gradient_tracking_in_every_way_to_train(make: Any, check_algorithm) -> None:
     equations = partial(tracked, mixed_first=make is DProxSGTStrategy)
     check_algorithm(make, equations, leave_out=["sampled cohort", "BatchNorm"])
 

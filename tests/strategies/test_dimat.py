@@ -20,13 +20,12 @@ from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.plan.randomness import Stream, permutation
 from lightning_fed.modules.networks import MLP, SmallConvNet, lenet
 from lightning_fed.strategies.gossip.local_view import LocalView
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.check import MODES, SEED
 from lightning_fed.testing.problem import BATCH, batch_statistics
 
 
 @pytest.mark.parametrize(("topology", "reset"), [*product(["ring", "complete"], [True, False])])
-def test_dimat_follows_its_equations(topology, reset):
+def test_dimat_follows_its_equations(topology, reset, check_algorithm):
     offsets = (-1, 1) if topology == "ring" else range(1, 6)
     size = len(offsets) + 1
 

@@ -27,7 +27,7 @@ from lightning_fed import (
 )
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.federation.steps.rules import SharpnessAwareRule
-from lightning_fed.testing import Problem, check_algorithm
+from lightning_fed.testing import Problem
 from lightning_fed.testing.check import SEED
 
 
@@ -257,7 +257,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("make", "equations", "bytes_per_round"), CASES)
-def test_the_algorithm_is_the_papers(make, equations, bytes_per_round) -> None:
+def test_the_algorithm_is_the_papers(make, equations, bytes_per_round, check_algorithm) -> None:
     print(check_algorithm(make, equations, bytes_per_round))
 
 

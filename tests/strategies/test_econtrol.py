@@ -44,7 +44,7 @@ from paper_problem import (
 
 from lightning_fed import EControlStrategy, FedAvgStrategy, FedEControlStrategy
 from lightning_fed.compression import Compressor, Identity, LowRank, RandK, ScaledSign, TopK
-from lightning_fed.testing import Problem, check_algorithm
+from lightning_fed.testing import Problem
 
 
 class AnyOptimizer(TwoLayers):
@@ -132,6 +132,7 @@ METHODS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     ("name", "scope"),
     [*((name, "model") for name in METHODS), *((name, "layer") for name in ("econtrol", "ef21", "ef"))],
 )
+@pytest.mark.essential
 def test_gradients_at_every_step(name: str, scope: Any) -> None:
     settings, of_paper = METHODS[name]
     method = name.split("-")[0]
@@ -190,6 +191,7 @@ def test_the_modules_optimizer_steps_along_the_estimate(name: str, method: Any) 
 @pytest.mark.parametrize(
     ("local_steps", "method"), [(3, "econtrol"), (3, "ef21"), (3, "ef"), (3, "none"), (None, "econtrol"), (None, "ef")]
 )
+@pytest.mark.essential
 def test_pseudo_gradients_of_rounds(local_steps: int | None, method: Any) -> None:
     strategy = FedEcontrol(TopK(0.1), error_feedback=method, local_steps=local_steps, h0="zero")
     papers = Papers(method, partial(top_k, ratio=0.1), h0="zero")
@@ -213,7 +215,7 @@ def test_the_servers_optimizer_steps_along_the_estimate(optimizer: Any, paper: O
     assert_equal(train(strategy), every_round(papers, 2, paper), KEPT["econtrol"])
 
 
-def test_pseudo_gradients_in_all_ways_to_train() -> None:
+def test_pseudo_gradients_in_all_ways_to_train(check_algorithm) -> None:
     def equations(problem: Problem) -> np.ndarray:
         papers, x, models = Papers("econtrol", partial(top_k, ratio=0.3)), problem.start, []
         for round in range(problem.rounds):

@@ -210,6 +210,7 @@ ALGORITHMS: dict[str, tuple[Callable[[], FederatedStrategy], Callable[[], Any], 
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.essential
 def test_the_trajectory_of_every_client_is_the_papers(name: str) -> None:
     make, paper, momentum = ALGORITHMS[name]
     strategy = make()
@@ -226,6 +227,7 @@ def test_the_trajectory_of_every_client_is_the_papers(name: str) -> None:
     np.testing.assert_allclose(model, expected_models[-1], rtol=0, atol=TOLERANCE)
 
 
+@pytest.mark.essential
 def test_adaptive_server_optimizers_are_the_papers() -> None:
     """All in one test; "fedadam" above is one of them in a federation."""
     start, changes = START_P, np.random.default_rng(0).normal(0, 0.1, (ROUNDS, len(START_P)))

@@ -13,7 +13,6 @@ from lightning_fed import ADPSGDStrategy, DADAOStrategy, LogNormal, VirtualClock
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.strategies.asynchronous.timeline import Timeline
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.check import SEED
 
 N, STEPS, LATENCY, BANDWIDTH = 6, 2, 0.05, 2000.0
@@ -52,7 +51,7 @@ def meetings(problem):
         ends[i], began[i] = ends[i] + cycle[i], count
 
 
-def test_ad_psgd_follows_its_equations():
+def test_ad_psgd_follows_its_equations(check_algorithm):
     def equations(problem):
         models, found, stale = [problem.initial] * N, [], 0
         x, x_hat = np.tile(problem.start, (2, N, 1))
@@ -96,7 +95,7 @@ def poisson(problem):
         yield (now, int(place), None) if place < N else (now, None, RING[int(draw.random() * N)])
 
 
-def test_dadao_follows_its_equations():
+def test_dadao_follows_its_equations(check_algorithm):
     mu, L = 0.2, 2.0
     nu = mu / 2
     s = np.sqrt(nu / L)

@@ -20,7 +20,6 @@ from class_equations import (
 from lightning_fed import FedFTGStrategy, FedGenStrategy
 from lightning_fed.strategies.distillation.generator import diversity_loss
 from lightning_fed.strategies.distillation.teachers import classification_loss, disagreement, ensemble
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.problem import CLASSES, FEATURES, HIDDEN, SHIFT
 
 FIRST = 256 * (32 + CLASSES)
@@ -91,7 +90,7 @@ def with_counts(problem, round, generator=0):
     return len(problem.cohort(round)) * (2 * model_bytes(problem) + 8 * CLASSES + (round > 0) * generator)
 
 
-def test_fedgen():
+def test_fedgen(check_algorithm):
     make = partial(FedGenStrategy, alpha=0.7, beta=0.4, generator_steps=2)
     check_algorithm(make, fedgen, partial(with_counts, generator=first_generator(HIDDEN).nbytes))
 
@@ -137,7 +136,7 @@ def fedftg(problem):
     return seen
 
 
-def test_fedftg():
+def test_fedftg(check_algorithm):
     make = partial(FedFTGStrategy, iterations=2, distill_lr=0.05, generator_lr=0.002, input_range=(0, 2 * SHIFT))
     check_algorithm(make, fedftg, with_counts)
 

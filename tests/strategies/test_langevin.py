@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from lightning_fed import FALDStrategy
 from lightning_fed.data import FederatedDataset
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
-from lightning_fed.testing import Problem, check_algorithm
+from lightning_fed.testing import Problem
 from lightning_fed.testing.check import SEED
 
 
@@ -40,7 +40,7 @@ def fald(problem: Problem, rho: float, tau: float) -> np.ndarray:
     return np.stack(models)
 
 
-def test_the_algorithm_is_the_papers() -> None:
+def test_the_algorithm_is_the_papers(check_algorithm) -> None:
     samples = 45
     print(
         check_algorithm(

@@ -109,6 +109,7 @@ def test_the_trajectory_is_the_mean_of_each_sample_in_the_next(num_aggregators: 
     assert_trajectory(run(Modest(num_aggregators=num_aggregators)), modest())
 
 
+@pytest.mark.essential
 def test_statistics_are_averaged_with_the_models_and_rounds_take_all_local_steps() -> None:
     def equations(problem: Any) -> dict[str, Any]:
         x, models = problem.initial, []

@@ -8,7 +8,6 @@ import torch
 from federations import Classifier, clients, loaders, silent_trainer
 
 from lightning_fed import FedAvgStrategy, FedNova, ScaffoldStrategy
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.check import MODES
 from lightning_fed.testing.problem import LAYERS
 from lightning_fed.testing.training import TwoLayers
@@ -86,7 +85,7 @@ def both_terms(K, eta, m=0.6, mu=0.7):
     ],
     ids=["momentum", "nesterov", "dampening", "per layer"],
 )
-def test_scaffold(monkeypatch, sgd, leave_out):
+def test_scaffold(monkeypatch, sgd, leave_out, check_algorithm):
     use_sgd(monkeypatch, **sgd)
     check_algorithm(ScaffoldStrategy, partial(scaffold, **sgd), leave_out=leave_out)
 
@@ -101,7 +100,7 @@ def test_scaffold(monkeypatch, sgd, leave_out):
     ],
     ids=["momentum", "nesterov", "proximal", "both"],
 )
-def test_fednova(monkeypatch, sgd, mu, norm, tau, leave_out):
+def test_fednova(monkeypatch, sgd, mu, norm, tau, leave_out, check_algorithm):
     use_sgd(monkeypatch, **sgd)
     equations = partial(fednova, norm=norm, tau=tau, mu=mu, **sgd)
     check_algorithm(lambda **f: FedAvgStrategy(weighting=FedNova(), mu=mu, **f), equations, leave_out=leave_out)

@@ -6,7 +6,6 @@ import pytest
 from four_quadratics import OPTIMUM, B, Quadratic, assert_printed, fit
 
 from lightning_fed import NetworkLassoStrategy
-from lightning_fed.testing import check_algorithm
 from lightning_fed.topology import GraphFile, Topology
 
 LAM, RHO = 0.1, 0.4
@@ -21,7 +20,7 @@ def edges_in(problem, round):
     return [(i, i + 1) for i in range(problem.num_clients - 1) if {i, i + 1} <= {*problem.cohort(round)}]
 
 
-def test_network_lasso_follows_its_equations():
+def test_network_lasso_follows_its_equations(check_algorithm):
     def equations(problem):
         n, found, thetas = problem.num_clients, [], set()
         z = {(i, j): problem.start for i in range(n) for j in range(n) if abs(i - j) == 1}

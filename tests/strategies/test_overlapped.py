@@ -5,7 +5,7 @@ from server_equations import clipped, rows
 from single_fit import check_fit
 
 from lightning_fed import CO2Strategy, FedNova, OverlappedStrategy
-from lightning_fed.testing import Problem, check_algorithm
+from lightning_fed.testing import Problem
 
 
 def co2(problem: Problem) -> np.ndarray:
@@ -20,7 +20,7 @@ def co2(problem: Problem) -> np.ndarray:
     return np.stack(models)
 
 
-def test_co2_is_the_papers() -> None:
+def test_co2_is_the_papers(check_algorithm) -> None:
     print(check_algorithm(lambda **f: CO2Strategy(0.4, server_lr=0.9, gap=2.0, clip=0.01, **f), co2, rows(2)))
 
 

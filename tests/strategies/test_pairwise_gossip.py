@@ -12,7 +12,6 @@ from lightning_fed import GossipStrategy, PairwiseGossipStrategy, VarianceCorrec
 from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.check import MODES, SEED
 from lightning_fed.topology import RandomMatching, Ring
 
@@ -33,7 +32,7 @@ def drawn(problem, round, one_sided=False):
 
 
 @pytest.mark.parametrize("one_sided", [False, True])
-def test_pairwise_gossip_with_a_final_merge_follows_its_equations(one_sided):
+def test_pairwise_gossip_with_a_final_merge_follows_its_equations(one_sided, check_algorithm):
     def equations(problem):
         n, found = problem.num_clients, []
         x = [problem.initial] * n
@@ -149,7 +148,7 @@ def ring_among(problem, round):
     return W + np.diag(1 - W.sum(axis=1))
 
 
-def test_variance_correction_from_independent_models_follows_its_equations():
+def test_variance_correction_from_independent_models_follows_its_equations(check_algorithm):
     def shuffled(x, i):
         tensors = enumerate(np.split(x, [12, 16, 28]))
         return np.concatenate([w[permutation(len(w), Stream.INITIALIZATION, SEED, i, k).numpy()] for k, w in tensors])

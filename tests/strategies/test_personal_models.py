@@ -17,7 +17,6 @@ from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.strategies.personalized.gates import select
 from lightning_fed.strategies.personalized.hypernetwork import Hypernetwork, generate
 from lightning_fed.strategies.personalized.instance_pool import InstancePool
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.check import SEED
 from lightning_fed.testing.problem import SHIFT, ReferenceModel, batch_statistics
 
@@ -191,17 +190,17 @@ def fedins(problem, M=4, k=2, key_weight=0.3):
     return {"global": seen, "evaluated": [[model] * problem.num_clients for model in seen]}
 
 
-def test_pfedme():
+def test_pfedme(check_algorithm):
     make = partial(PFedMeStrategy, lam=2.0, inner_steps=2, personal_lr=0.2, server_lr=1.5, **NEW)
     check_algorithm(make, pfedme, both_ways(P))
 
 
-def test_hyperfl():
+def test_hyperfl(check_algorithm):
     make = partial(HyperFLStrategy, embedding_dim=2, hidden_dim=3, **NEW)
     check_algorithm(make, hyperfl, both_ways((3 + 1) * BODY + 3 * (2 + 1)))
 
 
-def test_pfedgate():
+def test_pfedgate(check_algorithm):
     uploads = {}
 
     def sent(problem, round):
@@ -212,7 +211,7 @@ def test_pfedgate():
     assert len(np.unique(np.concatenate([*uploads.values()]), axis=0)) > 1, "all clients have kept the same blocks"
 
 
-def test_fedins():
+def test_fedins(check_algorithm):
     def sent(problem, round):
         return both_ways(4 * (4 + 15 + 2 * (8 if problem.norm else 4)))(problem, round)
 

@@ -6,11 +6,11 @@ from functools import partial
 import numpy as np
 import pytest
 
+from lightning_fed import testing
 from lightning_fed.strategies.personalized.ditto import DittoStrategy
 from lightning_fed.strategies.personalized.fedper import FedPerStrategy
 from lightning_fed.strategies.personalized.fedrep import FedRepStrategy
 from lightning_fed.strategies.personalized.finetuning import FineTunedFedAvgStrategy, LocalTrainingStrategy
-from lightning_fed.testing import check_algorithm
 
 
 def whole_models(problem, round):
@@ -90,7 +90,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_equations(name):
+def test_equations(name, check_algorithm):
     check_algorithm(*CASES[name])
 
 
@@ -100,7 +100,7 @@ def test_a_wrong_personal_model_is_found():
             g.neg_()
 
     with pytest.raises(AssertionError, match=r"round 0 is the first that differs, most of all 'personal' of client"):
-        check_algorithm(partial(Ascent, lam=0.5), ditto)
+        testing.check_algorithm(partial(Ascent, lam=0.5), ditto)
 
 
 def test_statistics_of_personal_models_are_checked():
@@ -111,9 +111,9 @@ def test_statistics_of_personal_models_are_checked():
 
     others = ["two learning rates", "sampled cohort", "waves", "resumed", "two ranks"]
     with pytest.raises(AssertionError, match=r"(?s)BatchNorm.*'personal' of client .* BatchNorm's running_"):
-        check_algorithm(partial(DittoStrategy, lam=0.5), with_global_statistics, leave_out=others)
+        testing.check_algorithm(partial(DittoStrategy, lam=0.5), with_global_statistics, leave_out=others)
 
 
 def test_equations_must_cover_personal_models():
     with pytest.raises(ValueError, match=r"do not check the clients' models \['personal', 'evaluated'\]"):
-        check_algorithm(DittoStrategy, lambda problem: np.stack([x.weights for x in ditto(problem)["global"]]))
+        testing.check_algorithm(DittoStrategy, lambda problem: np.stack([x.weights for x in ditto(problem)["global"]]))

@@ -18,7 +18,6 @@ from lightning_fed.federation.plan.participation import Participation
 from lightning_fed.strategies.distillation.fedproto import FedProtoStrategy
 from lightning_fed.strategies.distillation.fedsa import FedSAStrategy
 from lightning_fed.strategies.distillation.prototypes import margin_of
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.problem import CLASSES, FEATURES, HIDDEN
 
 
@@ -56,7 +55,7 @@ def prototype_bytes(problem, round):
     return 8 * HIDDEN * sum(len(known) + len(held) for held in classes_of(problem, problem.cohort(round)))
 
 
-def test_fedproto():
+def test_fedproto(check_algorithm):
     check_algorithm(partial(FedProtoStrategy, lam=0.7), fedproto, prototype_bytes)
 
 
@@ -114,7 +113,7 @@ def anchor_bytes(problem, round):
     return 8 * HIDDEN * sum(CLASSES + len(held) for held in classes_of(problem, problem.cohort(round)))
 
 
-def test_fedsa():
+def test_fedsa(check_algorithm):
     check_algorithm(
         partial(FedSAStrategy, lam=0.7, contrast=0.5, calibration=0.3, anchor_decay=0.2), fedsa, anchor_bytes
     )

@@ -13,7 +13,6 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import ClientCurriculum, FedAvgStrategy, GossipStrategy, SampleCurriculum, Stragglers
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.problem import BATCH, ReferenceModel
 
 
@@ -41,7 +40,7 @@ def curriculum(problem, rounds, sign):
 
 
 @pytest.mark.parametrize(("rounds", "first"), [(None, "easy"), (4, "hard")])
-def test_it_follows_the_equations(rounds, first):
+def test_it_follows_the_equations(rounds, first, check_algorithm):
     def make(cohort_size=None, **federation):
         rule = SampleCurriculum(clients=cohort_size, start=0.45, rounds=rounds, first=first)
         return FedAvgStrategy(participation=rule, local_epochs=2, **federation)

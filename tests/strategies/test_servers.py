@@ -39,7 +39,7 @@ from lightning_fed import (
 )
 from lightning_fed.strategies.layers.fedld import along_main_directions
 from lightning_fed.strategies.layers.fedlex import guidance
-from lightning_fed.testing import Problem, check_algorithm
+from lightning_fed.testing import Problem
 from lightning_fed.testing.problem import CLASSES, FEATURES, HIDDEN, LAYERS, SIZES
 from lightning_fed.testing.training import train
 
@@ -243,7 +243,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("make", "equations", "bytes_per_round"), CASES)
-def test_the_algorithm_is_the_papers(make, equations, bytes_per_round) -> None:
+def test_the_algorithm_is_the_papers(make, equations, bytes_per_round, check_algorithm) -> None:
     print(check_algorithm(make, equations, bytes_per_round))
 
 

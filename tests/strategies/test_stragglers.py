@@ -9,7 +9,6 @@ from federations import FastClassifier, clients, loaders, silent_trainer
 
 from lightning_fed import FedAvgStrategy, Stragglers
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.check import SEED
 from lightning_fed.testing.problem import BATCH
 
@@ -41,7 +40,7 @@ def fedprox(problem, unit, drop, size):
 @pytest.mark.parametrize(
     ("unit", "drop", "size"), [("local_epochs", False, 4), ("local_steps", False, 6), ("local_steps", True, 4)]
 )
-def test_fedprox_with_stragglers_follows_the_equations(unit, drop, size):
+def test_fedprox_with_stragglers_follows_the_equations(unit, drop, size, check_algorithm):
     def make(**federation):
         rule = Stragglers(0.5, size=None if size == 6 else size, drop=drop)
         return FedAvgStrategy(mu=MU, participation=rule, **{unit: WHOLE}, **federation)

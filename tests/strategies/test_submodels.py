@@ -11,7 +11,6 @@ import torch
 from lightning_fed import DynamicReductionStrategy, FedP3Strategy, HeteroFLStrategy, InCoStrategy
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation
 from lightning_fed.strategies.submodels.inco import cross_layer
-from lightning_fed.testing import check_algorithm
 from lightning_fed.testing.check import SEED
 from lightning_fed.testing.problem import BATCH, CLASSES, FEATURES, HIDDEN, batch_statistics
 
@@ -94,7 +93,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_equations(name):
+def test_equations(name, check_algorithm):
     make, gains = CASES[name]
     equations = partial(masked_training, gains=gains, is_static=gains is narrow)
     check_algorithm(make, equations, partial(masked_bytes, gains))
@@ -117,7 +116,7 @@ def fedp3(problem):
     return seen
 
 
-def test_fedp3_keeps_heads_and_evaluates_the_trained_models():
+def test_fedp3_keeps_heads_and_evaluates_the_trained_models(check_algorithm):
     def sent(problem, round):
         return 2 * len(problem.cohort(round)) * (8 * ENDS[1] + problem.statistics_bytes)
 

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import IDA, FedAU, FedAvgStrategy, FedCE, FedDisco, FedNova
 from lightning_fed.strategies.weights.fedce import cosines_with_others
-from lightning_fed.testing import Problem, check_algorithm
+from lightning_fed.testing import Problem
 from lightning_fed.testing.problem import CLASSES, FEATURES, HIDDEN, SIZES, heterogeneous_data
 from lightning_fed.testing.training import train
 
@@ -115,7 +115,7 @@ def fedce(problem: Problem) -> np.ndarray:
         pytest.param(FedCE(), fedce, rows(2), id="fedce"),
     ],
 )
-def test_the_rule_is_the_papers(weighting, equations, bytes_per_round) -> None:
+def test_the_rule_is_the_papers(weighting, equations, bytes_per_round, check_algorithm) -> None:
     leave_out = ["sampled cohort"] if "full_participation" in weighting.needs else []
     print(check_algorithm(lambda **f: FedAvgStrategy(weighting=weighting, **f), equations, bytes_per_round, leave_out))
 
