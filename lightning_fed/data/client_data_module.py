@@ -264,7 +264,11 @@ class ClientDataModule(LightningDataModule):
             return dataset
         rows = rows_by_value(values)
         if (train := self.train_dataset).client_ids is not None:
-            return FederatedDataset(dataset, rows)
+            split = FederatedDataset(dataset, rows)
+            split._is_split_by_column = True
+            return split
+        if not isinstance(self.partitioner, ByColumn):  # a subclass has a `client_column` of its own
+            return dataset
         # Each client holds several values.
         shards = zip(train.client_indices, train.client_eval_indices or train.client_indices)
         owner = {

@@ -56,6 +56,7 @@ class FederatedDataset(Dataset[Any]):
     client_ids: list[Any] | None = None
     by_size: Numbering | None = None
     _by_id: Numbering | None = None  # while the clients are numbered by size
+    _is_split_by_column = False  # by a data module, with the client column of its training set
 
     def __init__(
         self,

@@ -122,11 +122,16 @@ def _if_flat(value: Any, ndim: int) -> np.ndarray | None:
     return array if array.ndim == ndim else None
 
 
+def is_own_table(dataset: Any) -> bool:
+    """Whether it is a ``Table``, whose module needs pyarrow. A user's dataset may have ``groups`` of its own."""
+    return hasattr(dataset, "column_names") and all(callable(getattr(dataset, n, None)) for n in ("groups", "find"))
+
+
 def has_column(dataset: Any, column: str) -> bool:
     """Whether :func:`column_of` finds this column."""
     if isinstance(dataset, Subset):
         return has_column(dataset.dataset, column)
-    if hasattr(dataset, "column_names") and hasattr(dataset, "groups"):
+    if is_own_table(dataset):
         return dataset.find(column) is not None
     if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__") or not len(dataset):
         return False
@@ -149,9 +154,9 @@ def column_of(dataset: Any, column: str) -> np.ndarray:
     if isinstance(dataset, Subset):
         values: np.ndarray = column_of(dataset.dataset, column)[np.asarray(dataset.indices)]
         return values
-    is_table = hasattr(dataset, "column_names")
-    if is_table and hasattr(dataset, "groups"):
+    if is_own_table(dataset):
         return dataset.groups(column)
+    is_table = hasattr(dataset, "column_names")
     columns = dataset.column_names if is_table else dataset[0] if isinstance(dataset[0], Mapping) else ()
     if column not in columns:
         way_out = f"name one of {', '.join(columns)}" if columns else "its samples are not mappings"

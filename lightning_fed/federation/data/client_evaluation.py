@@ -5,18 +5,25 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property
+from inspect import getattr_static
 from typing import Any
 
 import numpy as np
 from torch.utils.data import DataLoader
 
 from lightning_fed._lightning import CombinedLoader, Trainer, TrainerFn, isolate_rng, rank_zero_info, rank_zero_warn
+from lightning_fed.data.client_data_module import ClientDataModule
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.plan.client_index import listed, match_clients
+from lightning_fed.federation.plan.client_index import are_off_by_one, listed, match_clients
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
 from lightning_fed.federation.plan.numbering import apply_numbering, client_ids_of, ids_of
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, has_plain_order
+
+
+def is_split_by_column(dataset: Any) -> bool:
+    """Whether a data module has split it by the training set's client column, so that other ids are other clients."""
+    return bool(getattr(dataset, "_is_split_by_column", False))
 
 
 class ClientEvaluationData:
@@ -43,16 +50,23 @@ class ClientEvaluationData:
         if policy.data == "own" or not (needs_parts or (policy.evaluate == "consensus" and self._can_split(loader))):
             return None
         parts = self._split(loader, trained_on)
-        return HostedLoaders(parts, self._clients_of(parts), self.federation, whole=loader)
+        clients = self._clients_of(parts, may_pair=not is_split_by_column(getattr(loader, "dataset", None)))
+        return HostedLoaders(parts, clients, self.federation, whole=loader)
 
     def announce_test_clients(self) -> None:
         """Before training, name the clients that only the data module's test set has."""
         data, known = self.trainer.datamodule, self.federation.training_ids  # type: ignore[attr-defined]
-        if known is not None and (ids := ids_of(getattr(data, "test_dataset", None))) is not None:
-            try:
-                self._announce(ids, match_clients(ids, known, len(known)) or [], "test")
-            except ValueError as error:  # the program may never test
-                rank_zero_warn(f"Testing will fail. {error}")
+        if known is None:
+            return
+        dataset = getattr_static(data, "test_dataset", None)  # a user's property may need `setup("test")`
+        dataset = data.test_dataset if dataset is ClientDataModule.test_dataset else dataset
+        if (ids := ids_of(dataset)) is None or self._needs_held_out_samples(dataset):
+            return
+        clients = match_clients(ids, known, len(known)) or []
+        try:
+            self._announce(ids, clients if is_split_by_column(dataset) else self._paired(ids, known, clients), "test")
+        except ValueError as error:  # the program may never test
+            rank_zero_warn(f"Testing will fail. {error}")
 
     def _can_split(self, loader: Any) -> bool:
         """Whether reading a loader client by client evaluates the same samples."""
@@ -60,7 +74,7 @@ class ClientEvaluationData:
         if not has_plain_order(loader) or loader.drop_last or not (isinstance(limit, float) and limit == 1):
             return False
         dataset = loader.dataset
-        if ids_of(dataset) is None:
+        if ids_of(dataset) is None or not len(dataset):
             return False
         return np.array_equal(np.sort(np.concatenate(dataset.client_indices)), np.arange(len(dataset)))
 
@@ -68,7 +82,7 @@ class ClientEvaluationData:
         """A loader per client, over the loader's own partition or else the training samples that clients hold out."""
         dataset: Any = getattr(loader, "dataset", None)
         indices: Sequence[np.ndarray] | None = getattr(dataset, "client_indices", None)
-        if indices is None:
+        if indices is None or self._needs_held_out_samples(dataset):
             dataset = getattr(self._training_data, "dataset", None) if trained_on is None else trained_on.data_of_user
             indices = getattr(dataset, "client_eval_indices", None)
             if indices is not None and self.trainer.testing:
@@ -89,7 +103,17 @@ class ClientEvaluationData:
         parts.client_ids = ids_of(dataset)
         return parts
 
-    def _clients_of(self, data: ClientLoaders) -> list[int]:
+    def _needs_held_out_samples(self, dataset: Any) -> bool:
+        """Whether clients' held-out samples replace a data module's set, because it has clients without any model."""
+        data = self.trainer.datamodule  # type: ignore[attr-defined]
+        if self.federation.algorithm.has_consensus or not is_split_by_column(dataset):
+            return False
+        if not isinstance(data, ClientDataModule) or not data.client_eval_split or data._validates_by_id:
+            return False
+        clients = match_clients(ids_of(dataset) or [], ids_of(data.train_dataset), data.num_clients)
+        return self.federation.policy.evaluate == "personal" and None in (clients or ())
+
+    def _clients_of(self, data: ClientLoaders, *, may_pair: bool = True) -> list[int]:
         """The client of each loader."""
         federation, ids, num_clients = self.federation, ids_of(data), self.federation.num_clients
         if ids is None or federation.ranks.are_sites:
@@ -101,6 +125,7 @@ class ClientEvaluationData:
             numbers = {name: client for client, name in self.ids.items()}
             clients = [numbers.setdefault(name, len(numbers)) for name in ids]
         elif clients is not None:
+            clients = self._paired(ids, known, clients) if known and may_pair else clients
             self._announce(ids, clients, "test" if self.trainer.testing else "evaluation")
         elif federation.policy.evaluate == "consensus":
             clients = [None] * len(ids)
@@ -115,6 +140,27 @@ class ClientEvaluationData:
         ]
         self.ids.update(zip(numbered, ids))
         return numbered
+
+    def _paired(self, ids: Sequence[str], known: Sequence[str], clients: list[int | None]) -> list[int | None]:
+        """Pair one loader per client by position, with a warning, if its ids are probably other names for them."""
+        algorithm, policy = self.federation.algorithm, self.federation.policy
+        if policy.evaluate == "consensus" or len(ids) != len(known) or None not in clients:
+            return clients
+        is_personalized = algorithm._is_personalized or policy.own_parameters or not algorithm.has_consensus
+        is_shifted = are_off_by_one(ids, known)
+        are_renamed = {*clients} == {None} or (
+            not algorithm.has_consensus and all(client in (place, None) for place, client in enumerate(clients))
+        )
+        found = f"The evaluation data has the ids {listed(ids)}, but the training data has {listed(known)}."
+        if (is_personalized or policy.evaluate == "personal") and (is_shifted or are_renamed):
+            held_out = " To evaluate held-out clients instead, add a training client's id with the loader None."
+            rank_zero_warn(
+                f"{found} They are paired by position. Use the same ids.{held_out * algorithm.has_consensus}"
+            )
+            return [*range(len(ids))]
+        if is_shifted:
+            rank_zero_warn(f"{found} They are matched by id. If only the numbering differs, use the same ids.")
+        return clients
 
     def _announce(self, ids: Sequence[str], clients: Sequence[int | None], stage: str) -> None:
         """Say how held-out clients are treated, or raise a ValueError if there is no model for them."""

@@ -34,6 +34,15 @@ def match_clients(ids: Sequence[str], training_ids: Sequence[str] | None, num_cl
     return find_clients(stems, known) if is_unique and not are_numbers(ids) else clients
 
 
+def are_off_by_one(ids: Sequence[str], training_ids: Sequence[str]) -> bool:
+    """Whether one side counts its clients from 0 and the other from 1, also as in ``site0`` and ``site1``."""
+
+    def numbers(names: Sequence[str]) -> list[int]:
+        return [int(digits) for name in names for digits in re.findall(r"\d+", str(as_id(name)))[:1]]
+
+    return sorted([numbers(ids), numbers(training_ids)]) == [[*range(len(ids))], [*range(1, len(ids) + 1)]]
+
+
 def are_numbers(ids: Sequence[str]) -> bool:
     return not any(isinstance(as_id(text), str) for text in ids)
 

@@ -76,6 +76,12 @@ class HostedLoaders:
             self.is_repeated = not has_enough and ranks.global_rank > 0
         self.loaders = {client: opened[client] if client in opened else self.open(client) for client in share}
 
+    def __getattr__(self, name: str) -> Any:
+        """Hooks find this in ``trainer.val_dataloaders``, and may read the ``batch_size`` of the user's loader."""
+        if name.startswith("_") or self._whole is None:
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        return getattr(self._whole, name)
+
     def open(self, client: int) -> Any:
         """The loader of a client of any rank."""
         with isolate_rng(include_cuda=False):

@@ -27,7 +27,7 @@ class NetworkLassoStrategy(FederatedStrategy):
     """
 
     own = ("z", "u", "target")  # a copy and a scaled dual per edge, [C, D, P]; the sum of z - u, [C, P]
-    _has_stateful_clients = True
+    _has_stateful_clients = _is_personalized = True
     u: Tensor
     z: Tensor
     target: Tensor

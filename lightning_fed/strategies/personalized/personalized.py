@@ -44,6 +44,7 @@ class PersonalizedStrategy(ServerStrategy):
     client_means: ClassVar[Mapping[str, str]] = {}
     evaluated: ClassVar[str] = MAIN
     fine_tunes_all: ClassVar[bool] = False
+    _is_personalized = True
     adapted_in: int  # the last round that ended with an adaptation
     initial_own: Tensor  # the personalized parameters that new clients start from
 
