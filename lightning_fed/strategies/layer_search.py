@@ -30,10 +30,10 @@ def find_head(module: nn.Module, default: str | None) -> str | None:
 
     Args:
         module: the user's.
-        default: the answer if it cannot be run, or resumes from a checkpoint that names no head.
+        default: the answer if it cannot be run, has several equal heads, or resumes a checkpoint that names none.
 
     Raises:
-        ValueError: if a new fit has several heads that nothing tells apart.
+        ValueError: if a fit has several equal heads and no default.
     """
 
     def read(batch: Any, run: Run) -> list[str]:
@@ -41,16 +41,17 @@ def find_head(module: nn.Module, default: str | None) -> str | None:
 
     heads = searched(module, HEAD, read)
     if heads is None and default is not None and is_fitting(module):
-        rank_zero_warn(
-            f"{type(module).__name__}.training_step cannot be tried on a minibatch before the fit, so {default!r}, the "
-            "last linear layer that was created, is taken as the head. Name the head in the strategy's arguments."
-        )
+        warn_of_default(f"{type(module).__name__}.training_step cannot be tried on a minibatch before the fit", default)
     if heads and len(heads) > 1 and is_fitting(module):
-        raise ValueError(
-            f"{type(module).__name__} has several output layers, {heads}, and it is not clear which is the head. Name "
-            f"it, as in head={heads[0]!r} (trains= for FedPEFT)."
-        )
+        problem = f"{type(module).__name__} has several output layers, {heads}"
+        if default is None:
+            raise ValueError(f"{problem}. Name the head, as in head={heads[0]!r} (trains= for FedPEFT).")
+        warn_of_default(problem, default)
     return heads[0] if heads and len(heads) == 1 else default
+
+
+def warn_of_default(problem: str, default: str, fix: str = "Name the head with head= (trains= for FedPEFT).") -> None:
+    rank_zero_warn(f"{problem}, so {default!r}, the last linear layer that was created, is taken as the head. {fix}")
 
 
 def forward_positions(module: nn.Module) -> dict[str, int]:

@@ -119,10 +119,10 @@ def test_manual_optimization():
     assert head_of(Manual("fc a b c other", loss=LOSSES["auxiliary"])) == ["fc.weight", "fc.bias"]
 
 
-def test_equal_heads_are_rejected_unless_evaluation_uses_one():
+def test_equal_heads_get_a_warning_unless_evaluation_uses_one():
     assert head_of(Validated("fc a b c other", loss=two_losses)) == ["fc.weight", "fc.bias"]
-    with pytest.raises(ValueError, match=r"several output layers, \['fc', 'other'\].*head='fc'"):
-        head_of(Net("fc a b c other", loss=two_losses))
+    with pytest.warns(UserWarning, match=r"several output layers, \['fc', 'other'\], so 'other'"):
+        assert head_of(Net("fc a b c other", loss=two_losses)) == ["other.weight", "other.bias"]
 
 
 def test_forward_chooses_among_classifiers_but_may_return_an_embedding():
@@ -224,9 +224,11 @@ def test_hugging_face_and_peft():
     head = "model.base_model.model.classifier"
     assert head_of(bert(task_type="SEQ_CLS"), texts)[0] == f"{head}.modules_to_save.default.weight"
     assert head_of(bert("classifier"), texts) == [f"{head}.lora_{factor}.default.weight" for factor in "AB"]
-    for module in bert(), bert("classifier"):
-        with pytest.raises(ValueError, match="modules_to_save"):
-            fit(fed.FedProtoStrategy, module, texts)
+    fedproto = partial(fed.FedProtoStrategy, predict_with="head")
+    with pytest.warns(UserWarning, match="classifier.lora_B.default', the last linear layer.*modules_to_save"):
+        fit(fedproto, bert("classifier"), texts)
+    with pytest.warns(UserWarning, match="frozen.*modules_to_save"), pytest.raises(ValueError, match="Set head="):
+        fit(fedproto, bert(), texts)
 
 
 def test_timm():
@@ -245,7 +247,7 @@ def test_a_hand_written_adapter_and_a_frozen_classifier():
     module = Net()
     module.fc.requires_grad_(False)
     assert head_of(module) == ["c.weight", "c.bias"]
-    with pytest.raises(ValueError, match=r"The classifier after \['c'\] is frozen"):
+    with pytest.warns(UserWarning, match="The output layer 'fc' is frozen or tied, so 'b'"):
         fit(fed.FedProtoStrategy, module)
     module.fc = Adapted(module.fc, nn.Linear(4, 1, bias=False), nn.Linear(1, 2, bias=False))
     assert head_of(module) == ["fc.1.weight", "fc.2.weight"]

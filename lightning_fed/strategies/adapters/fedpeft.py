@@ -9,7 +9,7 @@ from torch import nn
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_names
 from lightning_fed.strategies.adapters.freezing import trainable_names, training_only
-from lightning_fed.strategies.layer_search import find_head
+from lightning_fed.strategies.layer_search import find_head, warn_of_default
 from lightning_fed.strategies.server.fedavg import FedAvgStrategy
 
 ADAPTERS = ("lora_", "ia3_", "adapter", "prompt")
@@ -45,6 +45,10 @@ class FedPEFTStrategy(FedAvgStrategy):
         self._until_teardown.enter_context(training_only(module, names))
 
 
+def parameters_of(head: str | None, names: list[str]) -> list[str]:
+    return [n for n in names if f"{n}.".startswith(f"{head}.") and "lora_" not in n.removeprefix(str(head))]
+
+
 def selected(module: nn.Module, pattern: str) -> list[str]:
     """The names of the parameters that a preset or a pattern stands for; raises a ValueError if there are none."""
     # peft keeps an unused original beside each of its modules_to_save.
@@ -56,9 +60,12 @@ def selected(module: nn.Module, pattern: str) -> list[str]:
     elif pattern == "head":
         linear = [name for name, each in module.named_modules() if isinstance(each, nn.Linear) and "lora_" not in name]
         head = find_head(module, linear[-1] if linear else None)
-        found = [n for n in names if f"{n}.".startswith(f"{head}.") and "lora_" not in n.removeprefix(str(head))]
+        found = parameters_of(head, names)
         if head and all(name.endswith("bias") for name in found):
-            raise ValueError(f"trains='head' found {head!r}, which has no weight of its own. Name the layer.")
+            if not linear or f"{linear[-1]}.weight" not in names:
+                raise ValueError(f"trains='head' found {head!r}, which has no weight of its own. Name the layer.")
+            warn_of_default(f"The output layer {head!r} has no weight of its own", linear[-1])
+            found = parameters_of(linear[-1], names)
     else:
         found = [name for name in names if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")]
     if not found:

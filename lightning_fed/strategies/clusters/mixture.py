@@ -116,7 +116,7 @@ class MixtureStrategy(ClusteredStrategy):
     # ---------------------------------------------------------------------------------------- what the engine calls
 
     def prepare(self, module: nn.Module) -> None:
-        self.head.find(module, needs_body=False)
+        self.head.find(module, needs_body=False, kind="classifier")
         self.head.check_classifier(allows_binary=True)
         super().prepare(module)
 

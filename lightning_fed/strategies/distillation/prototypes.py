@@ -57,7 +57,7 @@ class PrototypeStrategy(PersonalizedStrategy):
         self.head, self.predict_with = Head(head, label_key), predict_with
 
     def prepare(self, module: nn.Module) -> None:
-        self.head.find(module)
+        self.head.find(module, kind="classifier")
         self.head.check_classifier(allows_binary=True)
         if self.head.is_binary and is_fitting(module):  # reject other labels than 0 and 1 before the first step
             with isolate_rng(include_cuda=False):

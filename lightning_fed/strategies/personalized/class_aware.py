@@ -91,7 +91,7 @@ class ClassAwareStrategy(ServerStrategy):
     # ---------------------------------------------------------------------------------------- what the engine calls
 
     def prepare(self, module: nn.Module) -> None:
-        self.head.find(module, needs_body=False)
+        self.head.find(module, needs_body=False, kind="classifier")
         self.head.check_classifier(allows_binary=self.allows_binary)
         if len(self.head.names) < len([*self.head.linear.parameters()]):
             raise ValueError(

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
@@ -21,9 +21,10 @@ from lightning_fed.class_labels import class_indices, labels_in, per_class
 from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.layer_trace import weight_layers
 from lightning_fed.second_pass import restored_modes, training_loss, unlogged
-from lightning_fed.strategies.layer_search import find_head, forward_positions
+from lightning_fed.strategies.layer_search import find_head, forward_positions, warn_of_default
 
 Patterns = str | list[str] | None
+Kind = Literal["layers", "linear", "classifier"]  # any; one nn.Linear; one nn.Linear with a logit per class
 TRAIN_HEAD = "Train the whole classifier (with peft, list it in modules_to_save), or name other layers with head=."
 
 
@@ -58,18 +59,17 @@ class Head:
             raise ValueError(f"label_key={label_key!r} must be a position or a key in the minibatch.")
         self._label_key = label_key
         self._layers: dict[str, nn.Module] = {}
-        self._frozen: nn.Module | None = None  # the output layer, if the head is a trainable one before it
         self.names: list[str] = []
         self.is_binary = False
 
-    def find(self, module: nn.Module, *, needs_body: bool = True) -> None:
-        """Look the patterns up in a module.
+    def find(self, module: nn.Module, *, needs_body: bool = True, kind: Kind = "layers") -> None:
+        """Look the patterns up in a module, or without any search it for a head of this kind.
 
         Raises:
             ValueError: if one matches nothing, or if ``needs_body`` and no other trainable parameter is left.
         """
         trainable = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
-        patterns, matched = self._given or [glob.escape(self._search(module, trainable))], set()
+        patterns, matched = self._given or [glob.escape(self._search(module, trainable, needs_body, kind))], set()
         for pattern in patterns:
             found = {name for name in trainable if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")}
             if not found:
@@ -87,18 +87,33 @@ class Head:
         self.names = [name for name in trainable if name in matched]
         self._layers = {name: module.get_submodule(name) for name in (each.rpartition(".")[0] for each in self.names)}
 
-    def _search(self, module: nn.Module, trainable: Sequence[str]) -> str:
-        """The name of the output layer, or of the last trainable linear layer if that is frozen or tied."""
+    def _search(self, module: nn.Module, trainable: Sequence[str], needs_body: bool, kind: Kind) -> str:
+        """The name of the output layer, or of the last trainable linear layer if the method cannot use that."""
         layers = dict(module.named_modules())
         linear = [name for name in layers if isinstance(layers[name], nn.Linear) and f"{name}.weight" in trainable]
-        name, self._frozen = find_head(module, linear[-1] if linear else None), None
+        name = output = find_head(module, linear[-1] if linear else None)
         if name is None:
             raise ValueError(f"{type(module).__name__} has no trainable nn.Linear. Name its head with head=.")
-        if not any(f"{each}.".startswith(f"{name}.") for each in trainable):
-            if not (linear := [each for each in weight_layers(module) if each in linear]):
-                raise ValueError(f"The output layer {name!r} is frozen or tied. {TRAIN_HEAD}")
-            positions, self._frozen = forward_positions(module), layers.get(name)
-            name = max(reversed(linear), key=lambda each: positions[f"{each}.weight"])
+        held = [each for each in trainable if f"{each}.".startswith(f"{name}.")]
+        owners = [layers[owner] for owner in {each.rpartition(".")[0] for each in held}]
+        problem = None
+        if not held:
+            problem = "is frozen or tied"
+            if not linear:
+                raise ValueError(f"The output layer {name!r} {problem}. {TRAIN_HEAD}")
+            if whole := [each for each in weight_layers(module) if each in linear]:  # not the factors of adapters
+                positions, frozen = forward_positions(module), layers.get(name)
+                name = max(reversed(whole), key=lambda each: positions[f"{each}.weight"])
+                has_logits = frozen is None or len(getattr(frozen, "weight", ())) == layers[name].out_features
+                problem = None if has_logits or kind != "classifier" else problem
+        elif kind != "layers" and not (len(owners) == 1 and isinstance(owners[0], nn.Linear)):
+            problem = "is not one nn.Linear, as this method needs"
+        elif needs_body and len(held) == len(trainable) and linear[-1:] != [name]:
+            problem = "has all trainable parameters"
+        if problem and linear:
+            fix = f"That may be a hidden layer, which makes a poor classifier. {TRAIN_HEAD}"
+            warn_of_default(f"The output layer {output!r} {problem}", linear[-1], fix)
+            return linear[-1]
         rank_zero_info(f"Using {name!r} as the head. Pass head= to choose other layers.")
         return name
 
@@ -132,8 +147,6 @@ class Head:
 
     def check_classifier(self, *, allows_binary: bool = False) -> None:
         """Raise a ValueError unless the head is a linear layer with one logit per class, or if allowed one for two."""
-        if self._frozen is not None and len(getattr(self._frozen, "weight", ())) != self.linear.out_features:
-            raise ValueError(f"The classifier after {[*self._layers]} is frozen or tied. {TRAIN_HEAD}")
         self.is_binary = self.linear.out_features == 1
         if self.is_binary and not allows_binary:
             raise ValueError(

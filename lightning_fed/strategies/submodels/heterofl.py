@@ -29,6 +29,7 @@ class HeteroFLStrategy(WidthStrategy):
         check_flags(dynamic=dynamic, mask_classes=mask_classes)
         super().__init__(**widths)
         self.dynamic, self.mask_classes = dynamic, mask_classes
+        self._head_kind = "linear" if mask_classes else "layers"
         if mask_classes and self.evaluate == "personal":
             self.own = ("absent",)
 

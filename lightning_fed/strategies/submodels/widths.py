@@ -15,7 +15,7 @@ from lightning_fed._lightning import isolate_rng
 from lightning_fed.checks import check_flags
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.second_pass import on_gpu
-from lightning_fed.strategies.personalized.head import Head, Patterns
+from lightning_fed.strategies.personalized.head import Head, Kind, Patterns
 from lightning_fed.strategies.submodels.partial_narrowing import narrowings
 from lightning_fed.strategies.submodels.sizes import fractions_of
 from lightning_fed.strategies.submodels.static_norm import measured_buffers, pooled_buffers, tracking_norms
@@ -34,6 +34,8 @@ class WidthStrategy(MaskedStrategy):
             pass per layer and round, instead of the mean statistics of the contributors' minibatches.
         **submodel: see :class:`~lightning_fed.strategies.submodels.submodel.SubModelStrategy`.
     """
+
+    _head_kind: Kind = "layers"
 
     def __init__(
         self,
@@ -63,7 +65,7 @@ class WidthStrategy(MaskedStrategy):
         """A client's entry of ``widths`` in the current round."""
 
     def prepare(self, module: nn.Module) -> None:
-        self.head.find(module)
+        self.head.find(module, kind=self._head_kind)
 
     @override
     def on_train_start(self) -> None:
