@@ -1,7 +1,7 @@
 """Installs the deprecated API of everything that ``import lightning_fed`` loads."""
 
 from lightning_fed.aggregation.robust import CoordinateMedian, TrimmedMean
-from lightning_fed.compat.api import algorithm_hooks, imports, renamed_members, rule_hooks, strategies
+from lightning_fed.compat.api import algorithm_hooks, imports, pickles, renamed_members, rule_hooks, strategies
 from lightning_fed.compat.api.deprecation import rename_attribute, rename_keyword
 from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.strategies import FedAvgStrategy, FederatedStrategy
@@ -14,6 +14,7 @@ def install() -> None:
     algorithm_hooks.install()
     rule_hooks.install()
     renamed_members.install()
+    pickles.install()
     rename_keyword(CoordinateMedian, "combine", "block_KB", "block_LB")
     rename_keyword(TrimmedMean, "combine", "block_KB", "block_LB")
     rename_attribute(LocalRule, "needs_automatic_optimization", "takes_second_pass")

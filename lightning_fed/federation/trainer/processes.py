@@ -30,6 +30,7 @@ from lightning_fed._lightning import (
     rank_zero_warn,
     reset_seed,
 )
+from lightning_fed._version import __version__
 from lightning_fed.checks import check_choice, check_counts, check_num_clients, check_seconds, given
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
 from lightning_fed.federation.checks.settings import check_backend
@@ -107,6 +108,7 @@ class FederationProcesses(DDPStrategy):
             **components,
         )
         self._forward_redirection = _ForwardRedirection()
+        self._version = __version__  # tells the pickles of other releases apart
         self._num_clients = num_clients
         self.ranks_per_client = ranks_per_client
         self.on_peer_loss = on_peer_loss

@@ -22,9 +22,10 @@ def participation_for(
     check_counts(**given(cohort_size=size))
     check_numbers("(0, 1]", **given(cohort_fraction=fraction))
     sampled = size is not None or fraction is not None
-    if rule is None:
-        sample = UniformSample if privacy is None else privacy.participation
-        return sample(size, fraction) if sampled else FullParticipation()
+    sample = UniformSample if privacy is None else privacy.participation
+    implied = sample(size, fraction) if sampled else FullParticipation()
+    if rule is None or (type(rule) is type(implied) and vars(rule) == vars(implied)):  # a pickled strategy passes both
+        return implied
     if sampled or isinstance(rule, (FullParticipation, UniformSample)):
         raise ValueError(
             f"participation={type(rule).__name__} duplicates the client sampling of cohort_size or cohort_fraction. "
