@@ -12,8 +12,10 @@ from lightning_fed import constraints
 from lightning_fed._lightning import patches
 from lightning_fed.compat.api.deprecation import on_subclass, warn
 from lightning_fed.federation.algorithm import Algorithm
+from lightning_fed.federation.clients import state
 
 RENAMED = {"company": "option_constraints", "bears_lost_peers": "supports_fault_tolerance"}
+ADDED = {"client_means", "client_metrics"}  # members that earlier subclasses may declare as their own state
 
 
 class Flag:
@@ -44,6 +46,8 @@ def install() -> None:
     """Add the old names to modules, and to present and future strategies."""
     vars(constraints).update(Member=constraints.OptionConstraints, check_company=constraints.check_constraints)
     vars(patches).update(patched=patches.Patch)
+    check_names = state.check_names
+    vars(state)["check_names"] = lambda kind, names: check_names(kind, [name for name in names if name not in ADDED])
     classes: list[type] = [Algorithm]
     for cls in classes:
         add_aliases(cls)

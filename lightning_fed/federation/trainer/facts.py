@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import numpy as np
 import torch
@@ -90,6 +90,8 @@ class FederationFacts(FederationProcesses):
     @property
     def client_id(self) -> str | None:
         """The id of the client whose step is running, or its number as text if it has none; None between steps."""
+        if "client_id" in vars(self):  # the user's own attribute
+            return cast("str | None", vars(self)["client_id"])
         fit = self.fit
         if "evaluation" not in vars(fit):
             return None
@@ -99,6 +101,10 @@ class FederationFacts(FederationProcesses):
                 raise CannotVectorize("the step reads strategy.client_id, which differs between vectorized clients")
             client = None if local.part is None else local.part.client
         return None if client is None else fit.evaluation.id_of(client)
+
+    @client_id.setter
+    def client_id(self, value: Any) -> None:
+        vars(self)["client_id"] = value
 
     def client_metrics(self) -> dict[str, dict[str, Any]]:
         """The latest validation and test results by logged name and client id, equal on all ranks.

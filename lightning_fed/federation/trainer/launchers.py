@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from contextlib import ExitStack, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -15,7 +15,7 @@ from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.exchange.hub_backend.group import hub_group
 from lightning_fed.federation.exchange.process_groups import destroy_groups
 from lightning_fed.federation.exchange.ranks import Ranks
-from lightning_fed.federation.exchange.single_rank_group import init_single_rank_group
+from lightning_fed.federation.exchange.single_rank_group import has_single_rank_group, init_single_rank_group
 from lightning_fed.federation.extensions.sites.early_stops import remember_early_stop
 from lightning_fed.federation.extensions.sites.extension import metrics_within
 from lightning_fed.federation.extensions.sites.hub_start import unlimited_barrier
@@ -47,13 +47,33 @@ class SingleRankLauncher(InProcessLauncher):
         if dist.is_initialized():  # the user's group, or that of an enclosing Trainer call
             return function(*args, **kwargs)
         with ExitStack() as stack:
-            stack.callback(destroy_groups)
-            init_single_rank_group()
+            stack.enter_context(replaceable_group())
             # Synchronizing stacks or concatenates a metric's states, which code for one device does not expect.
             stack.enter_context(metrics_within(Ranks()))
             # Around `prepare_data`, Lightning would create a gloo group, which listens on the network.
             stack.enter_context(Patch(DATA_CONNECTOR, "_InfiniteBarrier", nullcontext))
             return function(*args, **kwargs)
+
+
+@contextmanager
+def replaceable_group() -> Iterator[None]:
+    """Inside, there is a single-rank group. A hook may replace it with its own, which then stays."""
+    init_process_group, is_replaced = dist.init_process_group, False
+
+    def replace(*args: Any, **kwargs: Any) -> None:
+        nonlocal is_replaced
+        if has_single_rank_group():
+            destroy_groups()
+        is_replaced = True
+        init_process_group(*args, **kwargs)
+
+    try:
+        init_single_rank_group()
+        with Patch(dist, "init_process_group", replace):
+            yield
+    finally:
+        if not is_replaced or has_single_rank_group():
+            destroy_groups()
 
 
 def adapted(launcher: Any) -> Any:
