@@ -113,6 +113,8 @@ def leave_fork_server() -> None:
     gc.set_threshold(700)  # Python's default, instead of that of startup/sitecustomize.py
     atexit._clear()  # the server's handlers would delete temporary folders that later ranks need, such as W&B's
     torch.set_num_threads(1)
+    for name in ("PL_GLOBAL_SEED", "PL_SEED_WORKERS"):  # of the test that happened to start the server
+        os.environ.pop(name, None)
 
 
 def _serve(parent: Connection, rank: int, world_size: int) -> None:
