@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from fnmatch import fnmatch
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -142,11 +142,14 @@ class SharpnessAware(GradientCallback, EngineCallback):
         self._moves: set[nn.Parameter] = set()
         self._window: list[MicroBatch] = []
         self._first_training_step: Callable[..., Any] | None = None
-        self._patches = Patches()
         self._replay: Replay | None = None
         self._rho_now = 0.0
         self._sharpness: Tensor | None = None  # the sum over this epoch's second passes
         self._second_passes = 0
+
+    @cached_property
+    def _patches(self) -> Patches:  # not set in the constructor, since pickles of 0.2.0 lack it
+        return Patches()
 
     # ------------------------------------------------------------------------------------------------------ set-up
 
