@@ -110,6 +110,19 @@ def test_a_checkpoint_resumes_and_is_evaluated_by_name(tmp_path):
     assert torch.equal(resumed, fit(DittoStrategy(num_clients=4), OwnData(), max_epochs=2)[1])
 
 
+@pytest.mark.filterwarnings("ignore:There are no trained client models")
+@pytest.mark.parametrize("name", ["dfedsam", "ditto"])
+def test_a_module_is_evaluated_on_loaders_without_a_fit(name):
+    class Held(pl.LightningDataModule):
+        def val_dataloader(self):
+            return ClientLoaders([samples(4 + k, k) for k in range(3)], batch_size=8)
+
+    module = FastClassifier(norm=False)
+    expected = silent_trainer(f"{name}:3").validate(module, Held(), verbose=False)
+    for data in (Held(), Held().val_dataloader()):
+        assert silent_trainer(name).validate(module, data, verbose=False) == expected
+
+
 def test_a_name_with_a_number_survives_json_and_keeps_its_preset():
     arguments = json.loads(json.dumps({"strategy": "fedprox:5"}))
     trainer, weights = fit(data=DataLoader(samples(40), 8), **arguments)

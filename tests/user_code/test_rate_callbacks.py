@@ -90,6 +90,26 @@ class Nested(pl.Callback):
         set_rate(trainer, float(self.state.counts["train.samples"]))
 
 
+class InAList(pl.Callback):
+    def __init__(self):
+        self.counts, self.log_of_rates = [0, np.zeros(1)], []
+
+    def on_train_batch_end(self, trainer, pl_module, outputs, batch, batch_idx):
+        self.counts[0] += len(batch[0])
+        self.counts[1] += len(batch[0])
+        set_rate(trainer, (self.counts[0] + self.counts[1].item()) / 2)
+        self.log_of_rates.append(trainer.optimizers[0].param_groups[0]["lr"])
+
+
+class OwnScheduler(pl.Callback):
+    def on_train_start(self, trainer, pl_module):
+        self.scheduler = torch.optim.lr_scheduler.LambdaLR(trainer.optimizers[0], lambda step: 1 - BATCH * step / 50)
+
+    def on_train_batch_end(self, trainer, pl_module, outputs, batch, batch_idx):
+        if len(batch[0]):
+            self.scheduler.step()
+
+
 class InTheModule(pl.Callback):
     def on_train_batch_start(self, trainer, pl_module, batch, batch_idx):
         set_rate(trainer, getattr(pl_module, "seen", 0))
@@ -108,8 +128,10 @@ def fit(*callbacks, sizes=(8,) * CLIENTS, resume=None, save=None, epochs=3, devi
     return torch.nn.utils.parameters_to_vector(module.parameters()).detach()
 
 
-@pytest.mark.filterwarnings("error:.*counts over all clients")
-@pytest.mark.parametrize("kind", [AtTheEnd, AtTheStart, OncePerStep, BeforeTheUpdate, CountsFirst, Nested])
+@pytest.mark.filterwarnings("error:.*counts over all clients", "error:.*different learning rates")
+@pytest.mark.parametrize(
+    "kind", [AtTheEnd, AtTheStart, OncePerStep, BeforeTheUpdate, CountsFirst, Nested, InAList, OwnScheduler]
+)
 def test_a_schedule_by_samples_is_that_of_one_client(kind):
     assert torch.equal(fit(kind()), fit(BySteps()))
 
@@ -145,14 +167,41 @@ def test_a_schedule_by_epoch_reads_the_mean():
     assert rates == pytest.approx([0.5, 0.42, 0.34])
 
 
-def test_an_observer_counts_over_all_clients_and_a_schedule_ends_with_the_total():
+def test_an_observer_counts_over_all_clients_and_a_schedule_ends_with_one_clients_count():
     class Running(Observer):
         def on_train_epoch_end(self, trainer, pl_module):
             totals.append(self.seen)
 
     totals, schedule = [], AtTheEnd()
     fit(Running(), schedule)
-    assert (totals, schedule.seen) == ([32, 64, 96], 96)
+    assert (totals, schedule.seen) == ([32, 64, 96], 24)
+
+
+def test_a_growing_list_logs_all_clients():
+    fit(schedule := InAList())
+    assert len(schedule.log_of_rates) == 6 * CLIENTS
+
+
+def test_a_replaced_dictionary_counts_per_client_again():
+    class Restarts(pl.Callback):
+        def on_train_epoch_start(self, trainer, pl_module):
+            self.state = {"seen": 8 * trainer.current_epoch}
+
+        def on_train_batch_start(self, trainer, pl_module, batch, batch_idx):
+            set_rate(trainer, self.state["seen"])
+            self.state["seen"] += len(batch[0])
+
+    assert torch.equal(fit(Restarts()), fit(BySteps()))
+
+
+def test_a_count_in_a_closure_gets_a_warning():
+    def hook(trainer, pl_module, outputs, batch, batch_idx):
+        sizes.append(len(batch[0]))
+        set_rate(trainer, sum(sizes))
+
+    sizes = []
+    with pytest.warns(UserWarning, match="LambdaCallback has set different learning rates"):
+        fit(pl.callbacks.LambdaCallback(on_train_batch_end=hook), epochs=1)
 
 
 UNEQUAL = {"sizes": (4, 12, 8, 6, 10, 8), "cohort_size": 2, "epochs": 4}
@@ -163,7 +212,7 @@ def test_unequal_sampled_clients_count_as_in_the_module():
 
 
 @ignore_checkpoint_notices
-@pytest.mark.parametrize("kind", [AtTheStart, AtTheEnd, Nested])
+@pytest.mark.parametrize("kind", [AtTheStart, AtTheEnd, Nested, InAList])
 def test_a_resumed_schedule_continues_for_trained_and_untrained_clients(kind, tmp_path):
     fit(kind(), save=tmp_path / "last.ckpt", **UNEQUAL | {"epochs": 1})
     assert torch.equal(fit(kind(), resume=tmp_path / "last.ckpt", **UNEQUAL), fit(kind(), **UNEQUAL))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -212,7 +213,7 @@ class OwnValues:
 
     def _note_resets(self, name: str, after: dict[str, Any]) -> None:
         """A hook has changed a place, whose numbers are now ``after``."""
-        if self._client is None and name in self._shown:
+        if self._client is None and name in self._shown and not name.startswith(PREFIX):
             self._resets.note(self.places[name], self._numbers_in(name, self._shown[name]), self._numbers, after)
 
     def verify_tracking(self) -> None:
@@ -324,7 +325,7 @@ class OwnValues:
         self._resets.warn()
 
     def add_up(self) -> None:
-        """The fit is over: turn integers into totals over clients, since they usually count something."""
+        """The fit is over: turn integers into totals, but keep the mean in a callback, whose schedule may continue."""
         self.take_written()
         numbers = self.numbers() | self._numbers
         for name in self._combined():
@@ -332,7 +333,8 @@ class OwnValues:
             for path, _, begin in self._all_numbers_in(name):
                 begin = 0 if begin is ABSENT and path in self._counters else begin
                 if path not in totals and {type(begin), *map(type, numbers[path])} == {int}:
-                    totals[path] = [begin + sum(number - begin for number in numbers[path])]
+                    total = begin + sum(number - begin for number in numbers[path])
+                    totals[path] = [round(fmean(numbers[path])) if name.startswith(PREFIX) else total]
             if totals:
                 self._of_all[name] = self._union.of(name, [self._of_all.get(name, self._all_of(name)[0])], totals)
                 self.places[name].put(self._with_results(name, self._of_all[name]))

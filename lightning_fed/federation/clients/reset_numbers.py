@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.federation.clients.callback_numbers import PREFIX
 from lightning_fed.federation.clients.places import CONTENTS, Place
 from lightning_fed.federation.clients.united_values import is_number
 
@@ -50,14 +49,14 @@ class ResetNumbers:
         names, self._paths = ", ".join(map(expression, self._paths[:MOST_NAMES])), []
         rank_zero_warn(
             f"An epoch hook resets {names}. Each client counts in its own copy, so the hook saw the mean over clients "
-            "and not their total. For figures of all clients, use torchmetrics.SumMetric for a count or "
+            "and not their total. If it needs figures of all clients, use torchmetrics.SumMetric for a count or "
             "torchmetrics.MeanMetric for an average, as an attribute of the module."
         )
 
 
 def expression(path: str) -> str:
     """A path as the user writes it: ``counts['hits']`` for ``counts[].hits``."""
-    return re.sub(re.escape(CONTENTS) + r"\.(\d+$|.*)", subscript, path.removeprefix(PREFIX))
+    return re.sub(re.escape(CONTENTS) + r"\.(.*)", subscript, path)
 
 
 def subscript(key: re.Match[str]) -> str:

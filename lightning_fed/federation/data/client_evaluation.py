@@ -117,6 +117,8 @@ class ClientEvaluationData:
         """The client of each loader."""
         federation, ids, num_clients = self.federation, ids_of(data), self.federation.num_clients
         if ids is None or federation.ranks.are_sites:
+            if not federation.has_bank and self.trainer.strategy._counts_clients:  # type: ignore[attr-defined]
+                num_clients = data.num_clients or num_clients  # all have the same model, and no number was given
             data.check_count(num_clients)
             return [*range(num_clients)]
         known = self._training_ids()

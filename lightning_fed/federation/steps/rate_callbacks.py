@@ -38,6 +38,7 @@ class RateCallback:
         self.is_per_client = any(known.startswith(f"{name}.") for known in self._own.places)
         self._is_decided = self._has_turn = self._has_warned = False
         self._counter = counter
+        self._first_rates: dict[int, tuple[float, ...]] = {}  # that it has left in each client's first turn
         # What turns have changed before the decision: the place, its earlier value, and what each client would have.
         self._changed: dict[str, tuple[Place, Any, dict[int, Any]]] = {}
 
@@ -46,19 +47,22 @@ class RateCallback:
         part = self._local.part
         self._has_turn |= part is not None
         records = part is not None and (self.is_per_client or not self._is_decided)
-        stores = [(each, copied(numbers_in(each))) for each in self._stores()] if records else []
+        stores = [(each, len(each.store), copied(numbers_in(each))) for each in self._stores()] if records else []
         watches = not (self.is_per_client or self._has_warned) and (not self._is_decided or bool(self._changed))
         rates = self._renew_rates() if watches else []
         result = hook(*args, **kwargs)
-        for pattern, before in stores:
-            assert part is not None
-            self._record(pattern, before, part.client)
+        for pattern, length, before in stores:
+            is_log = isinstance(pattern.owner, list) and len(pattern.store) != length
+            if part is not None and not is_log:
+                self._record(pattern, before, part.client)
         if any(group["lr"] is not rate or version != version_of(rate) for group, rate, version in rates):
             self.is_per_client = not self._is_decided
             if self._is_decided:
                 self._warn(next(iter(self._changed)).removeprefix(f"{self._name}."))
         while self.is_per_client and self._changed:
             self._own.add_place(*self._changed.popitem()[1])
+        if part is not None and self.is_per_client and not self._is_decided:
+            self._first_rates[part.client] = tuple(g["lr"] for g in self._groups() if type(g["lr"]) is float)
         return result
 
     def decide(self) -> None:
@@ -67,6 +71,12 @@ class RateCallback:
             self._is_decided = True
             if self._counter is not None and not self.is_per_client:
                 self._warn(self._counter)
+            elif len({*self._first_rates.values()}) > 1 and not self._own.places:
+                rank_zero_warn(
+                    f"{self._name.removeprefix(PREFIX)} has set different learning rates for the clients' first steps. "
+                    "If it counts in a closure, a global, a growing list or another callback, the count covers all "
+                    "clients of a process. Keep it in a number of this callback or of the module, which is per client."
+                )
 
     def _stores(self) -> list[Place]:
         """Not the objects of the module, the optimizers and the Trainer's schedulers, which have their own rules."""
@@ -75,11 +85,12 @@ class RateCallback:
         return [*stores_in(self._name, self._callback, skipped)]
 
     def _groups(self) -> list[dict[str, Any]]:
-        return [group for optimizer in self._local.module.trainer.optimizers for group in optimizer.param_groups]
+        optimizers = self._local.module.trainer.optimizers
+        return [group for optimizer in optimizers for group in optimizer.param_groups if "lr" in group]
 
     def _renew_rates(self) -> list[tuple[dict[str, Any], Any, tuple[int, ...]]]:
         """Replace each rate by an equal new object, so that assigning the same value shows too."""
-        groups = [group for group in self._groups() if "lr" in group]
+        groups = self._groups()
         for group in groups:
             if type(group["lr"]) is float:
                 group["lr"] = group["lr"] * 1.0
