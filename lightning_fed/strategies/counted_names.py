@@ -9,7 +9,9 @@ from lightning_fed.federation.strategy import FederatedStrategy
 def register_counted(name: object) -> bool:
     """Register ``name:N`` if ``name`` is that of a federated strategy; returns whether it has this form."""
     base, _, count = name.rpartition(":") if isinstance(name, str) else ("", "", "")
-    entry = StrategyRegistry[base] if base in StrategyRegistry and count.isdecimal() else {"strategy": None}
+    if base not in StrategyRegistry or not count.isdecimal():
+        return False
+    entry = StrategyRegistry[base]
     if not (isinstance(entry["strategy"], type) and issubclass(entry["strategy"], FederatedStrategy)):
         return False
     StrategyRegistry.setdefault(name, entry | {"init_params": entry["init_params"] | {"num_clients": int(count)}})
