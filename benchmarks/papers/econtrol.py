@@ -7,6 +7,7 @@ classic error feedback with the step size that is best at zeta = 100 on a separa
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -54,7 +55,7 @@ def train(seed: int, zeta: float, feedback: Any, lr: float = 1e-3, compressed: b
     return {"error": [(module.x - optimum).square().sum().item()]}
 
 
-def report(run: Runs, axes: Any) -> None:
+def report(run: Runs, axes: Any, seeds: Sequence[int]) -> None:
     def error(**settings: Any) -> float:
         return run(train, **settings)["error"][-1]
 
@@ -67,7 +68,7 @@ def report(run: Runs, axes: Any) -> None:
     }
     print_row("Method", *(f"zeta {zeta}" for zeta in ZETAS))
     for name, settings in methods.items():
-        errors = [[error(seed=seed, zeta=zeta, **settings) for seed in SEEDS] for zeta in ZETAS]
+        errors = [[error(seed=seed, zeta=zeta, **settings) for seed in seeds] for zeta in ZETAS]
         print_row(name, *(spread(each, ".5f") for each in errors))
         axes.plot([*map(str, ZETAS)], np.mean(errors, axis=1), "o-", label=name)
     axes.set(title="EControl", xlabel="heterogeneity zeta", ylabel="squared error", yscale="log")

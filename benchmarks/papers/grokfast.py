@@ -6,6 +6,7 @@ that reach the target first on a separate seed.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from benchmarks.papers.runs import TUNING_SEED, Curves, Runs, cost_to_reach, draw, fit_config, print_row
@@ -20,7 +21,7 @@ def train(seed: int, filtered: bool = False, **model: Any) -> Curves:
     return fit_config("grokfast", seed, overrides | ({} if filtered else {"trainer.callbacks": None}), TARGET)
 
 
-def report(run: Runs, axes: Any) -> None:
+def report(run: Runs, axes: Any, seeds: Sequence[int]) -> None:
     def steps(curves: Curves) -> float:
         return cost_to_reach(curves, TARGET, "step")
 
@@ -28,7 +29,7 @@ def report(run: Runs, axes: Any) -> None:
     methods = {"Grokfast": {"filtered": True}, "Adam": {"weight_decay": 0.0}, "tuned AdamW": tuned}
     print_row("Method", "Settings", "Steps to 95 %", "Last accuracy")
     for name, settings in methods.items():
-        runs = [run(train, seed=seed, **settings) for seed in SEEDS]
+        runs = [run(train, seed=seed, **settings) for seed in seeds]
         reached = ", ".join(f"{steps(curves):.0f}" for curves in runs)
         print_row(name, settings, reached, ", ".join(f"{curves['val/acc'][-1]:.1%}" for curves in runs))
         draw(axes, runs, "step", "val/acc", name)

@@ -37,13 +37,27 @@ def subset(count: int, seed: int, side: int = 28) -> tuple[TensorDataset, Tensor
     return training, evaluation
 
 
-class ConvClassifier(ImageClassifier):
-    """Three convolutions and ``hidden_layers`` linear layers with BatchNorm, trained by SGD with momentum 0.9."""
+def mislabeled(data: TensorDataset, share: float) -> TensorDataset:
+    """With probability ``share``, a label is replaced by one of the nine other classes."""
+    images, labels = data.tensors
+    wrong = (labels + torch.randint_like(labels, 1, 10)) % 10
+    return TensorDataset(images, torch.where(torch.rand(len(labels)) < share, wrong, labels))
 
-    def __init__(self, schedule: Callable[..., Any], lr: float, weight_decay: float, hidden_layers: int = 0) -> None:
+
+class ConvClassifier(ImageClassifier):
+    """Three convolutions and ``hidden_layers`` linear layers with BatchNorm, trained by SGD with momentum 0.9.
+
+    Images have a ``side`` of 28 or 14 pixels, and are pooled to 3 x 3.
+    """
+
+    def __init__(
+        self, schedule: Callable[..., Any], lr: float, weight_decay: float, hidden_layers: int = 0, side: int = 28
+    ) -> None:
         layers: list[nn.Module] = []
         for before, after in pairwise((1, 16, 32, 64)):
-            layers += [nn.Conv2d(before, after, 3, padding=1), nn.MaxPool2d(2), nn.BatchNorm2d(after), nn.ReLU()]
+            pooling = nn.MaxPool2d(2) if side > 3 else nn.Identity()
+            layers += [nn.Conv2d(before, after, 3, padding=1), pooling, nn.BatchNorm2d(after), nn.ReLU()]
+            side //= 2
         layers.append(nn.Flatten())
         widths = [64 * 3 * 3] + [128] * hidden_layers
         for before, after in pairwise(widths):

@@ -7,6 +7,7 @@ at the target. Accuracy is the mean over the last 50 of 300 rounds.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -51,13 +52,13 @@ def megabytes(curves: Curves) -> float:
     return cost_to_reach(curves, TARGET, "bytes") / 1e6
 
 
-def report(run: Runs, axes: Any) -> None:
+def report(run: Runs, axes: Any, seeds: Sequence[int]) -> None:
     sampled = max(LEARNING_RATES, key=lambda lr: accuracy(run(train, seed=TUNING_SEED, method="FedAvg", lr=lr)))
     gossip = min(LEARNING_RATES, key=lambda lr: megabytes(run(train, seed=TUNING_SEED, method="gossip", lr=lr)))
     results = {}
     print_row("Method", "Learning rate", "Accuracy", "Rounds to 80 %", "MB to 80 %")
     for method, lr in {"MoDeST": sampled, "FedAvg": sampled, "gossip": gossip}.items():
-        runs = results[method] = [run(train, seed=seed, method=method, lr=lr) for seed in SEEDS]
+        runs = results[method] = [run(train, seed=seed, method=method, lr=lr) for seed in seeds]
         final = "" if method == "gossip" else spread([*map(accuracy, runs)], ".2f")
         rounds = [cost_to_reach(curves, TARGET, "round") for curves in runs]
         print_row(method, lr, final, spread(rounds, ".0f"), spread([*map(megabytes, runs)], ".0f"))

@@ -6,6 +6,7 @@ after each third. The run has far fewer steps, so the weight decay is 5e-3 inste
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -18,7 +19,7 @@ from benchmarks.papers.images import ConvClassifier, subset
 from benchmarks.papers.runs import Curves, Runs, draw, fit, print_row
 from lightning_fed.callbacks import NeuralCollapseMonitor
 
-SEEDS = {5e-3: (0, 1, 2), 5e-4: (0,)}
+SEEDS = (0, 1, 2)
 METRICS = ("nc1", "nc2", "nc3", "nc4")
 INTERVAL = 3
 
@@ -35,12 +36,12 @@ def train(seed: int, weight_decay: float, per_class: int = 200, epochs: int = 15
     return curves | {name: [dict(monitor.curves[name])[epoch] for epoch in curves["epoch"]] for name in METRICS}
 
 
-def report(run: Runs, axes: Any, seeds_by_decay: dict[float, tuple[int, ...]] = SEEDS, **protocol: Any) -> None:
+def report(run: Runs, axes: Any, seeds: Sequence[int], control: bool = True, **protocol: Any) -> None:
     print_row("Weight decay", "Seed", "First epoch without errors", *(f"{name} then, at the end" for name in METRICS))
-    for decay, seeds in seeds_by_decay.items():
-        runs = [run(train, seed=seed, weight_decay=decay, **protocol) for seed in seeds]
+    for decay, chosen in [(5e-3, seeds), (5e-4, seeds[:1])][: 1 + control]:
+        runs = [run(train, seed=seed, weight_decay=decay, **protocol) for seed in chosen]
         draw(axes, runs, "epoch", "nc1", f"weight decay {decay}")
-        for seed, curves in zip(seeds, runs, strict=True):
+        for seed, curves in zip(chosen, runs, strict=True):
             if 1 not in curves["val/acc"]:
                 print_row(decay, seed, "none")
                 continue

@@ -7,4 +7,5 @@ from functools import partial
 
 from benchmarks.papers import neural_collapse
 
-report = partial(neural_collapse.report, seeds_by_decay={5e-3: (0, 1, 2)}, per_class=100, epochs=351, lr=0.02)
+SEEDS = neural_collapse.SEEDS
+report = partial(neural_collapse.report, control=False, per_class=100, epochs=351, lr=0.02)

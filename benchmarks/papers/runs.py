@@ -6,7 +6,8 @@ import json
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,25 +24,74 @@ TUNING_SEED = 100
 Curves = dict[str, list[float]]
 
 
-class Runs:
-    """Calls a training function once per set of arguments, so that an interrupted experiment resumes."""
+class TrackedCurves(dict[str, list[float]]):
+    """Remembers in ``used`` which curves were looked up."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, curves: Curves, used: Curves) -> None:
+        super().__init__(curves)
+        self.used = used
+
+    def __getitem__(self, name: str) -> list[float]:
+        self.used[name] = super().__getitem__(name)
+        return self.used[name]
+
+
+class Runs:
+    """Calls a training function once per set of arguments, so that an interrupted experiment resumes.
+
+    Args:
+        folder: for the finished runs. With None, nothing is trained.
+        known: curves by the names of runs, which need no training.
+
+    Attributes:
+        used: the curves that were looked up, by the names of runs: all that a table and a picture need.
+    """
+
+    def __init__(self, folder: Path | None, known: Mapping[str, Curves] | None = None) -> None:
+        self.folder, self.known = folder, known or {}
+        self.used: dict[str, Curves] = {}
 
     def __call__(self, train: Callable[..., Curves], **settings: Any) -> Curves:
         name = ",".join(f"{key}={value}" for key, value in sorted(settings.items()))
+        curves = self.known.get(name) or self._trained(name, partial(train, **settings))
+        return TrackedCurves(curves, self.used.setdefault(name, {}))
+
+    def _trained(self, name: str, train: Callable[[], Curves]) -> Curves:
+        if self.folder is None:
+            raise LookupError(f"the results have no run {name}: reproduce the experiment, and publish it again.")
         path = self.folder / f"{name}.json"
         if not path.exists():
             started = time.process_time()
-            curves = train(**settings)
+            curves = train()
             seconds = time.process_time() - started
             self.folder.mkdir(parents=True, exist_ok=True)
-            partial = path.with_suffix(".partial")
-            partial.write_text(json.dumps({"curves": curves, "cpu_seconds": seconds}))
-            partial.replace(path)
+            unfinished = path.with_suffix(".partial")
+            unfinished.write_text(json.dumps({"curves": curves, "cpu_seconds": seconds}))
+            unfinished.replace(path)
             print(f"{self.folder.name} {name}: {seconds:.0f} s", file=sys.stderr, flush=True)
         return json.loads(path.read_text())["curves"]
+
+    def save(self, path: Path, seeds: Sequence[int]) -> None:
+        """Write the used curves with six significant digits, one run per line."""
+        lines = []
+        for name, curves in sorted(self.used.items()):
+            rounded = {key: [float(f"{value:.6g}") for value in values] for key, values in curves.items()}
+            lines.append(f"{json.dumps(name)}: {json.dumps(rounded)}")
+        path.write_text(f'{{"seeds": {list(seeds)}, "runs": {{\n' + ",\n".join(lines) + "\n}}\n")
+
+
+def tune(score: Callable[..., float], **grids: Sequence[float]) -> dict[str, float]:
+    """Maximize a score on the tuning seed, sweeping one grid at a time from their middles until nothing changes."""
+    best, previous = {name: grid[len(grid) // 2] for name, grid in grids.items()}, None
+    while best != previous:
+        previous = best
+        for name, grid in grids.items():
+            line = [best, *(best | {name: value} for value in grid)]
+            best = max(line, key=lambda point: score(seed=TUNING_SEED, **point))
+    for name, grid in grids.items():
+        if best[name] in (grid[0], grid[-1]):
+            print(f"tuning chose {name}={best[name]}, at the edge of {grid}: extend the grid.", file=sys.stderr)
+    return best
 
 
 class Recorder(Callback):
@@ -100,6 +150,15 @@ def paired_difference(values: Sequence[float], controls: Sequence[float]) -> str
 
 def print_row(*cells: Any) -> None:
     print("|", " | ".join(map(str, cells)), "|", flush=True)
+
+
+def print_header(*cells: Any) -> None:
+    print_row(*cells)
+    print("|---" * len(cells) + "|")
+
+
+def describe(settings: Mapping[str, float]) -> str:
+    return ", ".join(f"{name} {value:g}" for name, value in settings.items())
 
 
 def draw(axes: Any, runs: Sequence[Curves], x: str, y: str, label: str) -> None:

@@ -6,6 +6,7 @@ rate is tuned first, and then SAM's rho at that rate. Accuracy is that of the la
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -31,14 +32,14 @@ def train(seed: int, lr: float, images: int, epochs: int, rho: float = 0.0) -> C
     return fit(module, *loaders, callbacks=callbacks, max_epochs=epochs, check_val_every_n_epoch=epochs)
 
 
-def report(run: Runs, axes: Any, images: int = 5000, epochs: int = 20) -> None:
+def report(run: Runs, axes: Any, seeds: Sequence[int], images: int = 5000, epochs: int = 20) -> None:
     def accuracy(**settings: Any) -> float:
         return 100 * run(train, images=images, epochs=epochs, **settings)["val/acc"][-1]
 
     lr = max(LEARNING_RATES, key=lambda lr: accuracy(seed=TUNING_SEED, lr=lr))
     rho = max(RHOS, key=lambda rho: accuracy(seed=TUNING_SEED, lr=lr, rho=rho))
-    sgd = [accuracy(seed=seed, lr=lr) for seed in SEEDS]
-    sam = [accuracy(seed=seed, lr=lr, rho=rho) for seed in SEEDS]
+    sgd = [accuracy(seed=seed, lr=lr) for seed in seeds]
+    sam = [accuracy(seed=seed, lr=lr, rho=rho) for seed in seeds]
     print_row("Learning rate", "rho", "SGD", "SAM", "Gain")
     print_row(lr, rho, spread(sgd, ".2f"), spread(sam, ".2f"), paired_difference(sam, sgd))
     axes.plot([f"SGD, {2 * epochs} epochs", f"SAM, {epochs} epochs"], [sgd, sam], "o-", color="C0", linewidth=1)

@@ -4,4 +4,5 @@ from functools import partial
 
 from benchmarks.papers import sam
 
+SEEDS = sam.SEEDS
 report = partial(sam.report, images=1000, epochs=100)
