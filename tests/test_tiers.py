@@ -5,10 +5,11 @@ import subprocess
 from functools import cache
 from itertools import product
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from gpu.training import ONE_PER_FAMILY
-from tiers import costly_tests
+from tiers import COSTLY, SAMPLED, left_out, listed
 
 TESTS = Path(__file__).parent
 ROOT = TESTS.parent
@@ -38,7 +39,7 @@ def test_any_markers_select_exactly_one_tier(integration, gpu, slow):
 
 
 def test_ci_runs_all_tiers_but_the_slow_one():
-    calls = re.findall(r"^make ([\w -]+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    calls = re.findall(r"^make ([a-z -]+)", (ROOT / ".ci/run").read_text(), re.MULTILINE)
     assert {*" ".join(calls).split()} >= {*TIERS[:-1], "docs", "demo"}
 
 
@@ -48,8 +49,16 @@ def test_pytest_finds_every_test():
     assert len({*tests}) == len(tests), "a test hides another of the same name"
 
 
-def test_the_costly_tests_exist():
-    assert costly_tests() - {f"{path.relative_to(TESTS).as_posix()}::{name}" for path, name in defined_tests()} == set()
+@pytest.mark.parametrize("file", [COSTLY, SAMPLED], ids=lambda file: file.stem)
+def test_the_listed_tests_exist(file):
+    defined = {f"{path.relative_to(TESTS).as_posix()}::{name}" for path, name in defined_tests()}
+    assert listed(file).keys() - defined == set()
+
+
+def test_a_sample_of_a_grid_has_every_value():
+    grid = [SimpleNamespace(name=f"test[{a}-{b}]", values=(a, b)) for a, b in product(range(4), range(3))]
+    kept = [case.values for case in grid if case not in left_out(grid, 4)]
+    assert len(kept) == 4 and [len({*axis}) for axis in zip(*kept)] == [4, 3]
 
 
 def test_every_family_of_the_manual_has_a_strategy_in_ci():

@@ -1,28 +1,48 @@
-"""A pytest plugin that moves the costly tests of ``make test`` to the integration tier, and records which they are."""
+"""A pytest plugin that assigns costly tests to later tiers, from two lists of test functions.
+
+``costly_tests.txt`` moves unmarked tests to the integration tier. ``sampled_tests.txt`` says how many of a function's
+integration or GPU cases CI runs; the others are slow.
+"""
 
 from collections import defaultdict
 from pathlib import Path
 from statistics import mean
+from zlib import crc32
 
 import pytest
 
-COSTLY = Path(__file__).with_name("costly_tests.txt")
+COSTLY, SAMPLED = (Path(__file__).with_name(f"{name}_tests.txt") for name in ("costly", "sampled"))
 HEADER = "# Written by `make costly-tests`: unmarked tests that run in the integration tier, with seconds per case.\n"
-LIMIT = 0.25  # seconds per case
+LIMIT = 0.2  # seconds per case
 
 
 def function_of(nodeid):
     return nodeid.partition("[")[0].removeprefix("tests/")
 
 
-def costly_tests():
-    return {line.split()[0] for line in COSTLY.read_text().splitlines() if not line.startswith("#")}
+def listed(path):
+    """The number beside each test function in a list."""
+    lines = [line.split() for line in path.read_text().splitlines() if line and not line.startswith("#")]
+    return {name: float(number) for name, number in lines}
 
 
 def write_costly(seconds):
     """``seconds`` has the mean duration of a case, by test function."""
     lines = [f"{name} {each:.1f}\n" for name, each in sorted(seconds.items()) if each > LIMIT]
     COSTLY.write_text(HEADER + "".join(lines))
+
+
+def left_out(cases, count):
+    """All but ``count`` cases. Those that stay have as many different values of each parameter as possible."""
+
+    def values(case):
+        return {*enumerate(case.name.partition("[")[2].removesuffix("]").split("-"))}
+
+    rest, seen = sorted(cases, key=lambda case: crc32(case.name.encode())), set()
+    for _ in range(min(count, len(cases))):
+        rest.remove(chosen := max(rest, key=lambda case: len(values(case) - seen)))
+        seen |= values(chosen)
+    return rest
 
 
 class Recorder:
@@ -49,7 +69,15 @@ def pytest_configure(config):
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(config, items):
-    costly = set() if config.getoption("record_costly") else costly_tests()
+    costly, sampled = {} if config.getoption("record_costly") else listed(COSTLY), listed(SAMPLED)
+    in_ci = defaultdict(list)
     for item in items:
-        if function_of(item.nodeid) in costly and not item.get_closest_marker("essential"):
+        name, markers = function_of(item.nodeid), {marker.name for marker in item.iter_markers()}
+        if name in costly and "essential" not in markers:
             item.add_marker(pytest.mark.integration)
+            markers.add("integration")
+        if name in sampled and markers & {"integration", "gpu"} and "slow" not in markers:
+            in_ci[name].append(item)
+    for name, cases in in_ci.items():
+        for item in left_out(cases, int(sampled[name])):
+            item.add_marker(pytest.mark.slow)

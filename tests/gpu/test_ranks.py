@@ -9,7 +9,7 @@ import pytest
 from elastic_ranks import ElasticRanks
 from gpu.emulation import device
 from gpu.processes import emulate, needs_emulation, run_gpu_ranks
-from gpu.training import STRATEGIES, SaveAfter, cpu_reference, fit, result, strategy
+from gpu.training import FAMILIES_OR_ALL, SaveAfter, cpu_reference, fit, result, strategy
 
 pytestmark = pytest.mark.gpu
 
@@ -27,9 +27,9 @@ def assert_only_own_device_was_used():
         assert device.counts()["touched"] == 1 << int(os.environ["LOCAL_RANK"])
 
 
-def train_all(folder):
+def train_all(names, folder):
     found = []
-    for name in STRATEGIES:
+    for name in names:
         callbacks = [SaveAfter(folder / f"{name}.ckpt")] if name in RESUMED else []
         found.append((name, weights(fit(strategy(name), devices=2, callbacks=callbacks))))
     for name in RESUMED:
@@ -38,8 +38,9 @@ def train_all(folder):
     return found
 
 
-def test_every_strategy_on_two_gpus_matches_one_cpu(tmp_path):
-    first, second = run_gpu_ranks(2, train_all, tmp_path)
+@FAMILIES_OR_ALL
+def test_every_strategy_on_two_gpus_matches_one_cpu(names, tmp_path):
+    first, second = run_gpu_ranks(2, train_all, names, tmp_path)
     np.testing.assert_equal(first, second)
     for name, found in first:
         np.testing.assert_allclose(found, weights(cpu_reference(name)), rtol=0, atol=1e-4, err_msg=name)

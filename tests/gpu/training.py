@@ -3,6 +3,7 @@
 from functools import cache
 
 import lightning.pytorch as pl
+import pytest
 import torch
 from federations import samples, silent_trainer, small_network
 from lightning.pytorch.strategies import StrategyRegistry
@@ -21,6 +22,10 @@ ONE_PER_FAMILY = (
 )
 # For a feature of the engine in which algorithms take no part: CI runs one per family, and `make test-slow` the rest.
 BY_FAMILY = slow_except(STRATEGIES, *ONE_PER_FAMILY)
+# The same for a test that trains them all in one set of processes.
+FAMILIES_OR_ALL = pytest.mark.parametrize(
+    "names", [pytest.param(ONE_PER_FAMILY, id="families"), pytest.param(STRATEGIES, id="all", marks=pytest.mark.slow)]
+)
 # Replaces defaults that are too large for four clients with two minibatches each.
 SMALL = {
     "diloco": {"local_steps": 2},

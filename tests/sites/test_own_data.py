@@ -6,6 +6,7 @@ from fnmatch import fnmatch
 import numpy as np
 import pytest
 import torch
+from gpu.training import FAMILIES_OR_ALL
 from lightning.pytorch.callbacks import EarlyStopping
 from site_runs import (
     SAMPLES,
@@ -29,9 +30,7 @@ from torchmetrics.classification import BinaryAUROC
 from lightning_fed import FedAvgStrategy, FedDisco
 from lightning_fed.callbacks import FederationMonitor, NeuralCollapseMonitor
 from lightning_fed.data import ClientLoaders, FederatedDataset
-from lightning_fed.strategies import PRESETS, SHORT_NAMES
 
-EVERY_STRATEGY = [name for name in SHORT_NAMES if name not in PRESETS]  # presets only set options of these
 HEADLINE = [("fedavg", {}), ("fedavg", {"cohort_size": 2}), ("dfedsam", {}), ("modest", {}), ("diloco", {})]
 
 
@@ -77,8 +76,9 @@ def test_sites_equal_their_simulation(function, tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore")
-def test_every_strategy_on_sites_of_unequal_size(tmp_path):
-    cases = [(name, {}) for name in EVERY_STRATEGY]
+@FAMILIES_OR_ALL
+def test_every_strategy_on_sites_of_unequal_size(names, tmp_path):
+    cases = [(name, {}) for name in names]
     assert_simulated(run_sites((1, 2, 1), tmp_path, train, cases, {}, declared=False), cases, {}, (1, 2, 1))
 
 
