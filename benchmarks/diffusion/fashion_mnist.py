@@ -1,4 +1,4 @@
-"""A diffusion teacher, its f-distill student and consistency training on Fashion-MNIST, in about an hour on one thread.
+"""A diffusion teacher, its f-distill and ECT students, and consistency training on Fashion-MNIST.
 
     python -m benchmarks.diffusion.fashion_mnist --out runs/fashion
 
@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, pixel_shuffle, pixel_unshuffle
 
+from benchmarks.papers.runs import print_header, print_row
 from benchmarks.quiet import quieten
 from lightning_fed.callbacks.generators.generative_metrics import Comparison
 from lightning_fed.cli import FederatedCLI
@@ -29,7 +30,7 @@ from lightning_fed.data import VisionDataModule
 from lightning_fed.modules.networks import lenet
 
 CONFIGS = Path(__file__).parents[2] / "configs" / "reproductions"
-STAGES = ("teacher", "f_distill", "consistency", "evaluate")
+STAGES = ("teacher", "f_distill", "ect", "consistency", "evaluate")
 # Model, solver, steps and network evaluations. Heun's method is poor in few steps, so Euler's is shown too.
 ROWS = (
     ("teacher", "heun", 18, 35),
@@ -37,6 +38,8 @@ ROWS = (
     ("teacher", "euler", 9, 9),
     ("teacher", "euler", 1, 1),
     ("f_distill", None, 1, 1),
+    ("ect", None, 1, 1),
+    ("ect", None, 2, 2),
     ("consistency", None, 1, 1),
     ("consistency", None, 2, 2),
 )
@@ -55,8 +58,8 @@ def train(stage: str, out: Path, root: str, overrides: Sequence[str]) -> None:
     arguments = [f"--config={CONFIGS}/fashion_{stage}.yaml", f"--data.root={root}"]
     arguments += [f"--trainer.logger.save_dir={out}", f"--trainer.callbacks.dirpath={out}"]
     arguments += ["--trainer.enable_progress_bar=false", "--trainer.enable_model_summary=false"]
-    if stage == "f_distill":
-        arguments.append(f"--model.teacher={out}/teacher.ckpt")
+    if option := {"f_distill": "teacher", "ect": "network"}.get(stage):
+        arguments.append(f"--model.{option}={out}/teacher.ckpt")
     cli, checkpoint = FederatedCLI([*arguments, *overrides], run=False), out / f"{stage}.ckpt"
     cli.trainer.fit(cli.model, datamodule=cli.datamodule, ckpt_path=checkpoint if checkpoint.exists() else None)
 
@@ -102,7 +105,6 @@ def evaluate(out: Path, root: str, num: int) -> None:
     measures = "frechet_distance", "precision_recall", "mode_coverage"
     comparison = Comparison(measures, classifier.features, classifier, lambda: False)
     comparison.add(interleaved(*data.train[:])[:REFERENCE_SIZE], None, real=True)
-    print(f"| model | evaluations | {' | '.join(COLUMNS)} |\n{'|---' * (len(COLUMNS) + 2)}|")
     rows = []
     for name, evaluations, sets in sample_sets(out, interleaved(*data.test[:]), num):
         save_grid(sets[0][: CLASSES**2], out / f"{name}_{evaluations}.png")
@@ -112,10 +114,17 @@ def evaluate(out: Path, root: str, num: int) -> None:
             result = comparison.compute()
             results.append(result | {"classes": round(CLASSES * result["mode_coverage"])})
         columns = {column: [result[column] for result in results] for column in COLUMNS}
-        cells = [f"{mean(each):.3g}" + (f" ± {stdev(each):.2g}" if each[1:] else "") for each in columns.values()]
-        print(f"| {name} | {evaluations} | {' | '.join(cells)} |", flush=True)
         rows.append({"model": name, "evaluations": evaluations, "samples": num, **columns})
         (out / "results.json").write_text(json.dumps(rows, indent=1))
+    print_table(rows)
+
+
+def print_table(rows: Sequence[dict[str, Any]]) -> None:
+    print_header("Model", "Evaluations", *(column.replace("_", " ").capitalize() for column in COLUMNS))
+    for row in rows:
+        distances, *others = (row[column] for column in COLUMNS)
+        distance = f"{mean(distances):.3g}" + (f" ± {stdev(distances):.1g}" if distances[1:] else "")
+        print_row(row["model"], row["evaluations"] or "", distance, *(f"{mean(each):.2g}" for each in others))
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

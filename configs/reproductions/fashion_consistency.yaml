@@ -32,9 +32,9 @@ model:
       num_class_embeds: 10
     sigma_data: 0.7
     parametrisation: edm
-    # With the paper's 80, 1,280 intervals and lognormal(-1.1, 2), a short run hardly trains where sampling starts.
+    # With the paper's 80 and 1,280 intervals, a short run hardly trains where sampling starts.
     sigma_max: 20.0
-    pairs: {name: doubling, smallest: 10, largest: 80, mean: 0.5, std: 1.8}
+    pairs: {name: doubling, smallest: 10, largest: 80}
     lr: 0.0015
     betas: [0.9, 0.99]
     ema_decay: 0.998
