@@ -123,6 +123,14 @@ def test_the_error_of_a_message_in_parts_is_that_of_the_whole(monkeypatch: pytes
     assert channel.measure(exchange)["compression_error"] == pytest.approx(float(expected), rel=1e-12)
 
 
+def test_a_message_in_parts_has_the_bytes_of_the_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    whole = CompressedChannel(TopK(0.5, "layer"), LAYERS, torch.randn(N, P), seed=0)
+    monkeypatch.setattr(compressed_channel, "NUMBERS_PER_PART", 10)
+    split = CompressedChannel(TopK(0.5, "layer"), LAYERS, torch.randn(N, P), seed=0)
+    assert (len(whole.parts), len(split.parts)) == (1, 2)
+    assert 0 <= split.message_bytes - whole.message_bytes <= 8  # each part is padded
+
+
 STEP = {"local_steps": 1, "rounds_per_epoch": 2}
 
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 from lightning.pytorch.callbacks import Checkpoint
-from lightning.pytorch.plugins import TorchCheckpointIO
+from lightning.pytorch.plugins import MixedPrecision, TorchCheckpointIO
 from lightning.pytorch.strategies import StrategyRegistry
 from marks import ignore_checkpoint_notices, integration_except
 from site_runs import Net, named, trainer_of
@@ -105,6 +105,9 @@ def leaves(value, path=""):
 def run(folder, name, resume=None, module=Model, loader=shared_loader, callbacks=(), is_second_fit=False, **options):
     """The checkpoints and the logged values of a fit, by checkpoint name."""
     recorder, saver, model = Recorder(), Saver(folder), module()
+    if options.pop("scales_loss", False):
+        scaler = torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=5)
+        options["precision_plugin"] = MixedPrecision("16-mixed", "cpu", scaler)
     strategy = named(name, num_clients=len(SIZES), seed=1, checkpoint_io=recorder, **copy.deepcopy(options))
     if is_second_fit and resume is None:
         trainer_of(strategy, 1).fit(model, loader())
@@ -140,6 +143,7 @@ OPTIONS = {
         {"server_optimizer": partial(fed.FedYogi, lr=0.1), "server_scheduler": partial(CosineAnnealingLR, T_max=5)},
     ),
     "fedau": ("fedavg", {"weighting": fed.FedAU(), "cohort_size": 2, "local_steps": 1, "evaluate": "both"}),
+    "loss scale": ("fedavg", {"scales_loss": True, "cohort_size": 3}),
     "fedce": ("fedavg", {"weighting": fed.FedCE()}),
     "fednova": ("fedavg", {"weighting": fed.FedNova(), "cohort_size": 3}),
     "feddisco": ("fedavg", {"weighting": fed.FedDisco()}),
