@@ -156,6 +156,9 @@ def test_a_metric_switches_it_off_for_good() -> None:
     fit(net(), before, callback, after, max_epochs=3)
     assert changed(before, after) == [True] * BATCHES + [False] * 2 * BATCHES
     assert callback.state_dict() == {"is_stopped": True, "parts": {}}
+    resumed = Grokfast(stop_monitor="train/loss", stop_threshold=0.0)
+    resumed.load_state_dict(callback.state_dict())
+    assert resumed.state_dict() == callback.state_dict()
 
 
 def test_parameters_without_a_gradient_are_left_out() -> None:

@@ -54,3 +54,23 @@ def test_format_2_infers_which_statistics_were_unfrozen(tmp_path):
     header["settings"] = {}
     FromFormat2().federation(StoredFederation(tmp_path, header, {"algorithm.pt": {}}, {}, module, None))
     assert header["track_running_stats"] == {"1": True}
+
+
+def test_a_layer_that_a_hook_has_frozen_stays_frozen(tmp_path):
+    class Freezes(BoringModel):
+        validation_step = val_dataloader = None
+
+        def on_train_epoch_end(self):
+            if self.current_epoch == 0:
+                self.layer.bias.requires_grad_(False)
+
+    def run(epochs, ckpt_path=None):
+        seed_everything(0, verbose=False)
+        trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=epochs)
+        trainer.fit(Freezes(), DataLoader(RandomDataset(32, 16), 4), ckpt_path=ckpt_path)
+        return trainer
+
+    run(2).save_checkpoint(tmp_path / "last.ckpt")
+    resumed, whole = (run(3, path).lightning_module for path in (tmp_path / "last.ckpt", None))
+    assert not resumed.layer.bias.requires_grad
+    torch.testing.assert_close(resumed.state_dict(), whole.state_dict(), rtol=0, atol=0)
