@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
 from lightning_fed._lightning import StrategyRegistry
 from lightning_fed.federation.strategy import FederatedStrategy
 
 
-def register_counted(name: object) -> bool:
-    """Register ``name:N`` if ``name`` is that of a federated strategy; returns whether it has this form."""
-    base, _, count = name.rpartition(":") if isinstance(name, str) else ("", "", "")
-    if base not in StrategyRegistry or not count.isdecimal():
-        return False
-    entry = StrategyRegistry[base]
-    if not (isinstance(entry["strategy"], type) and issubclass(entry["strategy"], FederatedStrategy)):
-        return False
-    StrategyRegistry.setdefault(name, entry | {"init_params": entry["init_params"] | {"num_clients": int(count)}})
-    return True
+def constructor_of(name: str) -> Callable[[], FederatedStrategy] | None:
+    """What creates the strategy of ``name:N``; None unless ``name`` is that of a federated strategy."""
+    base, _, count = name.rpartition(":")
+    if name in StrategyRegistry or base not in StrategyRegistry or not count.isdecimal():
+        return None
+    kind, options = StrategyRegistry[base]["strategy"], StrategyRegistry[base]["init_params"]
+    is_federated = isinstance(kind, type) and issubclass(kind, FederatedStrategy)
+    return partial(kind, **options | {"num_clients": int(count)}) if is_federated else None
 
 
 class StrategyNames(list[str]):
-    """The registered names. A Trainer looks its ``strategy`` up here first, which registers a counted name."""
+    """The registered names, among which a Trainer looks for its ``strategy``."""
 
     def __contains__(self, name: object) -> bool:
-        return super().__contains__(name) or register_counted(name)
+        return super().__contains__(name) or (isinstance(name, str) and constructor_of(name) is not None)
 
 
 def accept_counted_names() -> None:
-    """Let every Trainer accept them."""
-    vars(StrategyRegistry)["available_strategies"] = lambda: StrategyNames(StrategyRegistry)
+    """Let every Trainer accept them, without adding entries to the registry."""
+    get_registered = StrategyRegistry.get
+
+    def get(name: str, default: Any = None) -> Any:
+        return make() if (make := constructor_of(name)) else get_registered(name, default)
+
+    vars(StrategyRegistry).update(get=get, available_strategies=lambda: StrategyNames(StrategyRegistry))

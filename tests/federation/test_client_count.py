@@ -6,6 +6,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from federations import FastClassifier, clients, samples, silent_trainer
+from lightning.pytorch.strategies import StrategyRegistry
 from lightning.pytorch.utilities import CombinedLoader
 from marks import ignore_checkpoint_notices
 from ranks import run_ranks
@@ -126,7 +127,7 @@ def test_a_module_is_evaluated_on_loaders_without_a_fit(name):
 def test_a_name_with_a_number_survives_json_and_keeps_its_preset():
     arguments = json.loads(json.dumps({"strategy": "fedprox:5"}))
     trainer, weights = fit(data=DataLoader(samples(40), 8), **arguments)
-    assert trainer.strategy.num_clients == 5
+    assert trainer.strategy.num_clients == 5 and "fedprox:5" not in StrategyRegistry
     assert torch.equal(weights, fit(FedAvgStrategy(num_clients=5, mu=0.1), DataLoader(samples(40), 8))[1])
 
 
