@@ -115,6 +115,10 @@ class ClientGroups:
             joined = [self._join(own, common) for own, (_, common) in zip(states, separated)]
             self.bank.training.put_back(member, joined, gradients)
 
+    def dissolve_all(self) -> None:
+        for client in [*self._group_of]:
+            self._dissolve(client)
+
     def _forget(self) -> None:
         self._states.clear()
         self._group_of.clear()

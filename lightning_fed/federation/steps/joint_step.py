@@ -73,6 +73,12 @@ class JointStep:
         """Whether some clients may have made a step that others have not."""
         return self.local.joint is not None
 
+    def rows_changed(self) -> None:
+        """Drop what vectorized steps know of the rows' layout. Call it between groups, once the rows have changed."""
+        if self._vectorized is not None:
+            self._vectorized.release()
+            self._vectorized = VectorizedStep(self.local, self.hooks)
+
     def _stop_vectorizing(self, error: CannotVectorize, refusal: type[Exception]) -> None:
         """Train clients one by one after all, if that was left open; else raise the refusal."""
         if not self.clients_per_step.may_give_up:

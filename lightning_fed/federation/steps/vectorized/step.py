@@ -49,6 +49,10 @@ class VectorizedStep:
         self.compiled = CompiledStep(self._view) if local.federation.policy.compile_clients else None
         self._update = GroupUpdate(local, self.compiled)
 
+    def release(self) -> None:
+        """Give each client its own optimizer state again."""
+        self._groups.dissolve_all()
+
     def groups(self, joint: JointBatch, pending: Collection[int], clients_per_step: int) -> list[list[int]]:
         """The numbers of the pending parts of a joint step that train together, in the order in which they do."""
         metrics, keeps_values = self._usage.metrics, self._usage.written or self.bank.own.places
