@@ -13,6 +13,7 @@ from typing_extensions import override
 
 from lightning_fed.checks import check_numbers, given
 from lightning_fed.constraints import OptionConstraints
+from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.strategies.server.server import ServerStrategy
 
 SUMS_UNDERWAY = {"whole_rows": "leave out {it}", "one_update": "leave out {it}"}
@@ -111,7 +112,8 @@ class CO2Strategy(OverlappedStrategy):
     ) -> None:
         check_numbers("[0, 1)", momentum=momentum)
         check_numbers("(0, inf)", server_lr=server_lr, gap=gap, **given(clip=clip))
-        super().__init__(server_optimizer=None, **server)
+        check_undecided(given(**server), server_optimizer="set momentum and server_lr instead")
+        super().__init__(**server)
         self.momentum, self.server_lr, self.gap, self.clip = momentum, server_lr, gap, clip
 
     def step(self, d: Tensor) -> None:
