@@ -3,6 +3,8 @@ BIN := .venv/bin
 MINUTES := 30
 EXPERIMENTS := econtrol dfedsam grokfast
 SEEDS :=
+SEED := 1
+COUNT := 3000
 WORKERS := 2
 # Some tests take seconds and most milliseconds: a worker that is done takes over from the others.
 PYTEST := $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal --durations 15
@@ -13,7 +15,7 @@ export OMP_NUM_THREADS := 1
 # Where it is set, each of the many processes compiles all packages anew, which takes longer than most tests.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-sites reproduce docs test test-all test-gpu test-integration test-main test-ray test-slow costly-tests chaos lint clean
+.PHONY: demo demo-sites reproduce docs test test-all test-gpu test-integration test-main test-ray test-slow costly-tests fuzz chaos lint clean
 
 .venv: .venv/installed
 
@@ -85,6 +87,10 @@ test-gpu: .venv/installed
 test-ray: .venv/installed
 	$(BIN)/python -m pip install --no-compile --editable '.[ray]'
 	$(BIN)/pytest tests/distributed/test_ray.py
+
+# Generated programs. It resumes if interrupted; delete build/fuzz to check a seed again.
+fuzz: .venv/installed
+	$(BIN)/python -m tests.generated --seed $(SEED) --count $(COUNT) --workers $(WORKERS)
 
 chaos: .venv/installed
 	$(BIN)/python -m benchmarks.fault_tolerance.chaos loop --minutes $(MINUTES)

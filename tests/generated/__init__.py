@@ -1,0 +1,1 @@
+"""Generated programs: draw whole federated programs at random, and check the manual's promises on each."""

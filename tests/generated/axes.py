@@ -1,0 +1,192 @@
+"""Draws programs. A program is a flat dictionary of JSON values, in which a missing key means the simplest choice."""
+
+import random
+
+from lightning.pytorch.strategies import StrategyRegistry
+
+import lightning_fed as fed
+from lightning_fed.strategies import SHORT_NAMES
+
+HEADLINE = ("fedavg", "dfedsam", "econtrol", "modest")
+ONE_STEP = ("econtrol", "dpsgd", "dsgt", "dproxsgt", "cdproxsgt", "beer")
+ANY_TOPOLOGY = ("dfedsam", "dfedsam-mgs", "gossip", "dfedavg", "dpsgd", "choco", "dsgt")
+LORA = ("fedit", "ffa-lora", "fedex-lora", "flexlora", "fedsa-lora")
+OWN_SECOND_PASS = ("dfedsam", "dfedsam-mgs", "mofedsam", "fedspeed", "fedgamma", "fedsmoo")
+LENGTH_OF_FIT = ("cosine", "one_cycle")  # schedulers that read estimated_stepping_batches
+
+# Arguments of the Trainer and of the strategies' base classes that no program varies, by reason.
+NOT_DRAWN = {
+    "needs a GPU or several machines": "accelerator num_nodes benchmark parallel_devices process_group_backend",
+    "depends on the wall clock": "max_time timeout",
+    "has no effect on a fit": "limit_test_batches limit_predict_batches default_root_dir",
+    "is deprecated (tests/compat)": "compressor gamma method proximal start",
+    "needs an online service": "model_registry",
+    "overrides or forbids most other drawn options": "fast_dev_run barebones",
+    "takes a user's implementation of a Lightning interface": "plugins cluster_environment checkpoint_io",
+    "is another way to pass the Trainer's precision": "precision_plugin",
+    "starts processes, which the search reuses instead": "start_method",
+    "needs failing ranks (tests/distributed)": "on_peer_loss ping_timeout min_sites start_timeout",
+    "needs sites with their own data (tests/sites)": "data secure_aggregation",
+    "needs FSDP, whose start takes longer than many programs": "shard_client",
+    "its accountant takes longer than many programs (tests/privacy)": "privacy sample_privacy",
+}
+
+
+class Draw(dict):
+    """A program while it is drawn."""
+
+    def __init__(self, rng):
+        super().__init__()
+        self.rng = rng
+
+    def maybe(self, key, probability, *values):
+        if self.rng.random() < probability:
+            self[key] = self.rng.choice(values or (True,))
+
+    def flags(self, **probabilities):
+        for key, probability in probabilities.items():
+            self.maybe(key, probability)
+
+
+def generator_for(seed, number, purpose="program"):
+    return random.Random(f"{purpose} {seed} {number}")
+
+
+def draw(seed, number):
+    """The probabilities estimate what people use, and are raised so that options meet."""
+    p = Draw(generator_for(seed, number))
+    p["strategy"] = p.rng.choice(HEADLINE if p.rng.random() < 0.5 else sorted({*SHORT_NAMES} - {*HEADLINE}))
+    for part in (draw_data, draw_rounds, draw_algorithm, draw_module, draw_trainer, draw_callbacks, draw_resuming):
+        part(p)
+    return dict(p)
+
+
+def rarity(p):
+    """Users of a rare method mostly keep its defaults."""
+    return 1 if p["strategy"] in HEADLINE else 0.4
+
+
+def draw_data(p):
+    p.maybe("clients", 0.4, 3, 3, 5)
+    p.maybe("data", 0.4, "loaders", "loaders", "unpartitioned")
+    if p.get("data") != "unpartitioned":
+        p.maybe("unequal", 0.75, *range(1, 100))
+    p.flags(shuffle=0.75, drop_last=0.25, client_validation=0.15, datamodule=0.2)
+    if "datamodule" in p:
+        p.maybe("reload_dataloaders_every_n_epochs", 0.5, 1, 2)
+
+
+def draw_rounds(p):
+    rare = rarity(p)
+    if p["strategy"] not in ONE_STEP:
+        p.maybe("local_steps", 0.3, 1, 2, 3, 4)
+        if "local_steps" not in p:
+            p.maybe("local_epochs", 0.15, 2)
+        p.maybe("rounds_per_epoch", (0.4 if "local_steps" in p else 0.06) * rare, 2, "pass")
+        p.maybe("optimizer_state", 0.25 * rare, "keep", "keep", "reset")
+    if p["strategy"] not in (*ONE_STEP, "modest"):
+        p.maybe("per_client", 0.1 * rare, "work", "lr_scale")
+    p.maybe("evaluate", 0.15, "both", "both", "clients", "personal")
+    if p.get("evaluate") == "both" and "client_validation" in p:
+        p.flags(cross_evaluate=0.5)
+    p.maybe("own_parameters", 0.06 * rare, "*head.bias")
+    p.maybe("rows_device", 0.05, "cpu")
+    p.maybe("save_client_models", 0.08, False)
+    p.maybe("on_nonfinite", 0.05 * rare, "drop")
+    p.maybe("on_missing_state", 0.03, "restart")
+    p.maybe("seed", 0.3, *range(1, 20))
+    p.flags(log_clients=0.08, clock=0.3 if p["strategy"] == "modest" else 0.04)
+
+
+def draw_algorithm(p):
+    name, rare = p["strategy"], rarity(p)
+    kind = StrategyRegistry[name]["strategy"]
+    if issubclass(kind, fed.ServerStrategy) and not issubclass(kind, fed.AsynchronousStrategy):
+        p.maybe("cohort_size", 0.5 if name in HEADLINE else 0.3, 2, 2, 3)
+        if "cohort_size" not in p:
+            p.maybe("cohort_fraction", 0.1, 0.6)
+        if not {"cohort_size", "cohort_fraction"} & {*p}:
+            p.flags(participation=0.08)
+        p.maybe("weighting", 0.25 * rare, "uniform")
+        p.maybe("server_optimizer", 0.3 * rare, "momentum", "adam")
+        if "server_optimizer" in p:
+            p.flags(server_scheduler=0.25)
+        p.maybe("max_update_norm", 0.12 * rare, 0.1)
+        if "weighting" in p:
+            p.flags(robust=0.2)
+        p.flags(attack=0.03 * rare)
+    if name == "fedavg":
+        p.maybe("mu", 0.2, 0.1)
+    if name in ANY_TOPOLOGY:
+        p.maybe("topology", 0.5, "complete", "star", "exponential")
+    if name in ("dfedsam", "gossip"):
+        p.maybe("gossip_steps", 0.3, 2, 4)
+        p.maybe("max_update_norm", 0.08, 0.1)
+        p.maybe("message_dtype", 0.04, "bf16")
+        p.flags(participation=0.08, robust=0.04, attack=0.03)
+    if name in ("econtrol", "fedecontrol"):
+        p.maybe("compressor", 0.85, *["topk"] * 6, "sign", "randk", "quantize", "lowrank")
+        p.maybe("error_feedback", 0.3, "ef", "ef21")
+    if name == "modest":
+        p.flags(aggregators=0.4, churn=0.3)
+
+
+def draw_module(p):
+    p.maybe("body", 0.45, "embedding", "convolution")
+    p.flags(batchnorm=0.35, dropout=0.35, tied=0.1, metrics=0.25, log_train=0.6, random_hook=0.12, lazy_hook=0.12)
+    p.maybe("encoder", 0.25, *["frozen"] if p["strategy"] in LORA else ["frozen", "unfrozen_later"])
+    if "batchnorm" in p:
+        p.maybe("float_buffers", 0.15 * rarity(p), "local")
+    p.maybe("two_optimizers", 0.1, "together", "in_turn")
+    p.maybe("optimizer", 0.65, "momentum", "momentum", "adam", "adamw", "adamw", "counting")
+    p.maybe("scheduler", 0.55, *LENGTH_OF_FIT, "warm_up", "epochs", "epochs", "plateau")
+    if p.get("scheduler") == "warm_up":
+        p.maybe("schedule_by", 0.4, "client_steps")
+
+
+def draw_trainer(p):
+    if "two_optimizers" not in p:  # Lightning rejects these in manual optimization
+        p.maybe("accumulate_grad_batches", 0.25, 2, 2, 3)
+        p.maybe("clip", 0.3, "norm", "norm", "norm", "value")
+    p.maybe("precision", 0.25, "32-true", "bf16-mixed")  # otherwise float64, where results can be compared closely
+    p.maybe("limit_train_batches", 0.13, 2, 3, 0.5)
+    if "limit_train_batches" not in p:
+        p.maybe("overfit_batches", 0.04, 2)
+    p.maybe("max_steps", 0.2, 4, 5, 7)
+    p.maybe("max_epochs", 0.4, 2)
+    p.maybe("num_sanity_val_steps", 0.4, 2, 2, -1)
+    p.maybe("val_check_interval", 0.25, 2, 2, 3, 5, 0.5, 0.7)
+    if p.get("scheduler") != "plateau":  # which needs a score in every epoch
+        counts_steps = isinstance(p.get("val_check_interval"), int)
+        p.maybe("check_val_every_n_epoch", 0.4 if counts_steps else 0.08, 2, *[None, None] * counts_steps)
+    p.maybe("limit_val_batches", 0.08, 1)
+    p.maybe("log_every_n_steps", 0.5, 1, 1, 2)
+    p.maybe("inference_mode", 0.08, False)
+    p.maybe("use_distributed_sampler", 0.04, False)
+    p.maybe("enable_autolog_hparams", 0.02, False)
+    p.maybe("profiler", 0.02, "simple")
+    p.flags(enable_progress_bar=0.08, enable_model_summary=0.05, deterministic=0.04, detect_anomaly=0.01)
+    if "batchnorm" in p:
+        p.flags(sync_batchnorm=0.05)
+
+
+def draw_callbacks(p):
+    if p["strategy"] not in OWN_SECOND_PASS:
+        p.maybe("sam", 0.15, "callback", "callback", "callback", "local_rule")
+    p.flags(grokfast=0.12, early_stopping=0.18)
+    if "early_stopping" in p:
+        p.maybe("min_steps", 0.3, 5, 8)
+        if "min_steps" not in p:
+            p.maybe("min_epochs", 0.3, 2)
+    p.maybe("averaging", 0.14, "ema", "ema", "ema_every_2", "mean")
+    p.flags(collapse=0.08, federation_monitor=0.12, sharpness_monitor=0.02, isolation=0.03, logger=0.3, best=0.2)
+    if "logger" in p:
+        p.flags(lr_monitor=0.4)
+
+
+def draw_resuming(p):
+    """Which checkpoint the fit resumes from; by default that of the first epoch's end."""
+    p.maybe("save", 0.65, "step", "step", "step", "validation", "shorter_fit")
+    if p.get("save") == "shorter_fit" and p.get("scheduler") in LENGTH_OF_FIT:
+        p["save"] = "step"
+    p.maybe("save_at", 0.75, *[2, 3, 4, 5] if p.get("save") == "step" else [1, 2])

@@ -1,0 +1,213 @@
+"""The promises that are checked on a program; each is a method of ``Trial``."""
+
+import math
+from functools import cached_property
+
+import torch
+
+from tests.generated import schedule
+from tests.generated.fits import fit
+from tests.generated.learner import Learner, flatten
+from tests.generated.problem import max_epochs, num_clients
+from tests.generated.reference import Reference, unsupported
+from tests.generated.verdicts import Crashed, Outcome, Refused, Skipped, Verdict, Wrong
+
+OBSERVERS = (
+    *("collapse", "federation_monitor", "lr_monitor", "sharpness_monitor", "isolation", "logger", "best", "profiler"),
+    *("num_sanity_val_steps", "enable_progress_bar", "enable_model_summary", "log_clients", "log_train", "metrics"),
+)
+VALIDATION = ("val_check_interval", "check_val_every_n_epoch", "cross_evaluate")
+# How often the search runs each check that needs another fit.
+SAMPLED = {"resume": 0.6, "observers": 0.12, "vectorized": 0.2, "traced": 0.04, "ranks": 0.1, "replicas": 0.06}
+
+
+def without(p, *keys):
+    return {key: value for key, value in p.items() if key not in keys}
+
+
+def checks_for(p, rng=None):
+    """The checks that apply to a program; with a generator, a sample of the costly ones."""
+    applies = {
+        "runs": True,
+        "schedule": True,
+        "reference": unsupported(p) is None,
+        "best": "best" in p,
+        "resume": True,
+        "observers": True,
+        # These compare closely, which only float64 allows.
+        **dict.fromkeys(["vectorized", "traced", "ranks"], "precision" not in p),
+        # Each replica has its own batch statistics and random numbers.
+        "replicas": not {"precision", "batchnorm", "dropout", "random_hook"} & {*p},
+    }
+    return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
+
+
+def largest_difference(weights, expected):
+    """Its size and the name of its tensor."""
+    return max(
+        (float((value.double() - expected[name].double()).abs().nan_to_num(math.inf).max()), name)
+        for name, value in weights.items()
+        if value.is_floating_point() and value.numel() and name in expected
+    )
+
+
+def compare_weights(run, expected, tolerance):
+    size, name = largest_difference(run.weights, expected)
+    if size > tolerance:
+        moved = largest_difference(expected, run.initial_weights)[0]
+        raise Wrong("weights differ", f"{name} by {size:.2g}, while training moves weights by {moved:.2g}")
+
+
+def compare_metrics(metrics, expected, tolerance, where):
+    for name in metrics.keys() & expected.keys():
+        value, right = metrics[name], expected[name]
+        if not (abs(value - right) <= tolerance or (math.isnan(value) and math.isnan(right))):
+            raise Wrong("metrics differ", f"{name} at {where} is {value:.6g} instead of {right:.6g}")
+
+
+def compare_runs(run, expected, tolerance):
+    compare_weights(run, expected.weights, tolerance)
+    for key in run.steps.keys() & expected.steps.keys():
+        compare_metrics({"loss": run.steps[key].loss}, {"loss": expected.steps[key].loss}, tolerance, key)
+    scores, of_metrics = {each.place: each.metrics for each in expected.validations}, tolerance and 1e-5
+    for place, _, metrics in run.validations:
+        compare_metrics(metrics, scores.get(place, {}), of_metrics, place)
+    compare_metrics(run.logged, expected.logged, of_metrics, "the end")
+    if run.bytes != expected.bytes:
+        raise Wrong("bytes differ", f"{run.bytes} instead of {expected.bytes}")
+
+
+class Trial:
+    """The checks of one program, which share its fit. ``on_two_ranks`` fits a program there."""
+
+    def __init__(self, p, names, on_two_ranks):
+        self.p, self.names, self.on_two_ranks = p, names, on_two_ranks
+
+    @cached_property
+    def run(self):
+        return fit(self.p, saves="resume" in self.names and self.p.get("save") != "shorter_fit")
+
+    def verdicts(self, report=lambda error: None):
+        verdicts = {}
+        for name in self.names:
+            try:
+                verdicts[name] = Verdict("right", getattr(self, name)() or "")
+            except Outcome as outcome:
+                verdicts[name] = outcome.verdict()
+                report(outcome)
+            if "run" not in vars(self):  # the fit itself has failed
+                break
+        return verdicts
+
+    def runs(self):
+        """The fit trains, and every hook and step draws its own random numbers."""
+        run = self.run
+        if not all(value.isfinite().all() for value in run.weights.values()):
+            raise Wrong("weights are not finite")
+        if largest_difference(run.weights, run.initial_weights)[0] == 0 and run.evaluate != "personal":
+            raise Wrong("weights are untrained", f"after {run.global_step} steps")
+        numbers, generator = list(run.hook_numbers.values()), torch.Generator()
+        for key in run.hook_numbers.keys() & run.steps.keys():
+            generator.set_state(run.steps[key].generator_state)
+            numbers.append(torch.rand((), dtype=torch.float64, generator=generator).item())
+        if len({*numbers}) < len(numbers):
+            raise Wrong("random numbers repeat", f"{len({*numbers})} of {len(numbers)} are distinct")
+
+    def schedule(self):
+        """The fit validates and ends when the Trainer's options say."""
+        schedule.check_validations(self.p, self.run)
+        schedule.check_end(self.p, self.run)
+
+    def reference(self):
+        """Weights and scores equal those of the plain loop; below float64, to a tenth of the whole update."""
+        p, run = self.p, self.run
+        if reason := unsupported(p):
+            raise Skipped(reason)
+        is_stopped = schedule.stop_request(p, run) is not None
+        loop = Reference(p, run, run.last_place if is_stopped else None).train()
+        weights = {f"net.{name}": value for name, value in loop.model.net.state_dict().items()}
+        if "precision" not in p:
+            compare_weights(run, weights, 1e-8)
+            for place, _, metrics in run.validations:
+                compare_metrics(metrics, loop.scores[place], 1e-5, place)
+            return
+        names = [name for name, value in weights.items() if value.is_floating_point()]
+        found, right, start = (flatten(each[n] for n in names) for each in (run.weights, weights, run.initial_weights))
+        if (share := (found - right).norm() / (right - start).norm()) > 0.1:
+            raise Wrong("weights differ", f"by {share:.0%} of the update")
+
+    def best(self):
+        """The best checkpoint has the score that ModelCheckpoint reports."""
+        callback, learner = self.run.callbacks.get("best"), Learner(self.p)
+        if callback is None or callback.best_model_score is None or self.run.evaluate in ("clients", "personal"):
+            raise Skipped("no score of the saved model")
+        saved = torch.load(callback.best_model_path, weights_only=False)["state_dict"]
+        if saved.keys() != {f"net.{name}" for name in learner.net.state_dict()}:
+            raise Skipped("the method has changed the network")
+        learner.net.load_state_dict({name.removeprefix("net."): value for name, value in saved.items()})
+        tolerance = 0.02 if self.p.get("precision") == "bf16-mixed" else 1e-5
+        compare_metrics({"val_loss": float(callback.best_model_score)}, learner.scores(), tolerance, "the best epoch")
+
+    def resume(self):
+        """A resumed fit has the same bits and validates at the same places."""
+        p, whole, saved = self.p, self.run, self.run.saved
+        if p.get("save") == "shorter_fit":
+            limit = {"max_steps": p["max_steps"] - 2} if "max_steps" in p else {"max_epochs": max_epochs(p) - 1}
+            saved = fit(p | limit, saves=True).saved
+            ends_epoch = saved is not None and saved.place[1] + 1 == whole.lengths[saved.place[0]]
+            if p["strategy"] == "single-merge" and ends_epoch:
+                raise Skipped("the shorter fit has ended with its merge")
+        if saved is None or saved.global_step >= whole.global_step:
+            raise Skipped("no checkpoint before the end")
+        if saved.was_stopping:
+            raise Skipped("Lightning does not save a request to stop that waits for min_steps or min_epochs")
+        try:
+            resumed = fit(p, resume=saved.path)
+            compare_runs(resumed, whole, 0)
+            schedule.check_resumed_validations(resumed, whole, saved)
+        except Refused as refusal:
+            raise Crashed("refuses to resume", *refusal.args) from refusal
+        except Wrong as error:
+            raise Wrong(error.args[0], f"{error.args[1]}, resumed at {saved.place}") from None
+
+    def observers(self):
+        """Validation, monitors, loggers and checkpoints do not change a bit of the weights."""
+        expected, p = self.run, without(self.p, *OBSERVERS)
+        validates = "early_stopping" in p or p.get("scheduler") == "plateau"
+        if not validates:
+            p = without(p, *VALIDATION, *["evaluate"] * (p.get("evaluate") != "personal"))
+        compare_weights(fit(p, records=False, validates=validates), expected.weights, 0)
+
+    def same_as_sequential(self, run, tolerance):
+        compare_runs(run, self.run, tolerance)
+        places, expected = ([each.place for each in record.validations] for record in (run, self.run))
+        if places != expected:
+            raise Wrong("validates at other times", f"at {places} instead of {expected}")
+
+    @property
+    def without_side_effects(self):
+        """The program without what only costs time in a comparison of two fits."""
+        return without(self.run and self.p, "isolation", "best", "logger", "lr_monitor")
+
+    def vectorized(self, **options):
+        """Vectorized clients equal sequential ones, or fall back to them."""
+        p = self.without_side_effects | {"clients_per_step": num_clients(self.p), **options}
+        try:
+            run = fit(p, records=False)
+        except Refused as refusal:
+            raise Crashed("refuses to vectorize", *refusal.args) from refusal
+        self.same_as_sequential(run, 1e-8)
+        return "fell back" * any("clients_per_step" in text or "compile_clients" in text for text in run.warnings)
+
+    def traced(self):
+        return self.vectorized(compile_clients="trace")
+
+    def ranks(self, **options):
+        """Two ranks equal one."""
+        run = self.on_two_ranks(self.without_side_effects | {"devices": 2, **options})
+        run.logged.pop("train_loss_step", None)  # covers only the rank's own clients
+        self.same_as_sequential(run, 1e-6)
+
+    def replicas(self):
+        """Two ranks that share each client, with half the batch size, equal one."""
+        self.ranks(ranks_per_client=2)

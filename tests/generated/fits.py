@@ -1,0 +1,142 @@
+"""Runs a program, and records what the checks compare."""
+
+import tempfile
+import traceback
+import warnings
+from collections import namedtuple
+from pathlib import Path
+
+import torch
+from lightning.pytorch import Callback, Trainer, seed_everything
+from lightning.pytorch.callbacks import ModelCheckpoint
+
+import lightning_fed
+from tests.generated.module import RECORD, Data, module_of
+from tests.generated.options import callbacks_of, strategy_class, strategy_options, trainer_options
+from tests.generated.problem import BATCH
+from tests.generated.verdicts import Crashed, Refused, Skipped
+
+PACKAGE = str(Path(lightning_fed.__file__).parent)
+# A place is (epoch, index of the epoch's latest Trainer step).
+Validation = namedtuple("Validation", "place global_step metrics")
+Saved = namedtuple("Saved", "path place global_step num_validations was_stopping")
+
+
+class Record:
+    """What a fit did. ``fit`` adds its results."""
+
+    def __init__(self):
+        self.steps, self.hook_numbers = {}, {}  # by (epoch, Trainer step, client id)
+        self.validations = []
+        self.lengths = {}  # the Trainer steps of each epoch
+        self.saved = None
+
+    @property
+    def last_place(self):
+        epoch = max(self.lengths)
+        return epoch, self.lengths[epoch] - 1
+
+
+def place_of(trainer):
+    return trainer.current_epoch, trainer.fit_loop.epoch_loop.batch_progress.current.processed - 1
+
+
+def metrics_of(trainer, prefix):
+    return {name: float(value) for name, value in trainer.callback_metrics.items() if name.startswith(prefix)}
+
+
+class Recorder(Callback):
+    """It has no batch hook, since that would keep every program off the fastest path."""
+
+    def on_train_start(self, trainer, module):
+        RECORD.get().steps.clear()  # of dry runs
+
+    def on_validation_end(self, trainer, module):
+        if not trainer.sanity_checking:
+            validation = Validation(place_of(trainer), trainer.global_step, metrics_of(trainer, "val"))
+            RECORD.get().validations.append(validation)
+
+    def on_train_epoch_end(self, trainer, module):
+        RECORD.get().lengths[trainer.current_epoch] = place_of(trainer)[1] + 1
+
+
+class OneCheckpoint(ModelCheckpoint):
+    """Writes only the checkpoint that the program resumes from, since saving costs more than a round."""
+
+    def __init__(self, p, folder):
+        self.kind, self.at = p.get("save"), p.get("save_at", 1)
+        when = {
+            "step": {"every_n_train_steps": self.at},
+            "validation": {"save_on_train_epoch_end": False},
+        }.get(self.kind, {"save_on_train_epoch_end": True})
+        super().__init__(folder / "resume", save_top_k=-1, **when)
+
+    def _save_checkpoint(self, trainer, filepath):
+        record, epochs = RECORD.get(), trainer.current_epoch + 1
+        is_due = {
+            None: epochs >= min(self.at, trainer.max_epochs - 1),
+            "step": True,
+            "validation": len(record.validations) >= self.at,
+            "shorter_fit": epochs == trainer.max_epochs or 0 < trainer.max_steps <= trainer.global_step,
+        }[self.kind]
+        if is_due and record.saved is None:
+            super()._save_checkpoint(trainer, filepath)
+            validations = len(record.validations)
+            record.saved = Saved(filepath, place_of(trainer), trainer.global_step, validations, trainer.should_stop)
+
+
+def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=None):
+    """Run a program in a new folder below the working directory.
+
+    Args:
+        p: the program.
+        saves: whether to save a checkpoint to resume from.
+        resume: the path of such a checkpoint.
+        records: whether to record each local step, which prevents vectorizing.
+        validates: whether to pass the validation data.
+        folder: the folder to use instead, which ranks must share.
+    """
+    RECORD.set(record := Record())
+    folder, trainer = folder or Path(tempfile.mkdtemp(dir=".")).resolve(), None
+    module = module_of(p, records)
+    record.initial_weights = weights_of(module)
+    seed_everything(0, verbose=False)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        try:
+            strategy = strategy_class(p)(**strategy_options(p))
+            record.callbacks, options = callbacks_of(p, folder), trainer_options(p, folder)
+            callbacks = [*record.callbacks.values(), Recorder(), *([OneCheckpoint(p, folder)] if saves else [])]
+            options["enable_checkpointing"] |= saves
+            trainer = Trainer(strategy=strategy, callbacks=callbacks, **options)
+            validates_clients = "client_validation" in p or strategy.evaluate == "personal"
+            data = Data(p, BATCH // p.get("ranks_per_client", 1), validates_clients)
+            if "datamodule" in p and validates:
+                trainer.fit(module, datamodule=data, ckpt_path=resume)
+            else:
+                trainer.fit(module, data.train_dataloader(), data.val_dataloader() if validates else None, None, resume)
+        except Exception as error:
+            raise classified(error, trainer, record) from error
+        finally:
+            if torch.are_deterministic_algorithms_enabled():
+                torch.use_deterministic_algorithms(False)
+    record.weights, record.logged = weights_of(module), metrics_of(trainer, "train_")
+    record.bytes, record.global_step = strategy.exchange.total_bytes, trainer.global_step
+    record.evaluate, record.warnings = strategy.evaluate, [str(each.message) for each in caught]
+    return record
+
+
+def weights_of(module):
+    return {name: value.detach().clone() for name, value in module.state_dict().items()}
+
+
+def classified(error, trainer, record):
+    frame, text = traceback.extract_tb(error.__traceback__)[-1], " ".join(str(error).split())
+    steps = 0 if trainer is None else trainer.fit_loop.epoch_loop.batch_progress.total.processed
+    is_ours = frame.filename.startswith(PACKAGE)
+    if is_ours and isinstance(error, ValueError) and not steps:
+        return Refused(text)
+    if "val_loss" in text and not is_ours and not record.validations and 0 < trainer.max_steps <= trainer.global_step:
+        return Skipped("max_steps comes before the first score, which also fails in plain Lightning")
+    kind = f"{type(error).__name__} in {Path(frame.filename).name}:{frame.name}"
+    return Crashed(kind, f"after {steps} Trainer steps: {text[:300]}")

@@ -1,0 +1,150 @@
+"""A program's LightningModule and loaders, written as a user would write them."""
+
+from collections import namedtuple
+from contextvars import ContextVar
+
+import numpy as np
+import torch
+from lightning.pytorch import LightningDataModule, LightningModule
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, TensorDataset
+from torchmetrics.classification import MulticlassAccuracy, MulticlassF1Score
+
+from lightning_fed.data import ClientLoaders, FederatedDataset
+from tests.generated import problem
+from tests.generated.axes import LORA
+from tests.generated.problem import BATCH, CLASSES, PER_STEP
+
+# The fit's record. It is kept outside the module, where it would be a client's state.
+RECORD = ContextVar("record")
+Step = namedtuple("Step", "x y generator_state loss")
+
+
+def network(p):
+    if p["strategy"] not in LORA:
+        return problem.network(p)
+    from peft import LoraConfig, get_peft_model
+
+    return get_peft_model(problem.network(p), LoraConfig(r=2, target_modules=["hidden"]))
+
+
+class Classifier(LightningModule):
+    def __init__(self, p, records):
+        super().__init__()
+        self.p, self.records, self.net = p, records, network(p)
+        self.automatic_optimization = "two_optimizers" not in p
+        if "metrics" in p:
+            self.train_acc, self.val_acc = (MulticlassAccuracy(CLASSES, average="micro") for _ in range(2))
+            self.val_f1 = MulticlassF1Score(CLASSES)
+
+    def forward(self, x):
+        return self.net(x)
+
+    def place(self, batch_idx):
+        return self.current_epoch, batch_idx, self.trainer.strategy.client_id
+
+    def on_train_start(self):
+        self.on_train_epoch_start()  # which Lightning skips when it resumes within an epoch
+
+    def on_train_epoch_start(self):
+        if self.p.get("encoder") == "unfrozen_later" and self.current_epoch >= 1:
+            self.net.encoder.requires_grad_(True)
+
+    def training_step(self, batch, batch_idx):
+        x, y = batch
+        state = torch.get_rng_state() if self.records else None
+        if self.p.get("two_optimizers") == "in_turn":
+            self.toggle_optimizer(self.optimizers()[0])
+        logits = self(x)
+        loss = cross_entropy(logits, y)
+        if self.records and self.training and self.trainer.training:  # only the first pass counts
+            step = Step(x.detach().clone(), y.clone(), state, loss.item())
+            RECORD.get().steps.setdefault(self.place(batch_idx), step)
+        if "log_train" in self.p:
+            self.log("train_loss", loss, on_step=True, on_epoch=True)
+        if "metrics" in self.p:
+            self.train_acc(logits, y)
+            self.log("train_acc", self.train_acc, on_step=False, on_epoch=True)
+        return loss if self.automatic_optimization else self.optimize(loss, x, y)
+
+    def optimize(self, loss, x, y):
+        first, second = self.optimizers()
+        first.zero_grad()
+        second.zero_grad()
+        self.manual_backward(loss)
+        first.step()
+        if self.p["two_optimizers"] == "in_turn":
+            self.untoggle_optimizer(first)
+            with second.toggle_model():
+                self.manual_backward(cross_entropy(self(x), y))
+                second.step()
+        else:
+            second.step()
+        if self.p.get("scheduler") in PER_STEP:
+            for scheduler in self.lr_schedulers():
+                scheduler.step()
+
+    def on_train_epoch_end(self):
+        if self.automatic_optimization or self.p.get("scheduler") not in ("epochs", "plateau"):
+            return
+        for scheduler in self.lr_schedulers():
+            if self.p["scheduler"] == "epochs":
+                scheduler.step()
+            elif "val_loss" in self.trainer.callback_metrics:
+                scheduler.step(self.trainer.callback_metrics["val_loss"])
+
+    def validation_step(self, batch, batch_idx):
+        x, y = batch
+        logits = self(x)
+        self.log("val_loss", cross_entropy(logits, y))
+        if "metrics" in self.p:
+            self.val_acc.update(logits, y)
+            self.val_f1.update(logits, y)
+            self.log_dict({"val_acc": self.val_acc, "val_f1": self.val_f1})
+
+    def configure_optimizers(self):
+        p, optimizers = self.p, problem.optimizers(self.p, self.net)
+        if "scheduler" not in p:
+            return optimizers
+        trainer = self.trainer
+        schedulers = [problem.scheduler(p, each, lambda: trainer.estimated_stepping_batches) for each in optimizers]
+        if not self.automatic_optimization:
+            return optimizers, schedulers
+        config = {"scheduler": schedulers[0], "interval": "step" if p["scheduler"] in PER_STEP else "epoch"}
+        return optimizers, [config | ({"monitor": "val_loss"} if p["scheduler"] == "plateau" else {})]
+
+
+class NoisyClassifier(Classifier):
+    """A subclass, since a module without batch hooks takes a faster path."""
+
+    def on_train_batch_start(self, batch, batch_idx):
+        number = torch.rand((), dtype=torch.float64).item()
+        batch[1][0] = int(number * CLASSES)
+        if self.records:
+            RECORD.get().hook_numbers[self.place(batch_idx)] = number
+
+
+def module_of(p, records):
+    # Lightning converts to float64 only after it has loaded a checkpoint and set up WeightAveraging.
+    return (NoisyClassifier if "random_hook" in p else Classifier)(p, records).to(problem.dtype_of(p))
+
+
+class Data(LightningDataModule):
+    def __init__(self, p, batch_size, validates_clients):
+        super().__init__()
+        self.p, self.batch_size, self.validates_clients = p, batch_size, validates_clients
+
+    def train_dataloader(self):
+        p, (x, y), shards = self.p, problem.training_samples(self.p), problem.shards(self.p)
+        options = {"batch_size": self.batch_size, "shuffle": "shuffle" in p, "drop_last": "drop_last" in p}
+        if p.get("data") == "loaders":
+            return ClientLoaders([DataLoader(TensorDataset(x[shard], y[shard]), **options) for shard in shards])
+        samples = TensorDataset(x, y)
+        return DataLoader(samples if "data" in p else FederatedDataset(samples, shards), **options)
+
+    def val_dataloader(self):
+        x, y = problem.validation_samples(self.p)
+        if not self.validates_clients:
+            return DataLoader(TensorDataset(x, y), batch_size=BATCH)
+        parts = np.array_split(np.arange(len(x)), problem.num_clients(self.p))
+        return ClientLoaders([DataLoader(TensorDataset(x[part], y[part]), batch_size=BATCH) for part in parts])

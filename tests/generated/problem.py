@@ -1,0 +1,142 @@
+"""A program's data, network, optimizers and schedulers: plain PyTorch, shared by the fit and the reference loop."""
+
+import random
+from functools import cache, partial
+from itertools import accumulate
+
+import torch
+from torch import nn
+from torch.optim import lr_scheduler
+
+CLASSES, FEATURES, HIDDEN, BATCH, VALIDATION_SAMPLES = 4, 6, 8, 8, 13
+PER_STEP = ("cosine", "one_cycle", "warm_up")
+
+
+def num_clients(p):
+    return p.get("clients", 4)
+
+
+def max_epochs(p):
+    return p.get("max_epochs", 3)
+
+
+def dtype_of(p):
+    return torch.float32 if "precision" in p else torch.float64
+
+
+def shards(p):
+    """The sample numbers of each client."""
+    rng = random.Random(p.get("unequal"))
+    sizes = [rng.randint(9, 26) if "unequal" in p else 20 for _ in range(num_clients(p))]
+    return [list(range(end - size, end)) for size, end in zip(sizes, accumulate(sizes))]
+
+
+@cache
+def _samples(are_tokens, count, seed):
+    generator = torch.Generator().manual_seed(seed)
+    if are_tokens:  # distinct sequences, so that an input identifies its sample
+        numbers = torch.randperm(CLASSES**FEATURES, generator=generator)[:count, None]
+        x = numbers // CLASSES ** torch.arange(FEATURES) % CLASSES
+        return x, x[:, 0].clone()
+    x = torch.randn(count, FEATURES, generator=generator)
+    return x, x[:, :CLASSES].argmax(dim=1)
+
+
+def training_samples(p):
+    return _samples(p.get("body") == "embedding", sum(map(len, shards(p))), 1)
+
+
+def validation_samples(p):
+    return _samples(p.get("body") == "embedding", VALIDATION_SAMPLES, 2)
+
+
+def halve(layer, inputs, output):
+    return output / 2
+
+
+class Network(nn.Module):
+    def __init__(self, p):
+        super().__init__()
+        self.body, has_norm = p.get("body"), "batchnorm" in p
+        if self.body == "embedding":
+            self.embedding = nn.Embedding(CLASSES, HIDDEN)
+        if self.body == "convolution":
+            self.encoder, norm = nn.Conv2d(1, 2, (1, 2), bias=not has_norm), nn.BatchNorm2d(2)
+        else:
+            width = FEATURES * HIDDEN if self.body else FEATURES
+            self.encoder, norm = nn.Linear(width, HIDDEN, bias=not has_norm), nn.BatchNorm1d(HIDDEN)
+        self.norm = norm if has_norm else nn.Identity()
+        self.dropout = nn.Dropout(0.2) if "dropout" in p else nn.Identity()
+        self.hidden, self.twin, self.head = nn.Linear(HIDDEN, HIDDEN), None, nn.Linear(HIDDEN, CLASSES)
+        if "tied" in p and self.body == "embedding":
+            self.head.weight = self.embedding.weight
+        elif "tied" in p:
+            self.twin = nn.Linear(HIDDEN, HIDDEN)
+            self.twin.weight = self.hidden.weight
+        self.encoder.requires_grad_("encoder" not in p)
+        self.needs_hook = "lazy_hook" in p
+
+    def forward(self, x):
+        if self.needs_hook:  # as transformers does when it is first asked for hidden states
+            self.dropout.register_forward_hook(halve)
+            self.needs_hook = False
+        if self.body:
+            x = self.embedding(x).flatten(1) if self.body == "embedding" else x.reshape(-1, 1, 2, 3)
+        x = self.hidden(self.dropout(self.norm(self.encoder(x)).relu().flatten(1))).tanh()
+        return self.head(x if self.twin is None else self.twin(x).tanh())
+
+
+def network(p):
+    torch.default_generator.manual_seed(0)
+    return Network(p)
+
+
+class CountingSGD(torch.optim.SGD):
+    """SGD with its own warm-up, whose counter is an attribute."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, lr=lr)
+        self.steps_taken = 0
+
+    def step(self, closure=None):
+        loss = None if closure is None else closure()
+        self.steps_taken += 1
+        with torch.no_grad():
+            for group in self.param_groups:
+                for weight in (weight for weight in group["params"] if weight.grad is not None):
+                    weight.add_(weight.grad, alpha=-group["lr"] * min(1, self.steps_taken / 4))
+        return loss
+
+
+OPTIMIZERS = {
+    None: partial(torch.optim.SGD, lr=0.1),
+    "momentum": partial(torch.optim.SGD, lr=0.05, momentum=0.9, weight_decay=5e-4),
+    "adam": partial(torch.optim.Adam, lr=0.01),
+    "adamw": partial(torch.optim.AdamW, lr=0.01, weight_decay=0.05),
+    "counting": partial(CountingSGD, lr=0.1),
+}
+
+
+def optimized_parameters(p, net):
+    takes_all = p.get("encoder") == "unfrozen_later"
+    return {name: weight for name, weight in net.named_parameters() if weight.requires_grad or takes_all}
+
+
+def optimizers(p, net):
+    groups = {False: [], True: []}
+    for name, weight in optimized_parameters(p, net).items():
+        groups["two_optimizers" in p and ("head" in name or "lora_B" in name)].append(weight)
+    return [OPTIMIZERS[p.get("optimizer")](group) for group in groups.values() if group]
+
+
+def scheduler(p, optimizer, total_steps):
+    """``total_steps`` is a function, since most schedulers do not need the length of the fit."""
+    return {
+        "cosine": lambda: lr_scheduler.CosineAnnealingLR(optimizer, total_steps()),
+        "one_cycle": lambda: lr_scheduler.OneCycleLR(
+            optimizer, optimizer.defaults["lr"], total_steps(), cycle_momentum=p.get("optimizer") != "counting"
+        ),
+        "warm_up": lambda: lr_scheduler.LinearLR(optimizer, 0.2, total_iters=12),
+        "epochs": lambda: lr_scheduler.StepLR(optimizer, 1, 0.6),
+        "plateau": lambda: lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.05),
+    }[p["scheduler"]]()

@@ -1,0 +1,21 @@
+"""Reduced programs that once failed."""
+
+import pytest
+
+from tests.generated.checks import Trial
+
+PROGRAMS = {
+    "asynchronous clients that keep their models, on two ranks": ("ranks", {"strategy": "fedbuff", "evaluate": "both"}),
+}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("check", "program"), PROGRAMS.values(), ids=PROGRAMS)
+def test_a_program_that_once_failed(worker, check, program):
+    verdict = worker.check(program, [check])[check]
+    assert verdict.outcome == "right", verdict
+
+
+def test_co2_refuses_a_server_optimizer(in_tmp_path):
+    verdicts = Trial({"strategy": "co2", "server_optimizer": "momentum"}, ["runs"], None).verdicts()
+    assert verdicts["runs"].outcome == "refused" and "server_lr" in verdicts["runs"].kind
