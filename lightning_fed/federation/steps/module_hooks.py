@@ -107,10 +107,8 @@ class ModuleHooks:
         """Call a client's ``on_train_batch_start`` hooks, and tell whether the module's ends the epoch."""
         local = self._local
         with self.named(START):
-            if self.callbacks.per_client[START]:
-                seed_generators(derive_seed(Stream.BATCH_START, local.passes.seed), local.device)
-                self.callbacks.call(START, part)
-                seed_generators(local.passes.seed, local.device)
+            seed_generators(derive_seed(Stream.BATCH_START, local.passes.seed), local.device)
+            self.callbacks.call(START, part)
             return START in self._own and self._own[START](part.batch, local.batch_idx) == -1
 
     def _check_answers(self, ends_epoch: list[bool]) -> None:
