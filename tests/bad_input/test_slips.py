@@ -35,5 +35,6 @@ def test_a_class_or_its_name_instead_of_an_object() -> None:
 
 def test_batchnorm_and_a_minibatch_of_one_sample() -> None:
     trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=1)
-    with pytest.raises(ValueError, match=r"BatchNorm cannot train on one sample.*drop_last=True"):
-        trainer.fit(Classifier(), DataLoader(samples(18), 4))  # nine samples each
+    with pytest.raises(ValueError, match=r"BatchNorm cannot train on one sample.*larger batch size"):
+        trainer.fit(Classifier(), DataLoader(samples(18), 1))
+    assert trainer.global_step == 0

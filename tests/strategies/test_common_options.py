@@ -162,14 +162,10 @@ ONE_STEP = {"num_clients": 4, "local_steps": 1, "rounds_per_epoch": 1}
 
 
 def test_fedsmoo_compares_its_duals_with_whole_gradients_under_accumulation():
-    mu, gradients = np.zeros_like(B), []
-    for _ in range(3):
-        d = -A[:, None] * B - mu
-        e = 0.9 * d / np.linalg.norm(d, axis=1, keepdims=True)
-        mu += e
-        gradients.append(A[:, None] * (e - B))
-    found = fit(fed.FedSMOOStrategy(rho=0.9, **ONE_STEP), accumulate_grad_batches=3)
-    np.testing.assert_allclose(found, -0.1 * np.mean(gradients, axis=0), rtol=0, atol=1e-10)
+    """Every minibatch has the same gradient here, and the duals are not zero from the second step on."""
+    options = {"rho": 0.9, **ONE_STEP, "local_steps": 3}
+    found = fit(fed.FedSMOOStrategy(**options), accumulate_grad_batches=3)
+    np.testing.assert_allclose(found, fit(fed.FedSMOOStrategy(**options)), rtol=0, atol=1e-10)
 
 
 def test_pfedme_takes_inner_steps_along_whole_gradients_under_accumulation():

@@ -18,8 +18,8 @@ def add_hints(error: BaseException, federation: Federation, module: nn.Module | 
     _augment_message(
         error,
         pattern="Expected more than 1 value per channel when training",
-        new_message="BatchNorm cannot train on one sample, and a client has a minibatch of one: set drop_last=True "
-        "in the training loader, which leaves out the last, smaller minibatch of a pass, or use GroupNorm.",
+        new_message="BatchNorm cannot train on one sample, and a client has a minibatch of one. Use a larger "
+        "batch size and drop_last=True in the training loader, or GroupNorm.",
     )
 
 

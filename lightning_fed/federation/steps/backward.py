@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.plan.randomness import seed_generators
 from lightning_fed.federation.steps.dense_gradients import make_dense
 from lightning_fed.federation.steps.direct_calls import backpropagate, call_closure, loss_and_extra
@@ -25,6 +26,15 @@ class Reached(BaseException):
     """Ends a repeated manual step after the wanted backward pass. ``except Exception`` must not catch it."""
 
 
+class FirstPass(NamedTuple):
+    """What repeating a minibatch needs: its step, the state that it saw, its seed, and this rank's share of it."""
+
+    step: Callable[[], Any]
+    recording: Recording
+    seed: int
+    weight: float
+
+
 class Backward:
     """Computes the gradients of the bound client or vectorized group.
 
@@ -32,7 +42,7 @@ class Backward:
         rule: the one that takes a second pass, if any.
         is_plain: nothing follows a backward pass before the optimizer's step.
         has_replicas: other ranks wait for this one's gradient, also if its step returns no loss.
-        weight: this rank's share of the current minibatch, and ``seed`` that of its random numbers.
+        part: the current minibatch, and ``seed`` that of its random numbers.
         was_called: the module backpropagates through Lightning.
     """
 
@@ -42,14 +52,17 @@ class Backward:
         self.has_replicas = federation.ranks.replicas is not None and federation.sharding is None
         self.rule: LocalRule | None = None
         self.is_plain, self.was_called = True, module.automatic_optimization
-        self.weight, self.seed = 1.0, 0
+        self.part, self.seed = ClientBatch(0, 0, True, True, 1.0), 0
         self._replay: Replay | None = None
-        self._first: tuple[Callable[[], Any], Recording] | None = None
+        self._first: FirstPass | None = None
+        self._windows: dict[int, list[FirstPass]] = {}  # by client, the minibatches that await their second pass
         self.manual: ManualReplay | None = None
 
-    def begin_step(self) -> None:
+    def begin_step(self, begins_window: bool) -> None:
         """Look for the rule, which a callback may have added."""
         federation = self._federation
+        if begins_window:
+            self._windows.clear()
         self.rule = next((rule for rule in federation.rules if rule.takes_second_pass), None)
         is_local = federation.ranks.replicas is None and not federation.algorithm.gathers_gradients
         self.is_plain = is_local and self.rule is None
@@ -62,12 +75,18 @@ class Backward:
         """Run a ``training_step`` so that the rule can repeat it."""
         is_manual = not self._module.automatic_optimization
         self._replay = self._replay or Replay(self._module, self._bank.parameters)
-        self._first = step, self._replay.record(batch, with_random=is_manual or self._uses_hooks)
-        self.manual = ManualReplay(self._replay, *self._first) if is_manual else None
+        recording = self._replay.record(batch, with_random=is_manual or self._uses_hooks)
+        self._first = FirstPass(step, recording, self.seed, self.part.weight)
+        self.manual = ManualReplay(self._replay, step, recording) if is_manual else None
         try:
-            return with_copied_tensors(step())
+            output = with_copied_tensors(step())
         finally:
             self.manual = None
+        ends_window = self.part.steps_optimizer and self.part.client in self._windows and not self.has_replicas
+        if ends_window and loss_and_extra(output, 1)[0] is None:  # no backward pass follows
+            self._first = None
+            self.run(lambda: None, [self.part.client])
+        return output
 
     def run(
         self, backward: Callable[[], Any], clients: Sequence[int], recompute: Callable[[], None] | None = None
@@ -89,17 +108,23 @@ class Backward:
             bank.sync()
             bank.rows.align()
             try:
-                (recompute or self._recompute)()
+                recompute() if recompute else self._recompute(window)
             finally:
                 bank.rows.take_over()
 
-        accumulated = [parameter.grad for parameter in bank.parameters]
-        bank.training.clear_gradients()
+        window = self._windows.pop(clients[0], [])
+        accumulated = [] if window else [parameter.grad for parameter in bank.parameters]
+        if not window:
+            bank.training.clear_gradients()
         loss = backward()
         self._finish()
         if self._replay is not None and recompute is None:
             self._replay.settle()
             bank.rows.take_over()
+            window += [self._first] if self._first else []
+            if self._awaits_window(self.rule, accumulated):
+                self._windows[clients[0]] = window
+                return loss
         # The rule restores the weights exactly, so graphs that a manual step still holds remain valid.
         with torch.autograd._unsafe_preserve_version_counter(tuple(bank.parameters) if manual else ()):
             self.rule.after_backward(LocalGradient(clients, bank.rows.bound, bank.parameters, recompute_at_row))
@@ -110,10 +135,20 @@ class Backward:
                 parameter.grad = earlier if parameter.grad is None else parameter.grad + earlier
         return loss
 
+    def _awaits_window(self, rule: LocalRule, accumulated: list[Tensor | None]) -> bool:
+        """Whether the second pass waits for further minibatches; ``accumulated`` is of some that it cannot repeat."""
+        if self.manual is not None or not rule._covers_window or not self._bank.training.keep_gradients:
+            return False
+        if is_resumed := any(gradient is not None for gradient in accumulated):
+            rank_zero_warn(
+                "The checkpoint was saved within an accumulation window, whose minibatches SAM cannot repeat, so this "
+                "one step differs from an uninterrupted fit. Save after a multiple of accumulate_grad_batches."
+            )
+        return not (is_resumed or self.part.steps_optimizer)
+
     @torch.enable_grad()
-    def evaluate(self, step: Callable[[], Any]) -> None:
-        """Replace the gradients with those of a ``training_step`` of automatic optimization."""
-        self._bank.training.clear_gradients()
+    def evaluate(self, step: Callable[[], Any], weight: float | None = None) -> None:
+        """Add the gradients of a ``training_step`` of automatic optimization, by default of the current minibatch."""
         loss, _ = loss_and_extra(step(), self._module.trainer.accumulate_grad_batches)
         if loss is None:
             if not self.has_replicas:
@@ -122,29 +157,30 @@ class Backward:
             backward_with_hooks(self._module, loss)
         else:
             backpropagate(loss)
-        self._finish()
+        self._finish(weight)
 
-    def _recompute(self) -> None:
-        """Repeat the last step and its backward pass at the present row, leaving no other trace."""
+    def _recompute(self, window: list[FirstPass]) -> None:
+        """Repeat steps and their backward passes at the present row, leaving no other trace."""
+        self._bank.training.clear_gradients()
         if self.manual is not None:
-            self._bank.training.clear_gradients()
             self.manual.repeat(type(self.rule).__name__)
             return
-        assert self._replay is not None and self._first is not None
-        step, recording = self._first
-        with self._replay.rewound(recording):
-            if recording.random is None:
-                seed_generators(self.seed, self._federation.ranks.device)
-            self.evaluate(step)
+        assert self._replay is not None
+        for step, recording, seed, weight in window:
+            with self._replay.rewound(recording):
+                if recording.random is None:
+                    seed_generators(seed, self._federation.ranks.device)
+                self.evaluate(step, weight)
 
-    def _finish(self) -> None:
+    def _finish(self, weight: float | None = None) -> None:
         """Make the gradients dense, and those of the client's whole minibatch."""
         federation, bank = self._federation, self._bank
         make_dense(bank.parameters, bank.training.optimizers)
         if federation.shard_checks is not None:  # FSDP has averaged them
             federation.shard_checks.after_backward()
         elif federation.ranks.replicas is not None:
-            average_over_replicas(bank.parameters, self.weight, federation.ranks.replicas)
+            weight = self.part.weight if weight is None else weight
+            average_over_replicas(bank.parameters, weight, federation.ranks.replicas)
 
 
 def with_copied_tensors(output: Any) -> Any:

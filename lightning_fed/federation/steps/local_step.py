@@ -18,6 +18,7 @@ from lightning_fed.federation.clients.sharding import Sharding
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
+from lightning_fed.federation.plan.sources.loaders import batch_size_of
 from lightning_fed.federation.steps.backward import Backward
 from lightning_fed.federation.steps.direct_calls import direct_step, is_plain_sgd
 from lightning_fed.federation.steps.flat_step import FlatStep, flat_step
@@ -27,6 +28,7 @@ from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback, hooks
 from lightning_fed.federation.steps.optimizer_trials import parameters_of
 from lightning_fed.federation.steps.replicas import weigh_loss
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
+from lightning_fed.federation.steps.single_samples import unsynchronized_norms, with_running_statistics
 from lightning_fed.second_pass import isolated
 
 
@@ -74,6 +76,7 @@ class LocalStep:
         self.stepped: list[Optimizer] | None = None
         self.is_in_lightning = False
         self._corrections: list[Callable[[Tensor, Tensor, Local], None]] = []
+        self._norms = unsynchronized_norms(module, ranks.replicas is not None)
         self._tried: Optimizer | None = None
         self.flat: FlatStep | None = None
 
@@ -88,7 +91,7 @@ class LocalStep:
         self.bank.own.begin_step(looks=joint.index == 0 or joint.round & (joint.round - 1) == 0)
         if self.federation.shard_checks is not None:
             self.federation.shard_checks.compares = self.bank.own.looks
-        self.passes.begin_step()
+        self.passes.begin_step(begins_window=joint.index % self.federation.sampler.work.accumulate == 0)
         correctors = *self.federation.rules, self.federation.algorithm  # callbacks may have added rules
         self._corrections = [each.correct for each in correctors if each.corrects]
 
@@ -112,7 +115,7 @@ class LocalStep:
             self.bank.training.entries.begin_turn()
             self.bank.bind_client(part.client)
         self.part = part
-        self.passes.weight, self.passes.seed = part.weight, self.seed_of(part)
+        self.passes.part, self.passes.seed = part, self.seed_of(part)
         seed_generators(self.passes.seed, self.device)
         if self.has_context:
             context = self.context_of([part.client])
@@ -123,7 +126,13 @@ class LocalStep:
         """The same, and a context for the client's hooks and its step, which catches what they log."""
         self.enter(part)
         logs = self.logs.capture(part.batch, clients=(part.client,), is_padding=not part.weight)
-        return self.schedulers.turn(part.client, logs)
+        return self.schedulers.turn(part.client, self._for_minibatch(part, logs))
+
+    def _for_minibatch(self, part: ClientBatch, context: AbstractContextManager[Any]) -> AbstractContextManager[Any]:
+        """A batch size of 1 stays BatchNorm's error, since its statistics would never be estimated."""
+        is_single = self._norms and part.batch is not None and batch_size_of(part.batch) == 1
+        is_last = is_single and self.federation.sampler.work.batch_size > 1
+        return with_running_statistics(self._norms, context) if is_last else context
 
     def lean(self, step: Callable[..., Any]) -> Callable[..., Any]:
         """The ``training_step`` without the precision's context, if that does nothing."""
@@ -243,8 +252,9 @@ class LocalStep:
         """The gradient of one client's minibatch at its present row, of which nothing else remains."""
         self.enter(part)
         accumulated = [parameter.grad for parameter in self.bank.parameters]
+        self.bank.training.clear_gradients()
         try:
-            with isolated(self.module, attributes=False):
+            with self._for_minibatch(part, isolated(self.module, attributes=False)):
                 self.passes.evaluate(partial(step, part.batch, *self.step_arguments))
             return [parameter.grad for parameter in self.bank.parameters]
         finally:

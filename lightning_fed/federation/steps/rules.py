@@ -55,6 +55,7 @@ class LocalRule(ABC):
 
     works_on_waves: bool = False
     supports_sharding: bool = False
+    _covers_window = False  # `after_backward` gets the sum of an accumulation window, and `recompute` repeats all of it
 
     def after_backward(self, gradient: LocalGradient) -> None:
         """Replace a minibatch's gradient; called once a minibatch, before accumulation."""
@@ -97,7 +98,7 @@ class SharpnessAwareRule(LocalRule):
         ValueError: if ``rho`` is negative, or another setting is out of range.
     """
 
-    works_on_waves = supports_sharding = True
+    works_on_waves = supports_sharding = _covers_window = True
 
     def __init__(
         self,

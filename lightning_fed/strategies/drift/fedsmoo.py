@@ -62,7 +62,7 @@ class AgreedAscent(SharpnessAwareRule):
         fed, y = self.strategy, gradient.row.clone()
         slots = [fed.bank.slot(client) for client in gradient.clients]
         loss_scale = fed.bank.training.scaler.get_scale() if fed.bank.training.scaler is not None else 1.0
-        duals = (fed.mu_i[slots] + fed.s) * loss_scale / fed.federation.sampler.work.accumulate
+        duals = (fed.mu_i[slots] + fed.s) * loss_scale
         for w, dual in zip(gradient.parameters, duals.split([layer.size for layer in fed.federation.layers], dim=1)):
             if w.grad is not None:
                 w.grad -= dual.view_as(w.grad)
