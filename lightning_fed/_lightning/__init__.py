@@ -221,6 +221,7 @@ PRIVATE_ATTRIBUTES = {
         "_get_metric_interpolated_filepath_name _remove_checkpoint _should_remove_checkpoint"
     ),
     "callbacks.ThroughputMonitor": "_update",
+    "callbacks.WeightAveraging": "_average_model _latest_update_step",
     "cli.LightningCLI": "_parse_ckpt_path _parser _run_subcommand _set_seed",
     "loggers.CSVLogger": "_experiment _version",
     "loggers.WandbLogger": (
@@ -232,6 +233,7 @@ PRIVATE_ATTRIBUTES = {
     "loops._FitLoop": "_can_stop_early _combined_loader _data_fetcher _data_source _restarting",
     "loops._TrainingEpochLoop": (
         "_batches_that_stepped _broadcast_sigterm_tensor _build_kwargs _is_training_done _should_check_val_fx"
+        " _should_accumulate"
     ),
     "loops.optimization.automatic.Closure": "_result",
     "strategies.DDPStrategy": (

@@ -247,10 +247,14 @@ def averages_are_of_the_consensus_models(devices: int) -> None:
     models = Models()
     fit([models], devices)
     first, second, third = models.of_epochs
+
+    def decayed(per_round):
+        return third.lerp(second.lerp(first, per_round), per_round)
+
     for average, expected in (
         (installed.WeightAveraging(), (first + second + third) / 3),
-        (installed.EMAWeightAveraging(decay=0.5), (first + second) / 4 + third / 2),
-        (installed.EMAWeightAveraging(decay=0.5, update_every_n_steps=2), (first + second) / 4 + third / 2),
+        (installed.EMAWeightAveraging(decay=0.9), decayed(0.9**JOINT_STEPS)),
+        (installed.EMAWeightAveraging(decay=0.9, update_every_n_steps=2), decayed(0.9 ** (JOINT_STEPS // 2))),
     ):
         found = vector(fit([average], devices).lightning_module)
         torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from lightning_fed._lightning import Callback, LightningModule
+from lightning_fed._lightning import Callback, LightningModule, WeightAveraging
 from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.callbacks.weights_kept_aside import WeightsKeptAside
 from lightning_fed.federation.clients.leaf_watcher import MOST
@@ -38,6 +38,7 @@ class BetweenSteps:
         self.federation, self.module = federation, module
         self._is_seen = True  # there are callbacks that may look
         self._has_readers = self._has_averages = self._shows_consensus = self._has_stepped = False
+        self._averages_rounds = False  # a WeightAveraging callback needs the consensus model after each round
         self._sealed: tuple[int | None, Checksum, list[tuple[int, ...]]] | None = None  # a client, as it was
         self._was_written: Tensor | bool = False  # a GPU's answer is read at the end of the epoch or before a save
         self._kept_aside = WeightsKeptAside(module)
@@ -54,9 +55,12 @@ class BetweenSteps:
             has_averages: one of them keeps their average.
         """
         federation, ranks = self.federation, self.federation.ranks
-        wanted = [*map(any, zip(*ranks.site.gather_plain([has_readers, has_averages])))]
+        callbacks: list[Callback] = self.module.trainer.callbacks  # type: ignore[attr-defined]
+        of_rounds = any(isinstance(callback, WeightAveraging) for callback in callbacks)
+        wanted = [*map(any, zip(*ranks.site.gather_plain([has_readers, has_averages, of_rounds])))]
         if ranks.are_sites:  # computing it may send each site's model, so every site has to ask for it
             wanted = [*map(all, zip(*ranks.gather_plain(wanted)))]
+        self._averages_rounds = wanted.pop()
         if federation.num_clients > 1 and not federation.bank.one_model:
             self._has_readers, self._has_averages = wanted
 
@@ -77,6 +81,8 @@ class BetweenSteps:
         if self.federation.consensus_is_shown:
             self.end_epoch()
         self._look_aside(is_within_step=True)
+        if self._averages_rounds and not (self.federation.joint_index or self.federation.consensus_is_shown):
+            refresh_consensus(self.federation)
         if self.federation.algorithm.hides_clients:
             bank.hide_clients()
             if changed := bank.own.frozen():

@@ -21,8 +21,9 @@ from lightning_fed._lightning import (
     WeightAveraging,
     rank_zero_warn,
 )
-from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.callbacks.learning_rate_finder import find_learning_rate
+from lightning_fed.federation.callbacks.weight_averaging import ConsensusAverage
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.federation import Federation
 
@@ -60,7 +61,7 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
                 "support. Use EMAWeightAveraging, or a network without BatchNorm."
             )
         if isinstance(callback, WeightAveraging):
-            average_consensus(callback, federation, patches)
+            ConsensusAverage(callback, federation, patches)
         if isinstance(callback, ThroughputMonitor):
             patches.wrap(callback, "_update", partial(count_minibatches, federation))
 
@@ -73,24 +74,6 @@ def warn_of_unsaved_clients(trainer: Trainer, federation: Federation) -> None:
             "ModelCheckpoint(save_weights_only=True) saves none of the clients' models, so they cannot be tested or "
             "exported later. Set save_weights_only=False."
         )
-
-
-def average_consensus(callback: WeightAveraging, federation: Federation, patches: Patches) -> None:
-    """One update is one of the consensus model, once an epoch; within one the module is some client, or an old one.
-
-    It comes in epochs with a step at which the callback would update the average.
-    """
-    is_due = False
-
-    def at_the_end_of_an_epoch(update: Callable[..., None], trainer: Trainer, *arguments: Any) -> None:
-        nonlocal is_due
-        is_due = is_due or callback.should_update(step_idx=trainer.global_step - 1)
-        if is_due and federation.joint_index == 0 and federation.round == federation.epoch_start:
-            with Patch(callback, "should_update", lambda **index: True):
-                update(trainer, *arguments)
-            is_due = False
-
-    patches.wrap(callback, "on_train_batch_end", at_the_end_of_an_epoch)
 
 
 def count_minibatches(

@@ -45,7 +45,10 @@ def restore_clients(
     else:
         restore_own_values(saved, federation.bank)
     restore_written(saved, federation)
-    take_over_loaded(federation, loaded, edits(saved, loaded), begin)
+    edited = edits(saved, saved.weights, loaded)
+    if saved.unaveraged:
+        edited = [*map(torch.logical_and, edited, edits(saved, saved.unaveraged, loaded))]
+    take_over_loaded(federation, loaded, edited, begin)
 
 
 @refusing_by_name
@@ -167,17 +170,18 @@ def check_order(saved: FederationCheckpoint, layers: Sequence[Layer]) -> None:
             )
 
 
-def edits(saved: FederationCheckpoint, loaded: Sequence[Tensor]) -> list[Tensor]:
+def edits(saved: FederationCheckpoint, model: Mapping[str, Tensor], loaded: Sequence[Tensor]) -> list[Tensor]:
     """Where the module has loaded other numbers than the file has: masks of rows, float buffers, integer buffers.
 
     Args:
+        model: a state dict in the file.
         loaded: what the module has.
     """
     if saved.has_edited_weights:
         return [torch.ones_like(vector, dtype=torch.bool) for vector in loaded]
     masks = []
     for (kind, layers), vector in zip(saved.header["layers"].items(), loaded):
-        weights = saved.weights
+        weights = model
         if kind == "rows" and (sharding := saved.sharding) is not None:
             weights = {name: sharding.part_of(weights[name]) for name, _ in layers if name in weights}
             layers = [(name, sharding.local_shape(shape)) for name, shape in layers]

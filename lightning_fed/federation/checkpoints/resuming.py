@@ -68,6 +68,7 @@ class FederationCheckpoint:
         directory: of the clients; None if they are in the ordinary file, as a plugin of the user's has it.
         weights: of the consensus model, as the file has them, whatever user code makes of what was read; none if no fit
             is resumed.
+        unaveraged: that model, if ``WeightAveraging`` has put its average into ``weights``.
         states: what clients of this rank need to go on training, from ``restore`` until it is theirs: each client's
             row in a state that several have together, and that state.
         logged: what ranks had logged in the epoch, as far as it falls to this one.
@@ -94,6 +95,7 @@ class FederationCheckpoint:
     migrated: dict[str, dict[str, Any]] = field(default_factory=dict)
     positions: dict[int, dict[str, Any]] = field(default_factory=dict)
     referenced: dict[str, Tensor] = field(default_factory=dict)
+    unaveraged: dict[str, Tensor] = field(default_factory=dict)
     weights_only: bool = True
     sharding: Sharding | None = None
     shared_layers: int = 0
@@ -133,7 +135,8 @@ class FederationCheckpoint:
             weights = {name: copied(value) for name, value in checkpoint["state_dict"].items()} if required else {}
             checksum = header.get(WEIGHTS_CHECKSUM) if required else None
             is_edited = checksum is not None and checksum != weights_checksum(weights)
-            return cls(header, path, directory, weights, has_edited_weights=is_edited)
+            unaveraged = copied(dict(checkpoint.get("current_model_state", {}))) if required else {}
+            return cls(header, path, directory, weights, unaveraged=unaveraged, has_edited_weights=is_edited)
         if required:
             raise ValueError(
                 f"ckpt_path={str(path)!r} was not saved by a federated strategy (or with save_weights_only=True), so "

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed._lightning import Trainer
 from lightning_fed.federation.plan.local_work import LocalWork
+
+NO_LIMIT = float("1")  # its identity tells it from a value that user code assigns
 
 
 class EpochLimit:
@@ -17,11 +19,11 @@ class EpochLimit:
 
     def __init__(self) -> None:
         self._taken: tuple[Trainer, int | float] | None = None
-        self._validation_interval: int | None = None  # the user's, while it is capped
 
     def of_user(self, trainer: Trainer) -> int | float:
-        """The limit that the Trainer was given."""
-        return trainer.limit_train_batches if self._taken is None else self._taken[1]
+        """The limit that the Trainer was given, or that user code has set since."""
+        limit = trainer.limit_train_batches
+        return self._taken[1] if self._taken is not None and limit is NO_LIMIT else limit
 
     def apply(self, trainer: Trainer, work: LocalWork, rounds: int, samples: int) -> tuple[LocalWork, int]:
         """The work of a round, and the rounds of an epoch, that keep within the limit.
@@ -35,8 +37,8 @@ class EpochLimit:
         Raises:
             ValueError: if the limit leaves nothing.
         """
-        _, limit = self._taken = self._taken or (trainer, trainer.limit_train_batches)
-        trainer.limit_train_batches = 1.0
+        _, limit = self._taken = trainer, self.of_user(trainer)
+        trainer.limit_train_batches = NO_LIMIT
         overfits = trainer.overfit_batches > 0  # type: ignore[attr-defined]
         work = replace(work, shuffle=False) if overfits else work
         if isinstance(limit, float) and limit == 1:
@@ -52,28 +54,8 @@ class EpochLimit:
             work = replace(work, pass_limit=most)
         return work.in_epochs_of(most, rounds, samples)
 
-    def cap_validation_interval(self, trainer: Trainer, steps: int) -> None:
-        """Validate once per epoch if ``val_check_interval`` exceeds the ``steps`` left after splitting the data."""
-        self._restore_validation_interval(trainer)  # a reloaded loader may be longer
-        interval = getattr(trainer, "val_check_interval", None)  # Lightning does not set it for a time interval
-        if not isinstance(interval, int) or interval <= steps or trainer.check_val_every_n_epoch is None:
-            return
-        self._validation_interval, trainer.val_check_interval = interval, 1.0
-        if trainer.enable_validation:
-            rank_zero_warn(
-                f"val_check_interval={interval} exceeds the {steps} Trainer steps of an epoch, in which clients step "
-                "together, so validation runs at the end of the epoch. To count steps across epochs, set "
-                "check_val_every_n_epoch=None."
-            )
-
-    def _restore_validation_interval(self, trainer: Trainer) -> None:
-        if self._validation_interval is not None:
-            trainer.val_check_interval, self._validation_interval = self._validation_interval, None
-
     def give_back(self) -> None:
-        """Let the Trainer have its settings again."""
+        """Let the Trainer have its limit again."""
         if self._taken is not None:
-            trainer, limit = self._taken
-            trainer.limit_train_batches = limit
-            self._restore_validation_interval(trainer)
+            self._taken[0].limit_train_batches = self.of_user(self._taken[0])
             self._taken = None

@@ -11,6 +11,7 @@ from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_ze
 from lightning_fed.federation.callbacks.lightning_callbacks import adapt_callbacks
 from lightning_fed.federation.callbacks.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.checkpoints.preemption import Preemption
+from lightning_fed.federation.checkpoints.saving import KEY, LAST_STEP
 from lightning_fed.federation.checks.runtime_checks import check_monitors, check_unchanged
 from lightning_fed.federation.data.training_data import request_whole
 from lightning_fed.federation.data.visible_loader import show_minibatches
@@ -21,6 +22,7 @@ from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.checkpoint_folders import claim_folders, look_on_all_disks
 from lightning_fed.federation.trainer.schedules import adapt_schedules
+from lightning_fed.federation.trainer.validation_times import ValidationTimes
 from lightning_fed.federation.wandb_logging.adapter import WandbLogging
 
 
@@ -35,6 +37,7 @@ class Companion(EngineCallback):
         self.fit, self.federation = fit, fit.federation
         self._wandb = WandbLogging(fit)
         self._preemption: Preemption | None = None
+        self._validation: ValidationTimes | None = None
 
     @classmethod
     def accompany(cls, trainer: Trainer, fit: Fit) -> None:
@@ -49,6 +52,8 @@ class Companion(EngineCallback):
         # Every batch would begin with a broadcast that keeps the ranks in lock step, and that pairs with other
         # collectives as soon as one rank has more batches.
         patches.set(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", lambda: None)
+        if stage == "fit":
+            self._validation = ValidationTimes(self.federation, trainer, patches)
         for extension in self.federation.extensions:
             extension.setup(trainer, patches)
         self._wandb.setup()
@@ -79,6 +84,8 @@ class Companion(EngineCallback):
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         self._wandb.on_load_checkpoint(checkpoint)
+        if self._validation is not None:
+            self._validation.was_stopped = LAST_STEP in checkpoint.get(KEY, ())
         for extension in self.federation.extensions:
             extension.on_load_checkpoint(checkpoint)
 

@@ -140,7 +140,6 @@ class DataLoading:
             federation.set_cohorts()  # they may depend on where epochs and the fit end
         federation.sampler.advances_idle_clients = federation.legacy_data_order
         federation.sampler.pads_rounds = federation.participation.may_be_empty
-        self.fit.epoch_limit.cap_validation_interval(trainer, federation.sampler.max_steps_per_epoch)
         if sources is not None:
             self.dataset, self._labels = sources.dataset, None
             return PlanLoader(dataloader, sources, federation.sampler)

@@ -101,10 +101,11 @@ def test_samples_come_from_the_average_of_consensus_models(name: str) -> None:
     module, seen = MODULES[name](), []
     look = LambdaCallback(on_train_epoch_end=lambda _, module: seen.append(trained_weights(module)))
     callbacks = [look, EMAWeightAveraging(decay=0.75)]
-    silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=2, callbacks=callbacks).fit(module, batches(16))
-    first, second = seen
+    trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=2, callbacks=callbacks)
+    trainer.fit(module, batches(16))
+    (first, second), decay = seen, 0.75**trainer.num_training_batches
     assert module.generator is module.denoiser and (first - second).abs().max() > 1e-6
-    torch.testing.assert_close(trained_weights(module), 0.75 * first + 0.25 * second, rtol=3e-7, atol=1e-9)
+    torch.testing.assert_close(trained_weights(module), decay * first + (1 - decay) * second, rtol=3e-7, atol=1e-9)
 
 
 def test_each_client_has_an_adapter_of_its_own(tmp_path: Path) -> None:

@@ -1,0 +1,76 @@
+"""Lightning's ``WeightAveraging`` in a federation: an average of the consensus model, with its horizon in steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from lightning_fed._lightning import LightningModule, Trainer
+from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.clients.values import copied
+from lightning_fed.federation.federation import Federation
+
+
+class ConsensusAverage:
+    """Defers a callback's updates to the end of the round, and then makes them all with the new consensus model.
+
+    Within a round the module is some client, and a server has no newer model than that of the last round.
+    """
+
+    def __init__(self, callback: Any, federation: Federation, patches: Patches) -> None:
+        self._callback, self._federation = callback, federation
+        self._deferred = 0
+        self._update: Callable[[], None] = lambda: self._average.update_parameters(federation.bank.module)
+        self._before_cut: dict[str, Any] | None = None  # for a fit that resumes the round which this one has cut short
+        patches.hide_from_copies(callback)
+        patches.wrap(callback, "on_train_batch_end", self._after_batch)
+        patches.wrap(callback, "on_validation_epoch_start", self._after_cut)
+        patches.wrap(callback, "on_train_epoch_end", self._after_cut)
+        patches.wrap(callback, "on_train_start", self._resume)
+        patches.wrap(callback, "state_dict", self._state_dict)
+        patches.wrap(callback, "load_state_dict", self._load_state_dict)
+
+    def _after_batch(self, hook: Callable[..., None], trainer: Trainer, module: LightningModule, *args: Any) -> None:
+        callback, federation, self._before_cut = self._callback, self._federation, None
+        is_due = trainer.global_step > callback._latest_update_step
+        is_due = is_due and callback.should_update(step_idx=trainer.global_step - 1)
+        is_single = federation.num_clients == len(federation.phases) == 1 and not federation.algorithm.hides_clients
+        self._update = partial(hook, trainer, module, *args)
+        if is_due:
+            self._deferred, callback._latest_update_step = self._deferred + 1, trainer.global_step
+        if is_single or self._has_new_model():
+            self._catch_up()
+
+    def _after_cut(self, hook: Callable[..., None], trainer: Trainer, module: LightningModule) -> None:
+        if self._deferred and self._has_new_model() and not trainer.sanity_checking:
+            self._before_cut = {"deferred": self._deferred, "average": copied(self._average.state_dict())}
+            self._catch_up()
+        hook(trainer, module)
+
+    def _has_new_model(self) -> bool:
+        return not (self._federation.joint_index or self._federation.consensus_is_stale)
+
+    def _catch_up(self) -> None:
+        callback, deferred, self._deferred = self._callback, self._deferred, 0
+        for _ in range(deferred):
+            with Patch(callback, "should_update", lambda **index: True), Patch(callback, "_latest_update_step", -1):
+                self._update()
+
+    @property
+    def _average(self) -> Any:
+        return self._callback._average_model
+
+    def _state_dict(self, state_dict: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        return {**state_dict(), "deferred": self._deferred, "before_cut": self._before_cut}
+
+    def _load_state_dict(self, load: Callable[[dict[str, Any]], None], state: dict[str, Any]) -> None:
+        state = dict(state)
+        self._deferred, self._before_cut = state.pop("deferred", 0), state.pop("before_cut", None)
+        load(state)
+
+    def _resume(self, hook: Callable[..., None], *args: Any) -> None:
+        if self._before_cut is not None and self._federation.joint_index:
+            self._average.load_state_dict(self._before_cut["average"])
+            self._deferred, self._before_cut = self._before_cut["deferred"], None
+        hook(*args)

@@ -1,0 +1,82 @@
+"""Validates as often as ``val_check_interval`` asks, in epochs of any length and after resuming."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Any
+
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.federation import Federation
+
+
+class ValidationTimes:
+    """Sets the Trainer's ``val_check_batch``, which Lightning derives once from the length of the loader.
+
+    Attributes:
+        was_stopped: the resumed checkpoint is from a fit that has ended, and so has validated after its last step.
+    """
+
+    def __init__(self, federation: Federation, trainer: Any, patches: Patches) -> None:
+        self._federation, self._trainer, self._loop = federation, trainer, trainer.fit_loop.epoch_loop
+        self._interval: int | float | None = None  # None if Lightning's own value is right
+        self._assigned: int | None = None
+        self._lengths: dict[int, int] = {}  # of the current epoch, by its number
+        self.was_stopped = False
+        patches.wrap(trainer.fit_loop, "setup_data", self._setup_data)
+        patches.wrap(self._loop, "_should_check_val_fx", self._is_due)
+        patches.wrap(self._loop, "advance", self._advance)
+
+    def _setup_data(self, setup_data: Callable[[], None]) -> None:
+        trainer, loader = self._trainer, self._trainer.fit_loop._combined_loader
+        interval = getattr(trainer, "val_check_interval", None)  # Lightning does not set it for a time interval
+        is_counted = isinstance(interval, int) and trainer.check_val_every_n_epoch is not None
+        if not (is_counted or (isinstance(interval, float) and 0 < interval < 1)):
+            self._interval = self._interval if loader is not None else None
+            return setup_data()
+        with Patch(trainer, "val_check_interval", 1.0):  # Lightning would reject it for the joint steps
+            setup_data()
+        if trainer.fit_loop._combined_loader is loader:
+            return
+        self._interval, self._lengths, most = interval, {}, self._federation.sampler.max_steps_per_epoch
+        self._assign(most)
+        if interval > most and trainer.enable_validation:
+            rank_zero_warn(
+                f"val_check_interval={interval} exceeds the {most} Trainer steps of an epoch, in which clients step "
+                "together, so validation runs at the end of the epoch. To count steps across epochs, set "
+                "check_val_every_n_epoch=None."
+            )
+
+    def _assign(self, length: int) -> None:
+        interval = self._interval or 1.0
+        every = min(interval, length) if isinstance(interval, int) else int(interval * length)
+        self._trainer.val_check_batch = self._assigned = max(1, every)
+
+    def _is_due(self, is_due: Callable[[Any], bool], data_fetcher: Any) -> bool:
+        trainer = self._trainer
+        is_ours = self._interval is not None and trainer.val_check_batch == self._assigned  # else user code has set it
+        if is_ours and trainer.num_training_batches == inf:
+            self._assign(self._length_of_epoch())
+        return is_due(data_fetcher)
+
+    def _length_of_epoch(self) -> int:
+        """The Trainer steps of the current epoch, which depend on its cohorts."""
+        federation, sampler, done = self._federation, self._federation.sampler, self._loop.batch_idx + 1
+        if self._loop.batch_progress.is_last_batch or self._trainer.should_stop:
+            return self._lengths.get(self._trainer.current_epoch, done)
+        if (epoch := self._trainer.current_epoch) not in self._lengths:
+            rounds = range(federation.round, federation.epoch_start + sampler.rounds_per_epoch)
+            planned = sum(sampler.joint_steps_for(turns) for round in rounds for turns in sampler.turns_in(round))
+            self._lengths = {epoch: done - federation.joint_index + planned}
+        return self._lengths[epoch]
+
+    def _advance(self, advance: Callable[[Any], None], data_fetcher: Any) -> None:
+        """A checkpoint from the end of a batch precedes that batch's validation, which Lightning would skip."""
+        loop = self._loop
+        is_within_epoch = loop.restarted_on_train_batch_end and loop.batch_idx >= 0 and not self.was_stopped
+        if is_within_epoch and loop._should_check_val_fx(data_fetcher):
+            loop._batches_that_stepped -= not loop._should_accumulate()  # counted again after the validation
+            loop.val_loop.restarting = False
+        else:
+            advance(data_fetcher)

@@ -1,0 +1,213 @@
+"""What Lightning counts in steps means the same in a federation, also with unequal rounds and after resuming."""
+
+import numpy as np
+import pytest
+import torch
+from federations import FastClassifier, samples, silent_trainer
+from gpu.training import SaveAfter
+from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import EMAWeightAveraging, LambdaCallback, ModelCheckpoint
+from torch import nn
+from torch.utils.data import DataLoader
+
+from lightning_fed import DFedSAMStrategy, EControlStrategy, FedAvgStrategy, GossipStrategy
+from lightning_fed.callbacks import SharpnessAware
+from lightning_fed.compression import TopK
+from lightning_fed.data import FederatedDataset
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*within a round uses the previous round's model")
+
+
+def loader(*sizes, batch_size=4):
+    return DataLoader(
+        FederatedDataset(samples(sum(sizes)), np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1])), batch_size
+    )
+
+
+def fit(strategy, data, module=FastClassifier, options=None, resume=None, validates=False, **settings):
+    torch.manual_seed(0)
+    made = module(**{"norm": False, "dropout": 0.0, **(options or {})}).double()
+    trainer = silent_trainer(strategy, **{"precision": "64-true", "max_epochs": 2, **settings})
+    trainer.fit(made, data, DataLoader(samples(4, seed=1), 4) if validates else None, ckpt_path=resume)
+    return trainer
+
+
+def weights(trainer):
+    return nn.utils.parameters_to_vector(trainer.lightning_module.parameters()).detach()
+
+
+def assert_same(one, other, tolerance=1e-12):
+    torch.testing.assert_close(weights(one), weights(other), rtol=0, atol=tolerance)
+
+
+# ------------------------------------------------------------------------------------------------------------------ SAM
+
+
+class SkipsSome(FastClassifier):
+    def training_step(self, batch, batch_idx):
+        return None if batch_idx == 2 else super().training_step(batch, batch_idx)
+
+
+@pytest.mark.filterwarnings("ignore:.*returned `?None")
+@pytest.mark.parametrize("module", [FastClassifier, SkipsSome])
+def test_sam_of_one_client_with_accumulation_is_that_of_plain_lightning(module):
+    runs = [
+        fit(strategy, loader(28), module, {"norm": True}, accumulate_grad_batches=3, callbacks=[SharpnessAware(0.5)])
+        for strategy in ("auto", FedAvgStrategy(num_clients=1))
+    ]
+    assert_same(*runs)
+
+
+def test_sam_on_accumulated_minibatches_equals_sam_on_large_ones():
+    large = fit(DFedSAMStrategy(num_clients=3, rho=0.5), loader(8, 16, 24, batch_size=8))
+    assert_same(fit(DFedSAMStrategy(num_clients=3, rho=0.5), loader(8, 16, 24), accumulate_grad_batches=2), large)
+
+
+def test_sam_repeats_each_minibatch_of_a_window_with_its_dropout_mask():
+    runs = [
+        fit(
+            GossipStrategy(num_clients=3),
+            loader(8, 12, 20),
+            options={"dropout": 0.5},
+            accumulate_grad_batches=2,
+            **more,
+        )
+        for more in ({}, {"callbacks": [SharpnessAware(1e-9)]})
+    ]
+    assert_same(*runs, tolerance=1e-7)
+
+
+def test_sam_warns_of_a_checkpoint_from_within_a_window(tmp_path):
+    def run(**settings):
+        return fit(DFedSAMStrategy(num_clients=2), loader(16, 16), accumulate_grad_batches=2, **settings)
+
+    whole = run(callbacks=[SaveAfter(tmp_path / "in.ckpt", 3), SaveAfter(tmp_path / "after.ckpt", 2)])
+    assert_same(run(resume=tmp_path / "after.ckpt"), whole, tolerance=0)
+    with pytest.warns(UserWarning, match="within an accumulation window"):
+        assert_same(run(resume=tmp_path / "in.ckpt"), whole, tolerance=1e-2)
+
+
+# ----------------------------------------------------------------------------------------------------- weight averaging
+
+
+@pytest.mark.parametrize(
+    "make", [lambda: FedAvgStrategy(num_clients=1), lambda: EControlStrategy(TopK(1.0), num_clients=1)]
+)
+def test_the_average_of_one_client_is_that_of_plain_lightning(make):
+    settings = {"max_steps": 5, "accumulate_grad_batches": 2}
+    runs = [fit(each, loader(24), callbacks=[EMAWeightAveraging(decay=0.8)], **settings) for each in ("auto", make())]
+    assert_same(*runs)
+
+
+def test_every_round_counts_in_the_average_with_its_steps():
+    def run(steps, *callbacks):
+        strategy = GossipStrategy(num_clients=3, local_steps=3, rounds_per_epoch=3)
+        return fit(strategy, loader(8, 12, 20), max_steps=steps, callbacks=[*callbacks])
+
+    first, second, cut = (weights(run(steps)) for steps in (3, 6, 8))
+    expected = cut.lerp(second.lerp(first, 0.9**3), 0.9**2)
+    torch.testing.assert_close(weights(run(8, EMAWeightAveraging(decay=0.9))), expected, rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("kind", [FedAvgStrategy, GossipStrategy])
+def test_the_average_resumes_within_a_round_and_after_a_stop(kind, tmp_path):
+    def run(*callbacks, **settings):
+        return fit(
+            kind(num_clients=2), loader(12, 16), callbacks=[EMAWeightAveraging(decay=0.8), *callbacks], **settings
+        )
+
+    whole = run(SaveAfter(tmp_path / "within.ckpt", 6))
+    run(ModelCheckpoint(tmp_path, "stopped"), max_steps=6, enable_checkpointing=True)
+    for name in ("within", "stopped"):
+        assert_same(run(resume=tmp_path / f"{name}.ckpt"), whole, tolerance=0)
+
+
+# ----------------------------------------------------------------------------------------------------------- validation
+
+
+class Times(Callback):
+    def __init__(self):
+        self.lengths, self.validations = {}, []
+
+    def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+        self.lengths[trainer.current_epoch] = batch_idx + 1
+
+    def on_validation_end(self, trainer, module):
+        self.validations.append((trainer.current_epoch, trainer.fit_loop.epoch_loop.batch_idx + 1))
+
+
+@pytest.mark.parametrize("interval", [3, 0.5, 0.3])
+@pytest.mark.parametrize("rounds", [1, 2])
+def test_validation_follows_the_length_of_each_epoch(interval, rounds):
+    strategy, times = FedAvgStrategy(num_clients=4, cohort_size=1, rounds_per_epoch=rounds, seed=1), Times()
+    fit(strategy, loader(4, 4, 12, 28), validates=True, max_epochs=5, val_check_interval=interval, callbacks=[times])
+    assert len({*times.lengths.values()}) > 1 and min(times.lengths.values()) < 3
+    expected = []
+    for epoch, length in times.lengths.items():
+        every = min(interval, length) if isinstance(interval, int) else max(1, int(interval * length))
+        expected += [(epoch, step) for step in range(every, length + 1, every)]
+    assert times.validations == expected
+
+
+@pytest.mark.parametrize("cohort_size", [1, 2])
+def test_a_resumed_fit_makes_the_validation_that_followed_its_checkpoint(cohort_size, tmp_path):
+    def run(*callbacks, **settings):
+        strategy, times = FedAvgStrategy(num_clients=2, cohort_size=cohort_size), Times()
+        trainer = fit(
+            strategy, loader(16, 24), validates=True, val_check_interval=0.4, callbacks=[times, *callbacks], **settings
+        )
+        return times.validations, trainer.fit_loop.epoch_loop._batches_that_stepped
+
+    whole, logged_step = run(SaveAfter(tmp_path / "a.ckpt", 2))
+    assert (0, 2) in whole
+    assert run(resume=tmp_path / "a.ckpt") == (whole[whole.index((0, 2)) :], logged_step)
+
+
+def test_a_new_limit_takes_effect_when_the_loader_is_reloaded():
+    class Loads(FastClassifier):
+        def train_dataloader(self):
+            return loader(16, 16)
+
+    times, shorten = (
+        Times(),
+        LambdaCallback(on_train_epoch_end=lambda trainer, _: setattr(trainer, "limit_train_batches", 2)),
+    )
+    fit(FedAvgStrategy(num_clients=2), None, Loads, callbacks=[times, shorten], reload_dataloaders_every_n_epochs=1)
+    assert times.lengths == {0: 4, 1: 2}
+
+
+# ------------------------------------------------------------------------------------------------ hooks and minibatches
+
+
+def test_a_batch_hook_draws_other_random_numbers_than_the_step():
+    drawn = []
+
+    class Draws(FastClassifier):
+        def on_train_batch_start(self, batch, batch_idx):
+            drawn.append(torch.rand(()).item())
+
+        def training_step(self, batch, batch_idx):
+            drawn.append(torch.rand(()).item())
+            return super().training_step(batch, batch_idx)
+
+        def on_train_batch_end(self, *_):
+            drawn.append(torch.rand(()).item())
+
+    fit(FedAvgStrategy(num_clients=2), loader(8, 8), Draws)
+    assert len({*drawn}) == len(drawn) == 24
+
+
+@pytest.mark.parametrize("sam", [False, True])
+def test_batchnorm_uses_its_running_statistics_for_a_single_sample(sam):
+    class ByHand(FastClassifier):
+        def training_step(self, batch, batch_idx):
+            self.net[1].train(len(batch[0]) > 1)
+            return super().training_step(batch, batch_idx)
+
+    def run(strategy, module):
+        return fit(strategy, loader(9), module, {"norm": True}, callbacks=[SharpnessAware()] * sam).lightning_module
+
+    with pytest.warns(UserWarning, match="BatchNorm uses its running statistics"):
+        ours = run(FedAvgStrategy(num_clients=1), FastClassifier)
+    torch.testing.assert_close(ours.state_dict(), run("auto", ByHand).state_dict(), rtol=0, atol=1e-12)
+    assert ours.net[1].training and "forward" not in vars(ours.net[1])
