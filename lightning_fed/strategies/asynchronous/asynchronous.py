@@ -195,8 +195,9 @@ class AsynchronousStrategy(ServerStrategy):
 
     def _slots(self) -> list[int]:
         """The rows of those clients of this rank that have arrived."""
-        here = self.exchange.share_of(np.array(self.moment.clients, dtype=np.int64)).tolist()
-        return [self.bank.slot(client) for client in here if self.bank.has_row(client)]
+        bank = self.bank
+        here = [client for client in self.moment.clients if not bank.keeps_rows or client in bank.clients]
+        return [bank.slot(client) for client in here if bank.has_row(client)]
 
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
         Algorithm.overwrite(self, changed, model)  # refuses: clients are under way with other models
