@@ -52,6 +52,7 @@ class EControlStrategy(ErrorFeedbackStrategy):
             optimizer_state="keep",
             **settings,
         )
+        self.one_model = not self.federation.policy.own_parameters  # each client steps its own along its gradient
 
     def directions(self, gradients: Tensor, exchange: Exchange) -> Tensor | None:
         if self.clock is not None:
@@ -78,7 +79,7 @@ class EControlStrategy(ErrorFeedbackStrategy):
         return super().lightning_module_state_dict()
 
     def consensus(self, rows: Tensor, exchange: Exchange) -> Tensor:
-        return rows[0].clone()
+        return rows[0].clone() if self.one_model else super().consensus(rows, exchange)
 
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
         """Do nothing: there are no model copies to update besides the client models."""
