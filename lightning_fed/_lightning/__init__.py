@@ -221,7 +221,7 @@ PRIVATE_ATTRIBUTES = {
         "_get_metric_interpolated_filepath_name _remove_checkpoint _should_remove_checkpoint"
     ),
     "callbacks.ThroughputMonitor": "_update",
-    "callbacks.WeightAveraging": "_average_model _latest_update_step",
+    "callbacks.WeightAveraging": "_average_model _copy_average_to_current _latest_update_step _swap_models",
     "cli.LightningCLI": "_parse_ckpt_path _parser _run_subcommand _set_seed",
     "loggers.CSVLogger": "_experiment _version",
     "loggers.WandbLogger": (

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from lightning_fed._lightning import LightningModule, isolate_rng
+from lightning_fed._lightning import LightningModule, WeightAveraging, isolate_rng
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
@@ -39,10 +41,21 @@ class Auxiliary:
         like = next((each for each in owner.parameters() if each.requires_grad), torch.empty(0, device=owner.device))
         with torch.inference_mode(False):
             owner.add_module(AUXILIARY, self.module.to(like.device, like.dtype))
-        try:
+
+        def without_it(function: Callable[[LightningModule], None], module: LightningModule) -> None:
+            with self.hidden(owner):
+                function(module)
+
+        with Patches() as patches:
+            patches.callback(delattr, owner, AUXILIARY)
+            callbacks: list[Any] = owner.trainer.callbacks  # type: ignore[attr-defined]
+            for callback in callbacks:  # an average pairs tensors by position, and its copy of the module is older
+                if isinstance(callback, WeightAveraging) and callback._average_model is not None:
+                    patches.wrap(callback, "_swap_models", without_it)
+                    patches.wrap(callback, "_copy_average_to_current", without_it)
+                    patches.hide_from_copies(callback._average_model)
+                    patches.wrap(callback._average_model, "update_parameters", without_it)
             yield
-        finally:
-            delattr(owner, AUXILIARY)
 
     @contextmanager
     def hidden(self, owner: LightningModule) -> Iterator[None]:
