@@ -18,7 +18,7 @@ OBSERVERS = (
 )
 VALIDATION = ("val_check_interval", "check_val_every_n_epoch", "cross_evaluate")
 # How often the search runs each check that needs another fit.
-SAMPLED = {"resume": 0.6, "observers": 0.12, "vectorized": 0.2, "traced": 0.04, "ranks": 0.1, "replicas": 0.06}
+SAMPLED = {"resume": 0.6, "observers": 0.12, "vectorized": 0.2, "traced": 0.04, "ranks": 0.1, "replicas": 0.12}
 
 
 def without(p, *keys):
@@ -35,9 +35,11 @@ def checks_for(p, rng=None):
         "resume": True,
         "observers": True,
         # These compare closely, which only float64 allows.
-        **dict.fromkeys(["vectorized", "traced", "ranks"], "precision" not in p),
+        **dict.fromkeys(["vectorized", "traced"], "precision" not in p),
+        # As under DDP, limit_val_batches counts the batches of each rank.
+        "ranks": not {"precision", "limit_val_batches"} & {*p},
         # Each replica has its own batch statistics and random numbers.
-        "replicas": not {"precision", "batchnorm", "dropout", "random_hook"} & {*p},
+        "replicas": not {"precision", "limit_val_batches", "batchnorm", "dropout", "random_hook"} & {*p},
     }
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 

@@ -51,6 +51,12 @@ def strategy_class(p):
     return StrategyRegistry[p["strategy"]]["strategy"]
 
 
+def participation(p):
+    """A server takes uniform samples by ``cohort_size``."""
+    n = num_clients(p)
+    return fed.PowerOfChoice(n - 1, n) if issubclass(strategy_class(p), fed.ServerStrategy) else UniformSample(n - 1)
+
+
 def strategy_options(p):
     options = copy.deepcopy(StrategyRegistry[p["strategy"]]["init_params"])
     options |= {key: p[key] for key in OF_STRATEGY if key in p} | {"num_clients": num_clients(p)}
@@ -62,7 +68,7 @@ def strategy_options(p):
         "server_scheduler": lambda: partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.8),
         "compressor": lambda: COMPRESSORS[p["compressor"]](),
         "per_client": lambda: {"1": work if p["per_client"] == "work" else {"lr_scale": 0.5}},
-        "participation": lambda: UniformSample(num_clients(p) - 1),
+        "participation": lambda: participation(p),
         "clock": lambda: fed.VirtualClock(fed.LogNormal(0.1, 0.5)),
         "robust": CoordinateMedian,
         "attack": lambda: SignFlip([0]),
@@ -90,7 +96,7 @@ def callbacks_of(p, folder):
         "collapse": lambda: callbacks.NeuralCollapseMonitor(every_n_epochs=2, plots=False),
         "federation_monitor": lambda: callbacks.FederationMonitor(plots=False),
         "lr_monitor": lightning_callbacks.LearningRateMonitor,
-        "sharpness_monitor": lambda: callbacks.SharpnessMonitor(every_n_epochs=2, iterations=2, trace_samples=1),
+        "sharpness_monitor": lambda: callbacks.SharpnessMonitor(every_n_epochs=2, iterations=2, trace_samples=2),
         "isolation": lambda: callbacks.IsolationCheck(2),
         "best": lambda: lightning_callbacks.ModelCheckpoint(folder / "best", monitor="val_loss"),
     }

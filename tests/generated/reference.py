@@ -125,7 +125,8 @@ class Reference:
 
     def total_steps(self):
         p, plan = self.p, self.plan
-        if not self.is_sampled or len({*plan.work}) == 1:
+        is_upper_bound = "participation" in p and p["strategy"] == "fedavg"  # as documented for cohorts chosen by loss
+        if not self.is_sampled or is_upper_bound or len({*plan.work}) == 1:
             steps = problem.max_epochs(p) * plan.rounds * math.ceil(max(plan.work) / plan.accumulate)
             return min(steps, p.get("max_steps", steps))
         if "max_steps" in p or self.stop:

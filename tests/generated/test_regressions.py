@@ -6,6 +6,8 @@ from tests.generated.checks import Trial
 
 PROGRAMS = {
     "asynchronous clients that keep their models, on two ranks": ("ranks", {"strategy": "fedbuff", "evaluate": "both"}),
+    "EControl with personalized parameters": ("reference", {"strategy": "econtrol", "own_parameters": "*head.bias"}),
+    "weight averaging with an auxiliary module": ("runs", {"strategy": "pfedgate", "batchnorm": 1, "averaging": "ema"}),
 }
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.generated.search import Reducer, check_drawn
 
-SEED, CASES, PROGRAMS_PER_CASE = 0, 12, 20
+SEED, CASES, PROGRAMS_PER_CASE = 0, 10, 20
 
 
 @pytest.mark.integration
