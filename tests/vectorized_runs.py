@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import contextmanager
 from typing import Any
 
 import lightning.pytorch as pl
 import numpy as np
+import pytest
 import torch
 from federations import CLASSES, all_rows, clients, loaders, silent_trainer, small_network
 from torch import Tensor, nn
@@ -79,6 +82,15 @@ def train(
     trainer = silent_trainer(strategy, **{"max_epochs": rounds, "precision": "64-true", **settings})
     trainer.fit(module() if module else Logging(), loaders(dataset)[0])
     return strategy, trainer
+
+
+@contextmanager
+def falls_back(reason: str = ""):
+    """Inside, exactly one warning says that clients train sequentially, and why."""
+    with pytest.warns(UserWarning, match="trains clients one by one") as caught:
+        yield
+    (message,) = [str(each.message) for each in caught if "trains clients one by one" in str(each.message)]
+    assert re.search(reason, message), message
 
 
 def rows_of(strategy: FederatedStrategy) -> np.ndarray:

@@ -6,7 +6,7 @@ import gc
 import itertools
 import zlib
 from argparse import Namespace
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -23,7 +23,6 @@ from lightning_fed._lightning import LightningModule
 from lightning_fed.module_state.checksums import crc32
 from lightning_fed.module_state.generators import is_generator, position_bytes
 from lightning_fed.module_state.objects import LIBRARIES
-from lightning_fed.module_state.references import References
 
 MAX_VALUES, MAX_ENTRIES, MAX_NUMBERS = 20_000, 200, 1 << 16
 NUMBERS = (int, float, np.number, Tensor, np.ndarray)
@@ -62,16 +61,6 @@ def outside_values(module: nn.Module) -> dict[Name, Any]:
 
     found = reachable([((MODULE_ATTRIBUTE, type(module).__name__), module)], MAX_VALUES // 10)
     return checksums_of(each for each in found if is_outside(*each))
-
-
-def outside_containers(module: nn.Module) -> References:
-    """The contents of the global, closure and class-level containers that a module's code refers to."""
-    containers = References()
-    with suppress(Exception):  # any object may be reached, such as a proxy that raises when it is inspected
-        for (kind, _), value in reachable([((MODULE_ATTRIBUTE, ""), module)], MAX_VALUES // 10):
-            if kind != MODULE_ATTRIBUTE and type(value) in (list, dict, defaultdict, deque, set):
-                containers.add(value)
-    return containers
 
 
 def reachable(roots: Iterable[tuple[Name, Any]], limit: int) -> Found:

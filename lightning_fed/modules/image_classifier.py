@@ -110,7 +110,7 @@ class ImageClassifier(LightningModule):
         if isinstance(model, str):
             model = create_network(model, num_classes, in_channels, image_size, pretrained)
         self.model = model
-        # Training accuracy is a plain mean of batches: a metric object cannot run under torch.func.vmap.
+        # Training accuracy is a plain mean of batches: a metric object would run once per vectorized client.
         self.val_accuracy = MulticlassAccuracy(num_classes, average="micro", validate_args=False)
         self.test_accuracy = MulticlassAccuracy(num_classes, average="micro", validate_args=False)
 

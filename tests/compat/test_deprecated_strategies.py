@@ -172,7 +172,7 @@ def test_an_old_rule_for_single_clients_is_not_vectorized():
         def before_optimizer_step(self, clients, parameters):
             assert len(clients) == 1
 
-    with pytest.raises(ValueError, match="works_on_waves"):
+    with pytest.warns(UserWarning, match="one by one.*works_on_waves"):
         train(fed.GossipStrategy(num_clients=4, clients_per_step=2, local_rule=Single()))
 
 

@@ -12,7 +12,7 @@ import torch
 from federations import CLASSES, FEATURES, all_rows, clients, loaders, silent_trainer
 from torch import nn
 from torch.utils.data import TensorDataset
-from vectorized_runs import CALLBACKS, OPTIMIZERS, STRATEGIES, Logging, rows_of, train
+from vectorized_runs import CALLBACKS, OPTIMIZERS, STRATEGIES, Logging, falls_back, rows_of, train
 
 from lightning_fed import GossipStrategy, ScaffoldStrategy
 from lightning_fed.data import FederatedDataset
@@ -40,7 +40,7 @@ def checked_step(module, name="gossip", mode="trace", tolerance=1e-10, callbacks
     torch.testing.assert_close(
         trainer.callback_metrics, expected.callback_metrics, rtol=0, atol=max(tolerance, 1e-6), check_dtype=False
     )
-    return together.fit.joint_step._vectorized.compiled
+    return getattr(together.fit.joint_step._vectorized, "compiled", None)
 
 
 class Small(pl.LightningModule):
@@ -87,7 +87,7 @@ def test_a_compiled_step_follows_the_scheduler():
 
 def test_adam_with_clipping_accumulation_and_unequal_clients():
     module = partial(Logging, norm=False, optimizer=OPTIMIZERS["adamw"])
-    assert compare(module, "dfedsam", dataset=clients(6), accumulate_grad_batches=2, gradient_clip_val=0.3)
+    assert compare(module, dataset=clients(6), accumulate_grad_batches=2, gradient_clip_val=0.3)
 
 
 class Cycled(Small):
@@ -182,7 +182,6 @@ CHANGES = {
     "rebound tensor": (lambda self: setattr(self, "table", self.table * 2), lambda self, x: x * self.table, 1),
     "array": (lambda self: self.array.fill(2), lambda self, x: x * torch.as_tensor(self.array), 1),
     "hook": (lambda self: self.layer.register_forward_hook(lambda *args: 2 * args[2]), unchanged, 2),
-    "gradient hook": (lambda self: self.layer.bias.register_hook(lambda g: 2 * g), unchanged, 2),
     "frozen": (lambda self: self.layer.bias.requires_grad_(False), unchanged, 2),
     "rho": (lambda self: setattr(self.trainer.strategy.local_rules[0], "rho", 0.5), unchanged, 1),
 }
@@ -212,11 +211,6 @@ def test_globals_and_closures_are_followed():
         (lambda self, x: print(end="") or x, r"test_compiled_clients.py:\d+"),
         (lambda self, x: x * torch.bernoulli(x.detach().sigmoid()), "draws random numbers"),
         (lambda self, x: x * (1 + self.global_step / 10), "keep changing"),
-        (lambda self, x: (self.current_epoch and setattr(self, "last", x.detach())) or x, "`last`"),
-        (
-            lambda self, x: self.trainer.optimizers[0].param_groups[0].update(lr=0.3 + self.current_epoch) or x,
-            "setting",
-        ),
     ],
 )
 def test_an_untraceable_step_warns_once_and_runs_eagerly(transform, reason, monkeypatch):
@@ -224,6 +218,20 @@ def test_an_untraceable_step_warns_once_and_runs_eagerly(transform, reason, monk
     with pytest.warns(UserWarning, match=f"runs eagerly.*{reason}") as caught:
         assert compare(partial(Small, transform=transform), "dfedsam") == 0
     assert sum("runs eagerly" in str(warning.message) for warning in caught) == 1
+
+
+IMPURE = {
+    "attribute": (unchanged, lambda self, x: (self.current_epoch and setattr(self, "last", x.detach())) or x),
+    "rate": (unchanged, lambda s, x: s.trainer.optimizers[0].param_groups[0].update(lr=0.3 + s.current_epoch) or x),
+    "requires_grad": (unchanged, lambda self, x: 2 * x if self.current_epoch and x.requires_grad else x),
+    "gradient hook": (lambda self: self.layer.bias.register_hook(lambda g: g / g.norm()), unchanged),
+}
+
+
+@pytest.mark.parametrize("name", IMPURE)
+def test_an_impure_step_warns_once_and_runs_sequentially(name):
+    with falls_back():
+        assert checked_step(partial(Small, *IMPURE[name]), "dfedsam") is None
 
 
 @pytest.mark.parametrize("compiler", ["missing", pytest.param("empty", marks=pytest.mark.slow)])

@@ -1,4 +1,4 @@
-"""Every module of the zoo trains with ``compile_clients`` as it does sequentially, or cannot be vectorized."""
+"""Every module of the zoo trains with ``compile_clients`` as it does sequentially."""
 
 import shutil
 import warnings
@@ -52,7 +52,6 @@ class Variational(zoo.Queue):
 
 MODULES = [*zoo.MODULES, Residual, Transformer, Variational]
 WITH_GRAPH = (zoo.Net, zoo.Tied, zoo.Adapted, Residual, Transformer, Variational)
-EAGER = (zoo.TeacherAfterTheBatch, zoo.Queue, zoo.UnsavedQueue, zoo.GrowingBank, zoo.Remembering, zoo.Shadow, zoo.RevIN)
 IN_CI = (zoo.Shadow, zoo.Tied)
 
 
@@ -72,15 +71,11 @@ def test_twenty_rounds(module, mode):
     check = IsolationCheck(1, timeout=300)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        try:
-            together = fit(module, [check], clients_per_step=CLIENTS, compile_clients=mode)
-        except (RuntimeError, ValueError) as error:
-            if module in (*WITH_GRAPH, *EAGER) or "set clients_per_step=1" not in str(error):
-                raise
-            pytest.skip("cannot be vectorized")
+        together = fit(module, [check], clients_per_step=CLIENTS, compile_clients=mode)
     np.testing.assert_allclose(all_rows(together), all_rows(fit(module)), rtol=0, atol=1e-10, equal_nan=False)
     assert check.compared
-    fallbacks = [str(each.message) for each in caught if "runs eagerly" in str(each.message)]
-    assert len(fallbacks) <= (module not in WITH_GRAPH), fallbacks
+    for text in ("runs eagerly", "trains clients one by one"):
+        fallbacks = [str(each.message) for each in caught if text in str(each.message)]
+        assert len(fallbacks) <= (module not in WITH_GRAPH), fallbacks
     if module in WITH_GRAPH:
         assert len(together.fit.joint_step._vectorized.compiled.graphs) == 1

@@ -1,8 +1,9 @@
-"""What cannot be trained as a wave is refused by name before it does harm, or trained one by one with "auto"."""
+"""What cannot be vectorized trains sequentially, after one warning with the reason."""
 
 from __future__ import annotations
 
 import random
+from contextlib import nullcontext
 from typing import Any
 
 import lightning.pytorch as pl
@@ -11,6 +12,7 @@ import pytest
 import torch
 from federations import CLASSES, FEATURES, Classifier, all_rows, clients, loaders, silent_trainer
 from torch import Tensor, nn
+from vectorized_runs import falls_back
 
 from lightning_fed import GossipStrategy
 from lightning_fed.federation.steps.rules import LocalRule
@@ -154,54 +156,61 @@ def fit(module: Any, clients_per_step: Any = 3, rounds: int = 2, **settings: Any
 
 
 STEPS = {
-    Branches: r"test_vectorization.py:\d+ \(`return hidden.relu\(\) if hidden.mean\(\) > 0 .*`\): .*data-dependent",
-    Adds: r"`self.total \+= hidden.detach\(\).mean\(0\)`\): output with shape",
+    Branches: "calls `__bool__`, which fails under vmap: .*data-dependent",
+    Adds: "changes a tensor in place",
     DrawsInPython: "draws from Python's `random`",
     DrawsInNumPy: "draws from `numpy.random`",
     FillsAnEmptyTensor: r"normal_ fills a tensor that was made inside the step",
-    Checkpoints: "Checkpoints.training_step fails for several clients at once",
-    LogsWithTensor: "batch_size=...\\) is given a tensor",
+    Checkpoints: "Checkpoints.training_step|the vectorized step fails",
+    LogsWithTensor: "batch_size=...\\) a tensor",
     MixesClients: r"the gradient of client 0 differs by .*%.* mixes the vectorized clients",
 }
 
 
 @pytest.mark.parametrize("module", STEPS)
 def test_a_step_that_cannot_be_vectorized_is_named_and_nothing_is_lost(module: type[pl.LightningModule]) -> None:
-    pl.seed_everything(1, verbose=False)
-    broken = module()
-    before = {name: value.clone() for name, value in broken.state_dict().items()}
-    strategy = GossipStrategy(num_clients=6, clients_per_step=3)
-    with pytest.raises(RuntimeError, match=rf"^clients_per_step=3: .*(?:{STEPS[module]})(?s:.*)set clients_per_step=1"):
-        silent_trainer(strategy).fit(broken, loaders(clients(6))[0])
-    rows = strategy.bank.rows.matrix
-    assert torch.equal(rows, rows[:1].expand_as(rows)) and not rows.isnan().any()
-    for name, value in broken.state_dict().items():
-        assert torch.equal(value, before[name]), name
+    with falls_back(rf"^clients_per_step=3 .*(?:{STEPS[module]})"):
+        fallen = fit(module, rounds=1)
+    np.testing.assert_array_equal(all_rows(fallen), all_rows(fit(module, 1, rounds=1)))
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("module", [module for module in STEPS if module is not Adds])
-def test_auto_falls_back_on_single_clients(module: type[pl.LightningModule], caplog: pytest.LogCaptureFixture) -> None:
-    alone = fit(module, 1)
-    with caplog.at_level("INFO"):
-        fallen = fit(module, "auto")
-    np.testing.assert_array_equal(all_rows(fallen), all_rows(alone))
-    assert 'clients_per_step="auto" trains clients one by one:' in caplog.text
+@pytest.mark.parametrize("setting", ["auto", "heuristic"])
+def test_auto_falls_back_on_single_clients(setting) -> None:
+    with falls_back(f'^clients_per_step="{setting}"'):
+        fallen = fit(Branches, setting)
+    np.testing.assert_array_equal(all_rows(fallen), all_rows(fit(Branches, 1)))
 
 
 @pytest.mark.parametrize(
     "module", [Items, Masks, Keeps, Appends, AppendsNumbers, Counts, CountsInBuffer, ReplacesShared, Classifier]
 )
 def test_steps_with_parts_that_run_per_client(module):
-    together, alone = (fit(module, number, rounds=1, trainer={"precision": "64-true"}) for number in (3, 1))
-    assert together.fit.joint_step._vectorized._is_tried
+    with nullcontext() if module is Classifier else falls_back():
+        together, alone = (fit(module, number, rounds=1, trainer={"precision": "64-true"}) for number in (3, 1))
+    assert module is not Classifier or together.fit.joint_step._vectorized._is_tried
     np.testing.assert_allclose(all_rows(together), all_rows(alone), rtol=0, atol=1e-10)
 
 
-def test_auto_vectorizes_a_write_that_a_sequential_step_has_made_per_client():
-    together, alone = (fit(Adds, number, rounds=1, trainer={"precision": "64-true"}) for number in ("auto", 1))
-    assert together.fit.joint_step._vectorized._is_tried
+def test_auto_keeps_a_write_that_a_sequential_step_has_made_per_client():
+    with falls_back("each client has its own `total`"):
+        together, alone = (fit(Adds, number, rounds=1, trainer={"precision": "64-true"}) for number in ("auto", 1))
     torch.testing.assert_close(together.lightning_module.total, alone.lightning_module.total, rtol=0, atol=1e-10)
+
+
+def test_minibatches_of_one_sample_are_sequential_under_batch_norm():
+    class Norms(Plain):
+        def __init__(self):
+            super().__init__()
+            self.norm = nn.BatchNorm1d(2)
+
+        def between(self, hidden):
+            assert len(hidden) > 1 or not torch._C._functorch.is_batchedtensor(hidden)
+            return self.norm(hidden.unflatten(1, (2, 4))).flatten(1)
+
+    strategy = GossipStrategy(num_clients=6, clients_per_step=3)
+    silent_trainer(strategy, max_epochs=2).fit(Norms(), loaders(clients(6, 5, 0))[0])
+    assert strategy.fit.joint_step._vectorized._is_tried
 
 
 def test_what_a_step_has_kept_is_what_single_clients_keep() -> None:
@@ -218,7 +227,7 @@ def test_double_precision_is_compared_as_such() -> None:
     class MixesLittle(MixesClients):
         share = 0.001
 
-    with pytest.raises(RuntimeError, match="mixes the vectorized clients"):
+    with falls_back("mixes the vectorized clients"):
         fit(MixesLittle, trainer={"precision": "64-true"})
 
 
@@ -229,7 +238,7 @@ def test_the_first_wave_that_tells_something_is_compared() -> None:
             loss = super().training_step(batch, batch_idx)
             return loss if self.current_epoch else None
 
-    with pytest.raises(RuntimeError, match="mixes the vectorized clients"):
+    with falls_back("mixes the vectorized clients"):
         fit(MixesLater)
 
 
@@ -243,12 +252,10 @@ class NormsAndDraws(Plain):
 
 
 def test_rows_that_were_copied_are_restored_too() -> None:
-    module = NormsAndDraws()
-    strategy = GossipStrategy(num_clients=6, clients_per_step=3, rows_device="cpu")
-    with pytest.raises(RuntimeError, match="draws from"):
-        silent_trainer(strategy).fit(module, loaders(clients(6))[0])
-    buffers = strategy.bank.buffers.matrix
-    assert torch.equal(buffers, buffers[:1].expand_as(buffers)) and not strategy.bank.counters.matrix.any()
+    with falls_back("draws from"):
+        fallen, alone = (fit(NormsAndDraws, number, rounds=1, rows_device="cpu").bank for number in (3, 1))
+    for rows, expected in zip(fallen.matrices, alone.matrices):
+        assert torch.equal(rows.matrix, expected.matrix)
 
 
 def test_objects_that_cannot_be_compared_are_named() -> None:
@@ -260,7 +267,7 @@ def test_objects_that_cannot_be_compared_are_named() -> None:
         return {"pair": torch.utils.data.default_collate(samples), "weights": np.ones(3)}
 
     loader = torch.utils.data.DataLoader(clients(6), 4, collate_fn=collate)
-    with pytest.raises(RuntimeError, match="the minibatches hold ndarray objects"):
+    with falls_back("the minibatches hold ndarray objects"):
         silent_trainer(GossipStrategy(num_clients=6, clients_per_step=3)).fit(Named(), loader)
 
 
@@ -343,9 +350,8 @@ SETTINGS: list[tuple[Any, dict[str, Any], str]] = [
 @pytest.mark.integration
 @pytest.mark.parametrize(("module", "settings", "message"), SETTINGS)
 def test_settings_are_refused_before_the_first_step(module: Any, settings: dict[str, Any], message: str) -> None:
-    with pytest.raises(ValueError, match=rf"clients_per_step=3: .*{message}.*set clients_per_step=1"):
-        fit(module, **settings)
-    fit(module, "auto", rounds=1, **settings)
+    with falls_back(rf"^clients_per_step=3 .*{message}"):
+        assert fit(module, rounds=1, **settings).round == 1
 
 
 @pytest.mark.parametrize("value", [0, -2])
@@ -398,7 +404,7 @@ def test_auto_trains_what_single_clients_train(caplog: pytest.LogCaptureFixture)
     assert 'clients_per_step="auto" selected' in caplog.text
 
 
-def test_auto_resumes_with_its_choice(tmp_path, monkeypatch, caplog):
+def test_auto_resumes_with_its_choice(tmp_path, monkeypatch):
     def run(module, rounds, path=None):
         pl.seed_everything(1, verbose=False)
         trainer = silent_trainer(GossipStrategy(num_clients=6, clients_per_step="auto"), max_epochs=rounds)
@@ -412,9 +418,8 @@ def test_auto_resumes_with_its_choice(tmp_path, monkeypatch, caplog):
     resumed = run(Plain, 7, path).strategy
     assert resumed.fit.joint_step.clients_per_step.selected == 8
     np.testing.assert_array_equal(all_rows(resumed), all_rows(whole))
-    with caplog.at_level("INFO"):
+    with falls_back():
         run(Branches, 6, path)
-    assert "trains clients one by one" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import torch
 from federations import FEATURES, all_rows, clients, loaders, silent_trainer
 from marks import each_value, integration_except
 from torch import Tensor, nn
-from vectorized_runs import CALLBACKS, OPTIMIZERS, STRATEGIES, Logging, rows_of, train
+from vectorized_runs import CALLBACKS, OPTIMIZERS, STRATEGIES, Logging, falls_back, rows_of, train
 
 from lightning_fed import (
     DSGTStrategy,
@@ -101,7 +101,7 @@ def test_each_client_has_its_own_optimizer_state(optimizer: str, keep: bool) -> 
         ("tracking", {"accumulate_grad_batches": 2}),
         *(
             (name, {"accumulate_grad_batches": 3, "gradient_clip_val": 0.3})
-            for name in ("gossip", "dfedsam", "tracking", "econtrol")
+            for name in ("gossip", "tracking", "econtrol")
         ),
     ],
 )
@@ -245,9 +245,16 @@ def with_layer(layer: Any, optimizer: Any = None) -> Any:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("layer", [Scale, Padded, LinearOfNumbers, lambda: Shrinks(16, 16)])
+@pytest.mark.parametrize("layer", [Scale, Padded, LinearOfNumbers])
 def test_unusual_layers_stay_each_clients_own(layer: Any) -> None:
     assert_equal(STRATEGIES["dfedsam"], 4, rounds=3, module=with_layer(layer), gradient_clip_val=0.3)
+
+
+@pytest.mark.integration
+def test_a_layer_that_writes_its_weight_trains_sequentially() -> None:
+    with falls_back("a parameter in place"):
+        runs = [train(STRATEGIES["dfedsam"], size, 1, module=with_layer(lambda: Shrinks(16, 16))) for size in (4, 1)]
+    np.testing.assert_array_equal(*(rows_of(strategy) for strategy, _ in runs))
 
 
 class CountsInGroups(torch.optim.SGD):

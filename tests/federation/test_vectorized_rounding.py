@@ -6,6 +6,7 @@ import torch
 from federations import silent_trainer
 from torch._C._functorch import get_unwrapped, is_batchedtensor
 from torch.utils.data import DataLoader
+from vectorized_runs import falls_back
 
 from lightning_fed import FedAvgStrategy
 
@@ -31,17 +32,22 @@ def fit(under_vmap):
 
 
 def test_a_relu_that_flips_in_every_step_is_accepted():
-    assert fit(lambda weight: weight + 1e-9).round == 1
+    assert fit(lambda weight: weight + 1e-9).fit.joint_step._vectorized._is_tried
+
+
+def test_a_large_difference_that_rounding_may_explain_is_reported():
+    with pytest.warns(UserWarning, match="differs by 4% from the sequential one"):
+        fit(lambda weight: 1.04 * weight - 0.04 * weight.detach())
 
 
 DEFECTS = {
-    "another loss": lambda weight: weight + 0.001 * get_unwrapped(weight).detach().mean(),
-    "gradients for other clients": lambda weight: weight + 1e-9 * get_unwrapped(weight).mean(),
+    "another loss": lambda weight: weight + 0.001 * get_unwrapped(1 * weight).detach().mean(),
+    "gradients for other clients": lambda weight: weight + 1e-9 * get_unwrapped(1 * weight).mean(),
     "a large difference": lambda weight: 1.2 * weight - 0.2 * weight.detach(),
 }
 
 
 @pytest.mark.parametrize("name", DEFECTS)
 def test_what_rounding_cannot_explain_is_rejected(name):
-    with pytest.raises(RuntimeError, match="mixes the vectorized clients"):
+    with falls_back("mixes the vectorized clients"):
         fit(DEFECTS[name])

@@ -1,6 +1,10 @@
-"""Metrics, Python numbers, attributes and loss scaling give the same results in vectorized and sequential steps."""
+"""Metrics and loss scaling stay vectorized. A step with other effects has exactly those of sequential training."""
 
+import itertools
+import logging
 import math
+import sys
+import warnings
 from collections import defaultdict
 from functools import partial
 
@@ -10,9 +14,11 @@ import pytest
 import torch
 import torch.nn.functional as F
 import torchmetrics as tm
-from federations import CLASSES, all_rows, loaders, samples, silent_trainer, small_network
+from federations import CLASSES, FEATURES, all_rows, loaders, samples, silent_trainer, small_network
+from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision
 from torchmetrics.functional import accuracy
+from vectorized_runs import falls_back
 
 from lightning_fed import DFedSAMStrategy, DSGTStrategy, GossipStrategy
 from lightning_fed.data import FederatedDataset
@@ -38,6 +44,7 @@ class Program(pl.LightningModule):
         self.accuracy, self.mean, self.all = tm.Accuracy(**TASK), tm.MeanMetric(), tm.CatMetric()
         self.scores = tm.MetricCollection([tm.Precision(**TASK), tm.Recall(**TASK)], prefix="train/")
         self.error, self.calls = tm.MeanSquaredError(), torch.zeros(())
+        self.large, self.array, self.weights = torch.ones(10_000), np.ones(10_000), [*self.parameters()]
         self.outputs, self.history, self.meter, self.average = [], defaultdict(list), Meter(), None
 
     def training_step(self, batch, batch_idx):
@@ -109,9 +116,21 @@ def collection(self, loss, logits, y):
 
 def ordered_metrics(self, loss, logits, y):
     self.all.update(logits[:, 0])
-    self.all.update(loss.item())
+    self.all.update(loss)
+    self.scores.update(logits, y)
+
+
+def computes(self, loss, logits, y):
     self.scores.update(logits, y)
     self.log_dict(self.scores.compute())
+
+
+def harmless(self, loss, logits, y):
+    handle = self.net.register_forward_hook(lambda layer, inputs, output: 2 * output)
+    doubled = self.net(torch.func.grad(lambda x: x.square().sum())(self.large[:1] * logits[:, :1].expand(-1, FEATURES)))
+    handle.remove()
+    mask = torch.zeros(CLASSES).fill_(self.large.requires_grad + 1)
+    return loss + (doubled.relu_() * mask * logits.data).mean() / 100
 
 
 def functions(self, loss, logits, y):
@@ -152,55 +171,56 @@ def later(body, self, *args):
     return body(self, *args) if self.current_epoch and self.trainer.fit_loop.batch_idx else None
 
 
-def everything(self, *args):
-    functions(self, *args)
-    return attributes(self, *args) + metric_objects(self, *args)
-
-
-@pytest.mark.filterwarnings("error:Some steps run sequentially")
-@pytest.mark.parametrize(
-    "body", [metric_objects, collection, ordered_metrics, functions, scikit_learn, numbers, attributes, lazy_values]
-)
+@pytest.mark.parametrize("body", [metric_objects, collection, ordered_metrics, harmless])
 def test_results_are_those_of_sequential_training(body, vectorized):
     assert_as_sequential(body)
     assert sum(vectorized) == 20
-    assert accuracy is tm.functional.accuracy
 
 
 def test_a_second_pass_does_not_count(vectorized):
-    assert_as_sequential(everything, make=partial(DFedSAMStrategy, rho=0.05), max_epochs=1)
+    assert_as_sequential(metric_objects, make=partial(DFedSAMStrategy, rho=0.05), max_epochs=1)
     assert sum(vectorized) == 10
 
 
 class ScalesItsBatch(Program):
     def training_step(self, batch, batch_idx):
-        batch[0] /= 2
+        if self.current_epoch and batch_idx:
+            batch[0] /= 2
         return super().training_step(batch, batch_idx)
 
 
 def test_side_effects_may_begin_within_an_accumulated_step(vectorized):
-    assert_as_sequential(partial(later, everything), module=ScalesItsBatch, accumulate_grad_batches=2)
-    assert sum(vectorized) == 20
+    with falls_back("changes its minibatch"):
+        assert_as_sequential(metric_objects, module=ScalesItsBatch, accumulate_grad_batches=2)
+    assert sum(vectorized) == 14
 
 
 class WithHook(Program):
     def on_train_batch_end(self, outputs, batch, batch_idx):
-        self.outputs.append([outputs["number"], outputs["logits"], self.mean.compute()])
-        self.meter.total += outputs["number"]
+        self.log("so far", self.mean.compute() + outputs["logits"].sum(), on_epoch=True)
 
 
 def test_hooks_and_steps_see_what_the_other_has_left(vectorized):
     def body(self, loss, logits, y):
         self.mean(loss)
-        return {"loss": loss / (1 + self.meter.total), "number": loss.item(), "logits": logits.detach()}
+        return {"loss": loss, "logits": logits.detach()}
 
     assert_as_sequential(body, module=WithHook)
     assert sum(vectorized) == 20
 
 
+def test_a_step_reads_what_its_clients_hook_has_left():
+    class Counts(Program):
+        def on_train_batch_end(self, outputs, batch, batch_idx):
+            self.meter.total += outputs["loss"].item()
+
+    with falls_back("each client has its own `meter.total`"):
+        assert_as_sequential(lambda self, loss, *_: loss / (1 + self.meter.total), module=Counts)
+
+
 def test_a_resumed_fit_is_identical(tmp_path):
-    fit(attributes, 4, max_epochs=1)[0].save_checkpoint(path := tmp_path / "one.ckpt")
-    resumed, whole = fit(attributes, 4, path=path)[0], fit(attributes, 4)[0]
+    fit(metric_objects, 4, max_epochs=1)[0].save_checkpoint(path := tmp_path / "one.ckpt")
+    resumed, whole = fit(metric_objects, 4, path=path)[0], fit(metric_objects, 4)[0]
     np.testing.assert_array_equal(all_rows(resumed.strategy), all_rows(whole.strategy))
 
 
@@ -238,41 +258,157 @@ def fills_a_shared_tensor(self, loss, logits, y):
     total += loss.item()
 
 
-@pytest.mark.parametrize(
-    ("body", "message"),
-    [
-        (branches, r"if loss.item.*data-dependent control flow"),
-        (partial(later, branches), "data-dependent control flow"),
-        (lambda self, loss, *_: self.log("loss", float(loss.detach())), r"use .item\(\) instead"),
-        (hides_a_branch, "data-dependent control flow"),
-        (reads_its_list, r"torch.stack\(self.outputs\)"),
-        (reads_a_metric_state, "self.mean.weight"),
-        (resets, r"changes MeanMetric after compute\(\)"),
-        (fills_a_shared_tensor, "memory that they share"),
-        (lambda self, loss, *_: print(f"{loss.item():.2f}"), "used for text"),
-    ],
-)
-def test_what_cannot_be_right_is_rejected(body, message):
-    with pytest.raises(RuntimeError, match=f"clients_per_step=4: .*{message}"):
-        fit(body, 4)
+def decays(self, *args):
+    self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.9
 
 
-def test_auto_falls_back_in_a_later_step(vectorized):
-    assert_as_sequential(partial(later, branches), "auto", accumulate_grad_batches=2)
-    assert vectorized
+def branches_on_a_counter(self, loss, logits, y):
+    self.meter.count += len(y)
+    return loss if self.meter.count % 8 else 2 * loss
 
 
-@pytest.mark.parametrize("convert", [torch.Tensor.item, torch.Tensor.detach])
-def test_no_stand_in_remains_outside_the_module(convert):
-    kept = []
-    keep = kept.append  # the check of the first step does not find the list behind it
-    with pytest.raises(RuntimeError, match="keeps a value outside the module"):
-        fit(lambda self, loss, *_: keep(convert(self.mean(loss))), 4)
-    assert kept and all(0 < value < 10 for value in kept)
+def scales_a_gradient(self, loss, logits, y):
+    if logits.requires_grad:
+        logits.register_hook(lambda gradient: 0.96 * gradient)
+
+
+def adds_a_hook(self, *args):
+    self.net.register_forward_hook(lambda layer, inputs, output: 0.9 * output)
+
+
+def shrinks_a_weight(self, loss, *args):
+    self.net[-1].bias.data.mul_(0.9)
+
+
+def writes_an_array(self, loss, *args):
+    self.array += 1
+    return loss / self.array[0]
+
+
+def fails_backward(self, loss, logits, y):
+    self.mean(loss)
+    return loss + torch.utils.checkpoint.checkpoint(torch.tanh, logits, use_reentrant=False).mean()
+
+
+IMPURE = {
+    "functions": (functions, "fails under vmap"),
+    "scikit-learn": (scikit_learn, "numpy"),
+    "numbers": (numbers, "`item`"),
+    "attributes": (attributes, "`item`"),
+    "lazy values": (lazy_values, "`item`"),
+    "branch": (branches, "`item`"),
+    "hidden branch": (hides_a_branch, "`item`"),
+    "list": (reads_its_list, "changes `outputs`"),
+    "metric state": (reads_a_metric_state, "Unreadable"),
+    "compute": (computes, "MetricCollection.compute"),
+    "reset": (resets, "MeanMetric.compute"),
+    "new tensor": (fills_a_shared_tensor, "`item`"),
+    "rate": (decays, "changes `param_groups`"),
+    "numpy": (lambda self, loss, *_: loss * np.random.rand(), "numpy.random"),
+    "counter": (branches_on_a_counter, "changes `meter.count`"),
+    "requires_grad": (scales_a_gradient, "`requires_grad`"),
+    "grad_fn": (lambda self, loss, *_: loss if loss.grad_fn is None else 2 * loss, "`grad_fn`"),
+    "is_leaf": (lambda self, loss, *_: loss if loss.is_leaf else 2 * loss, "`is_leaf`"),
+    "grad": (lambda self, loss, logits, y: loss * (y.grad is None), "`grad`"),
+    "retain_grad": (lambda self, loss, *_: loss.retain_grad(), "`retain_grad`"),
+    "forward hook": (adds_a_hook, "registers a hook"),
+    "weight": (shrinks_a_weight, "a parameter in place"),
+    "reference": (lambda self, loss, *_: loss + self.weights[0].sum() ** 2 / 100, "own reference to a parameter"),
+    "large tensor": (lambda self, loss, *_: loss / self.large.data.add_(1)[0].item(), "changes a tensor in place"),
+    "array": (writes_an_array, "changes `array`"),
+    "backward": (fails_backward, "the vectorized step fails"),
+}
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("body", [numbers, pytest.param(partial(later, metric_objects), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("name", IMPURE)
+def test_a_step_that_becomes_impure_runs_sequentially(name, vectorized):
+    body, reason = IMPURE[name]
+    with falls_back(f"^clients_per_step=4 .*{reason}"):
+        assert_as_sequential(partial(later, body))
+    assert sum(vectorized) == 14
+
+
+@pytest.mark.parametrize("body", [attributes, scales_a_gradient, decays])
+def test_single_steps_run_sequentially(body, vectorized):
+    with falls_back():
+        assert_as_sequential(body, max_epochs=1)
+    assert not vectorized
+
+
+def test_auto_falls_back_in_a_later_step(vectorized):
+    with falls_back('^clients_per_step="auto"'):
+        assert_as_sequential(partial(later, branches), "auto", accumulate_grad_batches=2, max_epochs=3)
+    assert vectorized
+
+
+CALLS = 0
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", ["print", "error", "logging", "logger", "file", "global", "closure", "method", "next"])
+def test_effects_outside_the_module_happen_once_per_client(kind, capsys, tmp_path):
+    kept, calls, logged, printed = [], 0, [], []
+    keep, log, handler = kept.append, logging.Logger("steps"), logging.Handler()
+    numbers = itertools.count() if kind == "next" else None
+    handler.emit = logged.append
+    log.addHandler(handler)
+
+    def body(self, loss, *_):
+        global CALLS
+        nonlocal calls
+        CALLS, calls = CALLS + (kind == "global"), calls + (kind == "closure")
+        if kind in ("print", "error"):
+            print("@", file=sys.stdout if kind == "print" else sys.stderr)
+        elif kind == "file":
+            with (tmp_path / "file").open("a") as file:
+                file.write("@")
+        else:
+            effects = {
+                "logging": lambda: log.info("@"),
+                "logger": lambda: self.logger.log_metrics({"step": 1.0}),
+                "method": lambda: keep(loss.detach()),
+                "next": lambda: next(numbers),
+            }
+            effects.get(kind, int)()
+
+    def count(clients_per_step):
+        logger = CSVLogger(tmp_path / str(clients_per_step))
+        fit(partial(later, body), clients_per_step, logger=logger)
+        printed.extend(capsys.readouterr())
+        text = "".join([*printed, *(path.read_text() for path in tmp_path.glob("file"))])
+        rows = sum(len(path.read_text().splitlines()) - 1 for path in tmp_path.glob("*/*/*/metrics.csv"))
+        drawn = int(repr(numbers)[6:-1]) if numbers else 0
+        return text.count("@") + len(kept + logged) + calls + CALLS + rows + drawn
+
+    start, alone = CALLS, count(1)
+    with falls_back():
+        assert count(4) - alone == alone - start == 7
+
+
+def test_the_steps_own_error_comes_from_the_sequential_run():
+    with warnings.catch_warnings(), pytest.raises(KeyError, match="missing"):
+        warnings.filterwarnings("error", ".*one by one")
+        fit(partial(later, lambda *_: {}["missing"]), 4)
+
+
+def test_a_hook_on_a_parameter_gets_one_clients_gradient(vectorized):
+    class Normalizes(Program):
+        def on_train_epoch_end(self):
+            self.net[0].weight.register_hook(lambda gradient: gradient / gradient.norm())
+
+    with falls_back("a parameter has a hook"):
+        assert_as_sequential(lambda *_: None, module=Normalizes)
+    assert sum(vectorized) == 10
+
+
+def test_a_second_pass_over_accumulated_minibatches_is_sequential():
+    with falls_back("accumulated minibatches"):
+        fit(lambda *_: None, 4, partial(DFedSAMStrategy, rho=0.05), accumulate_grad_batches=2, max_epochs=1)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("body", [metric_objects, pytest.param(partial(later, metric_objects), marks=pytest.mark.slow)])
 def test_a_compiled_step_runs_eagerly(body):
     def make(clients_per_step, **settings):
         return GossipStrategy(
@@ -315,32 +451,15 @@ def test_a_collection_counts_each_sample_once(clients_per_step):
     assert [int(each.tp + each.fn) for each in trainer.lightning_module.scores.values()] == [sum(SIZES)] * 2
 
 
-def decays(self, *args):
-    self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.9
-
-
-def draws(self, loss, *args):
-    return loss * np.random.rand()
-
-
-def branches_on_a_counter(self, loss, logits, y):
-    self.meter.count += len(y)
-    return loss if self.meter.count % 8 else 2 * loss
-
-
-@pytest.mark.parametrize("body", [decays, partial(later, decays), partial(later, draws), branches_on_a_counter])
-def test_single_steps_run_sequentially(body):
-    with pytest.warns(UserWarning, match="Some steps run sequentially"):
-        assert_as_sequential(body)
-
-
 def test_a_later_write_into_a_shared_tensor_is_each_clients_own():
-    assert_as_sequential(partial(later, lambda self, loss, *_: loss / self.calls.add_(1)))
+    with falls_back("in place"):
+        assert_as_sequential(partial(later, lambda self, loss, *_: loss / self.calls.add_(1)))
 
 
 def test_auto_alternates_with_steps_that_keep_their_graphs(vectorized):
-    assert_as_sequential(attributes, "auto")
-    assert vectorized
+    with falls_back("each client has its own"):
+        assert_as_sequential(attributes, "auto")
+    assert not vectorized
 
 
 def test_weights_that_hooks_swap_around_a_step():

@@ -284,8 +284,8 @@ def test_clients_learn_locally_one_by_one_and_in_waves(kind: str) -> None:
     alone = rows(clients_per_step=1)
     assert torch.equal(alone, rows(backward_each=True, clients_per_step=1))
     if kind == "momentum":
-        with pytest.raises(ValueError, match=r"LocalLearning\.on_before_optimizer_step needs access to the local step"):
-            rows(clients_per_step=3)
+        with pytest.warns(UserWarning, match=r"one by one: LocalLearning\.on_before_optimizer_step needs access"):
+            assert torch.equal(rows(clients_per_step=3), alone)
     else:
         torch.testing.assert_close(rows(clients_per_step=3), alone, rtol=0, atol=1e-10)
 

@@ -181,8 +181,9 @@ def test_it_happens_once_a_client(module: type[Net]) -> None:
 
 def test_a_client_finds_no_metrics_of_others() -> None:
     assert_apart(FollowsItsLoss)
-    with pytest.raises(RuntimeError, match="clients_per_step=2: FollowsItsLoss reads the Trainer's metrics"):
-        row_beside(FollowsItsLoss, 1.0, clients_per_step=2)
+    with pytest.warns(UserWarning, match="one by one: FollowsItsLoss.training_step reads the Trainer's metrics"):
+        together = row_beside(FollowsItsLoss, 1.0, clients_per_step=2)
+    torch.testing.assert_close(together, row_beside(FollowsItsLoss, 1.0))
 
 
 def fit(module: Net, strategy: Any = None, **settings: Any) -> dict[str, float]:

@@ -166,11 +166,14 @@ def test_complex_parameters_are_refused_by_name() -> None:
 
 @pytest.mark.parametrize("clients_per_step", [1, 2])
 def test_a_channels_last_module_computes_in_that_format_and_keeps_it(clients_per_step):
-    module, strides = ChannelsLast(), set()
+    def check(layer, inputs, output):
+        assert output.stride(1) == 1
+
+    module, strategy = ChannelsLast(), FedAvgStrategy(num_clients=2, clients_per_step=clients_per_step)
     before = [parameter.stride() for parameter in module.parameters()]
     for layer in module.net[:2]:
-        layer.register_forward_hook(lambda layer, inputs, output: strides.add(output.stride(1)))
-    trained(lambda: module, FedAvgStrategy(num_clients=2, clients_per_step=clients_per_step))
-    assert strides == {1}
+        layer.register_forward_hook(check)
+    trained(lambda: module, strategy)
+    assert clients_per_step == 1 or strategy.fit.joint_step._vectorized._is_tried
     assert [parameter.stride() for parameter in module.parameters()] == before
     assert not any(layer._forward_pre_hooks for layer in module.modules())

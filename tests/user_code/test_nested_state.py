@@ -219,8 +219,9 @@ def test_vectorized_clients_do_not_share_nested_state(kind, start, setting):
 
 @pytest.mark.parametrize("kind", ["list", "random state"])
 def test_vectorized_clients_cannot_read_lists_or_generators_of_their_own(kind):
-    with pytest.raises(RuntimeError, match=r"fails for several clients at once.*clients_per_step=1"):
-        fit(lambda: Keeps(kind), FedAvgStrategy(num_clients=2, clients_per_step=2))
+    with pytest.warns(UserWarning, match="trains clients one by one"):
+        together, alone = (fit(lambda: Keeps(kind), FedAvgStrategy(num_clients=2, clients_per_step=n)) for n in (2, 1))
+    torch.testing.assert_close(together.state_dict(), alone.state_dict())
 
 
 class Counts(Net):

@@ -23,13 +23,11 @@ from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
 from lightning_fed.federation.steps.phase_settings import PhaseSettings
 from lightning_fed.federation.steps.vectorized.clients_per_step import VectorizationHint, clients_per_step_for
-from lightning_fed.federation.steps.vectorized.per_client.effects import outputs_of
-from lightning_fed.federation.steps.vectorized.refusals import WAY_OUT, CannotVectorize, Regroup, check_vectorized
+from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize, check_vectorized
 from lightning_fed.federation.steps.vectorized.step import GroupResult, VectorizedStep
 from lightning_fed.sharpness.batch_graph import first_pass_options
 
 COUNTERS = "ready", "completed"  # of optimizer steps; the latter is `global_step`
-MAX_REGROUPS = 32  # in one joint step, since a step may write to a new place each time
 missing_losses = WarningCache()  # warns once
 
 
@@ -59,14 +57,13 @@ class JointStep:
         self.hooks = ModuleHooks(self.local)
         setting = federation.policy.clients_per_step
         self.clients_per_step = clients_per_step_for(self.local)
-        self._warnings = WarningCache()
         self._hint = VectorizationHint(self.local)
         self._vectorized = None if setting == 1 else VectorizedStep(self.local, self.hooks)
         if self._vectorized is not None:
             try:
                 check_vectorized(self.local)
             except CannotVectorize as error:
-                self._stop_vectorizing(error, ValueError)
+                self._stop_vectorizing(str(error), warns=setting != "heuristic")
 
     @property
     def is_going_on(self) -> bool:
@@ -79,13 +76,11 @@ class JointStep:
             self._vectorized.release()
             self._vectorized = VectorizedStep(self.local, self.hooks)
 
-    def _stop_vectorizing(self, error: CannotVectorize, refusal: type[Exception]) -> None:
-        """Train clients one by one after all, if that was left open; else raise the refusal."""
-        if not self.clients_per_step.may_give_up:
-            setting = self.federation.policy.clients_per_step
-            raise refusal(f"clients_per_step={setting}: {error}: {WAY_OUT}") from error
-        self.clients_per_step.give_up(str(error))
-        self._vectorized = None
+    def _stop_vectorizing(self, reason: str, *, warns: bool = True) -> None:
+        if self._vectorized is not None:
+            self._vectorized.release()
+            self._vectorized = None
+        self.clients_per_step.give_up(reason, warns=warns)
 
     def run_automatic(
         self,
@@ -106,11 +101,14 @@ class JointStep:
         assert joint is not None
         lightning = self.hooks.of_client(lightning)
         self.clients_per_step.resume(self.bank.timed_group_size)
+        if self._vectorized is not None and self.hooks.need_sequential_steps:
+            warns = self.federation.policy.clients_per_step != "heuristic"
+            self._stop_vectorizing("each client's on_train_batch_start must directly precede its step", warns=warns)
         number = self.clients_per_step.begin(len(joint.parts))
         self.runs_clients = True
         try:
             with self.federation.state.on_compute_device(), self._phases.applied(joint.phase):
-                if number > 1 and not self.hooks.need_sequential_steps:
+                if number > 1 and joint.parts:
                     outcomes = self._run_groups(joint, number, optimizer, closure, step, lightning)
                 else:
                     outcomes = self._run_one_by_one(joint, joint.parts, optimizer, closure, step, lightning)
@@ -158,32 +156,27 @@ class JointStep:
         of_group, full_size = self.local.of_algorithm(self.local.lean(step)), clients_per_step
         if vectorized.compiled is not None:
             full_size = min(full_size, len(self.federation.exchange.share_of(self.federation.cohort)))
-        groups, attempts = vectorized.groups(joint, range(len(parts)), clients_per_step), 0
+        groups, reason = [[number] for number in range(len(parts))], None
         try:
+            groups = vectorized.groups(joint, clients_per_step)
             while groups:
                 if singles := [parts[number] for (number,) in takewhile(lambda group: len(group) == 1, groups)]:
                     self._unstack_module(parts)
                     outcomes += self._run_one_by_one(joint, singles, optimizer, closure, step, lightning)
                     del groups[: len(singles)]
                     continue
-                group = groups[0]
-                try:
-                    with self._profiler.profile(self._action):
-                        result = vectorized.run(joint, group, optimizer, of_group, lightning, len(group) == full_size)
-                except Regroup as regroup:
-                    if str(regroup):
-                        self._warnings.warn(f"Some steps run sequentially despite clients_per_step: {regroup}.")
-                    if regroup.sequentially or (attempts := attempts + 1) > MAX_REGROUPS:
-                        groups = [[number] for number in sorted(chain(*groups))]
-                    else:
-                        groups = vectorized.groups(joint, {*chain(*groups)}, clients_per_step)
-                except CannotVectorize as error:
-                    self._stop_vectorizing(error, RuntimeError)
-                    groups = [[number] for number in sorted(chain(*groups))]
-                else:
-                    outcomes.append(self._end_group(result, [parts[number] for number in groups.pop(0)]))
+                is_full = len(groups[0]) == full_size
+                with self._profiler.profile(self._action):
+                    result = vectorized.run(joint, groups[0], optimizer, of_group, lightning, is_full)
+                outcomes.append(self._end_group(result, [parts[number] for number in groups.pop(0)]))
+        except CannotVectorize as error:
+            reason = str(error)
         finally:
             self._unstack_module(parts)
+        if reason is not None:
+            rest = [parts[number] for number in sorted(chain(*groups))]
+            outcomes += self._run_one_by_one(joint, rest, optimizer, closure, step, lightning)
+            self._stop_vectorizing(reason)  # only now, since the step's own error needs no warning
         return outcomes
 
     def _unstack_module(self, parts: Sequence[ClientBatch]) -> None:
@@ -191,16 +184,14 @@ class JointStep:
             self.bank.show(parts[-1].client)
 
     def _end_group(self, result: GroupResult, parts: Sequence[ClientBatch]) -> Outcome:
-        losses, extra, deferred = result
+        losses, _, deferred = result
         for number, part in enumerate(parts if deferred or self.hooks.see_ends else ()):
             with self.local.turn(part):
                 for finish in deferred:
                     finish(number)
                 if self.hooks.see_ends:
-                    self.hooks.end(
-                        {} if losses is None else {"loss": losses[number], **outputs_of(extra, number)}, part
-                    )
-        return losses, outputs_of(extra, -1)
+                    self.hooks.end({} if losses is None else {"loss": losses[number], **result.extra_of(number)}, part)
+        return losses, result.extra_of(-1)
 
     def _run_one_by_one(
         self,

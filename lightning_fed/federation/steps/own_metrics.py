@@ -29,10 +29,7 @@ class OwnMetrics:
     def _metrics(logs: ClientLogs, kind: str, connector: _LoggerConnector) -> dict[str, Any]:
         metrics: dict[str, Any] = getattr(_LoggerConnector, kind).fget(connector)
         if logs.of_wave:
-            raise CannotVectorize(
-                f"{type(logs.module).__name__} reads the Trainer's metrics during a step, where they differ between "
-                "clients"
-            )
+            raise CannotVectorize("reads the Trainer's metrics, which differ between clients")
         own: dict[str, Any] = {}
         for name, value, entry in logs.own_values():
             on_step = forked(name, "step") if entry.also_on_step else name

@@ -98,7 +98,7 @@ class FederationFacts(FederationProcesses):
         client = fit.evaluation.client
         if fit.is_within_joint_step and client is None:
             if (local := fit.joint_step.local).logs.of_wave:
-                raise CannotVectorize("the step reads strategy.client_id, which differs between vectorized clients")
+                raise CannotVectorize("reads strategy.client_id, which differs between clients")
             client = None if local.part is None else local.part.client
         return None if client is None else fit.evaluation.id_of(client)
 

@@ -13,6 +13,7 @@ from typing import Any, Literal
 import numpy as np
 import torch
 from torch import Tensor
+from torch._C._functorch import is_batchedtensor
 from torch.autograd.graph import disable_saved_tensors_hooks
 
 from lightning_fed.constraints import OptionConstraints
@@ -146,4 +147,6 @@ class MaskedStrategy(SubModelStrategy):
 def has_reentrant_checkpoint(output: Any) -> bool:
     """Whether the loss of a ``training_step`` comes from the kind of checkpoint that uses no saved-tensor hooks."""
     loss = output["loss"] if isinstance(output, Mapping) else output
+    if isinstance(loss, Tensor) and is_batchedtensor(loss):  # vmap hides the graph, and rejects that checkpoint itself
+        return False
     return any(node.name() == "CheckpointFunctionBackward" for node in upstream(nodes_of(loss)))

@@ -112,8 +112,9 @@ def test_accumulated_batches_are_one_large_batch(name: str) -> None:
     ids=["SAF", "class-normalized"],
 )
 def test_some_are_refused_in_waves_by_name(loss: Any, reason: str) -> None:
-    with pytest.raises(Exception, match=f"clients_per_step=4: .*{reason}"):
-        train(loss, clients_per_step=4)
+    with pytest.warns(UserWarning, match=f"clients_per_step=4 trains clients one by one: .*{reason}"):
+        together = train(loss, clients_per_step=4)
+    torch.testing.assert_close(together.bank.consensus[0], train(loss).bank.consensus[0], rtol=0, atol=1e-10)
 
 
 @pytest.mark.filterwarnings("ignore:Be aware that when using `ckpt_path`")

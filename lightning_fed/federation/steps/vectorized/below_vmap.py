@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch._functorch.pyfunctorch import VmapInterpreter, retrieve_current_functorch_interpreter
 from torch._functorch.vmap import lazy_load_decompositions, vmap_increment_nesting
-from torch.utils._pytree import tree_leaves, tree_map_only
+from torch.utils._pytree import tree_map_only
 
 _functorch: Any = torch._C._functorch
 LEAVES = {type(None), bool, int, float, str, partial}
@@ -73,8 +73,3 @@ def current_vmap() -> VmapInterpreter:
     interpreter = retrieve_current_functorch_interpreter()
     assert isinstance(interpreter, VmapInterpreter)
     return interpreter
-
-
-def leaked(value: Any) -> bool:
-    """Whether something that outlives a vmap holds a tensor from inside of it."""
-    return any(isinstance(leaf, Tensor) and _functorch.is_functorch_wrapped_tensor(leaf) for leaf in tree_leaves(value))

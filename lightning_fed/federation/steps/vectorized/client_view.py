@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from numbers import Number
 from typing import Any
 
 import torch
@@ -14,8 +13,6 @@ from torchmetrics import Metric
 
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.steps.local_step import LocalStep
-from lightning_fed.federation.steps.vectorized.below_vmap import batched, current_vmap
-from lightning_fed.federation.steps.vectorized.per_client.values import PerClient
 from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize
 from lightning_fed.second_pass import logging_by
 
@@ -70,18 +67,11 @@ def record_log(
     *args: Any,
     **settings: Any,
 ) -> None:
-    if isinstance(settings.get("batch_size"), (Tensor, PerClient)):
-        raise CannotVectorize(
-            f"self.log({name!r}, ..., batch_size=...) is given a tensor, which would cover all vectorized "
-            "clients: pass an int"
-        )
+    if isinstance(settings.get("batch_size"), Tensor):
+        raise CannotVectorize(f"gives self.log({name!r}, ..., batch_size=...) a tensor instead of an int")
     if isinstance(value, Metric) and batch_values and id(value) in batch_values:
         logged.append((value, partial(replay_metric, [*batch_values[id(value)]], name, args, settings)))
         return
-    if type(value) is PerClient:
-        each = value._each
-        values = torch.as_tensor(each) if isinstance(value, Number) else torch.stack([*each]).detach()
-        value = batched(current_vmap(), values)
     if isinstance(value, Tensor):
         value = value.detach().reshape(()) if value.numel() == 1 else value.detach()
     logged.append((value, partial(replay_log, name, args, settings)))

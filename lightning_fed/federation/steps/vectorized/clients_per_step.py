@@ -10,7 +10,7 @@ from typing import Literal
 import torch
 from torch.utils._pytree import tree_leaves
 
-from lightning_fed._lightning import rank_zero_info
+from lightning_fed._lightning import rank_zero_info, rank_zero_warn
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize, check_step_settings
 
@@ -36,7 +36,6 @@ class ClientsPerStep:
         device: which does the work.
 
     Attributes:
-        may_give_up: a step that cannot be vectorized falls back to sequential training.
         selected: the result of the timing, in this fit or in the one that it resumes.
     """
 
@@ -44,7 +43,6 @@ class ClientsPerStep:
         self.device = device
         self._setting = setting
         self.is_decided = setting != "auto"
-        self.may_give_up = isinstance(setting, str)
         self._number = 1 if isinstance(setting, str) else setting
         self._seconds: dict[int, list[float]] = {}
         self._begin = 0.0
@@ -75,11 +73,13 @@ class ClientsPerStep:
         if all(len(seconds) >= JOINT_STEPS_TO_MEASURE for seconds in self._seconds.values()) and len(self._seconds) > 1:
             self._decide()
 
-    def give_up(self, why: str) -> None:
+    def give_up(self, why: str, *, warns: bool = False) -> None:
         """Train clients one by one from now on."""
         self.is_decided, self._number = True, 1
         self.selected = None if self.selected is None else 1
-        rank_zero_info(f'clients_per_step="{self._setting}" trains clients one by one: {why}.')
+        setting = f'"{self._setting}"' if isinstance(self._setting, str) else self._setting
+        say = rank_zero_warn if warns else rank_zero_info
+        say(f"clients_per_step={setting} trains clients one by one: {why.rstrip('.')}.")
 
     def _decide(self) -> None:
         taken = {number: 1e3 * median(seconds[1:]) for number, seconds in self._seconds.items()}

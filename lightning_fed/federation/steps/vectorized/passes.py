@@ -1,4 +1,4 @@
-"""The forward passes of a vectorized group: eager or compiled, and repeated for SAM."""
+"""The passes of a vectorized group, eager or compiled. They leave only gradients behind until they are committed."""
 
 from __future__ import annotations
 
@@ -12,142 +12,143 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
+from lightning_fed.federation.clients.values import is_constant
 from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.steps.direct_calls import backpropagate, loss_and_extra
-from lightning_fed.federation.steps.vectorized.below_vmap import map_tensors
+from lightning_fed.federation.steps.vectorized.below_vmap import for_each_client, map_tensors
 from lightning_fed.federation.steps.vectorized.client_view import ClientView, LogCall
+from lightning_fed.federation.steps.vectorized.compiled.capture import NotCaptured
 from lightning_fed.federation.steps.vectorized.compiled.fusion import Fusion, fusion_for
 from lightning_fed.federation.steps.vectorized.compiled.step import CompiledStep
-from lightning_fed.federation.steps.vectorized.per_client.calls import PerClientCalls
-from lightning_fed.federation.steps.vectorized.per_client.effects import SideEffects, without_stand_ins
-from lightning_fed.federation.steps.vectorized.per_client.metrics import MetricCalls
+from lightning_fed.federation.steps.vectorized.metrics import MetricCalls
+from lightning_fed.federation.steps.vectorized.pure_functions import PureFunctions
+from lightning_fed.federation.steps.vectorized.purity import Purity
 from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize
 from lightning_fed.federation.steps.vectorized.stacked_functions import ClientGenerators
 from lightning_fed.federation.steps.vectorized.update import scaled
-from lightning_fed.module_state.snapshot import Snapshot
 
 
 class Evaluated(NamedTuple):
-    """The outputs of a step, the function that adds its gradients to ``grad``, and what a graph has already done."""
+    """The outputs of a step, its new buffers, the function that adds its gradients, and what a graph has done."""
 
     losses: Tensor | None
     extra: dict[str, Any]
     logged: list[LogCall]
+    written: dict[int, Tensor]
     backward: Callable[[], None]
     fused: Fusion = Fusion()
 
 
 class GroupPasses:
-    """Evaluates the stacked ``batch`` of the bound group."""
+    """Evaluates the stacked ``batch`` of the bound group.
+
+    Attributes:
+        metrics: the calls of the first pass that counts.
+    """
 
     def __init__(
-        self, view: ClientView, step: Callable[..., Any], parts: Sequence[ClientBatch], batch: Any, effects: SideEffects
+        self, view: ClientView, purity: Purity, step: Callable[..., Any], parts: Sequence[ClientBatch], batch: Any
     ) -> None:
         self.local, self.module, self.bank = view.local, view.module, view.local.bank
-        self._view, self._tensors = view, view.tensors
-        self._step, self._parts, self._batch, self._effects = step, parts, batch, effects
+        self._view, self._purity, self._step, self._parts, self._batch = view, purity, step, parts, batch
+        self._clients = [part.client for part in parts]
+        self.metrics = MetricCalls(purity.outside.metrics.values())
 
-    def first_compiled(
-        self, compiled: CompiledStep, optimizer: Optimizer
-    ) -> tuple[Evaluated, Callable[[], None] | None]:
-        """Like :meth:`first`, with a graph if the step can be traced."""
+    @torch.enable_grad()
+    def run(self, compiled: CompiledStep | None, optimizer: Optimizer) -> Evaluated:
+        """Add the group's gradients to ``grad``, and write its buffers. After an exception, both are unchanged."""
+        evaluate: Callable[[bool], Evaluated] = self.eager
+        if compiled is not None:
+            evaluate = partial(self._compiled, compiled, fusion_for(self.local, self._view.tensors, optimizer))
 
-        def evaluate(fusion: Fusion) -> Evaluated | None:
-            given, context, generators = self._inputs()
-            result = self._effects.run_graph(partial(compiled.run, given, context, self._batch, generators, fusion))
-            if result is None:
-                return None
-            losses, extra, logged, replaced, backward = result
-            self._write_back(given, replaced)
-            return Evaluated(losses, extra, logged, backward, fusion)
+        def recompute() -> None:
+            self.bank.training.clear_gradients()
+            with torch.enable_grad():
+                evaluate(False).backward()
 
-        fusion = fusion_for(self.local, self._tensors, optimizer)
-        if fusion.ball is None:
-            return self.first(lambda: evaluate(fusion) or self.eager())
-        return (first, None) if (first := evaluate(fusion)) else self.first(self.eager)
+        earlier = [(each, each.grad) for each in self.bank.parameters if each.grad is not None]
+        self.bank.training.clear_gradients()
+        try:
+            first = evaluate(True)
+            if first.losses is not None and first.fused.ball is not None:
+                first.backward()
+            elif first.losses is not None:
+                self.local.passes.run(first.backward, self._clients, recompute)
+        except Exception:
+            self.metrics.undo()
+            self.bank.training.clear_gradients()
+            raise
+        finally:
+            for parameter, gradient in earlier:
+                parameter.grad = gradient if parameter.grad is None else parameter.grad + gradient
+        for number, value in first.written.items():
+            self._view.tensors[number].copy_(value.detach())
+        return first
+
+    def _compiled(self, compiled: CompiledStep, fusion: Fusion, counts: bool) -> Evaluated:
+        """With a graph if the step can be traced. The values that guard a graph decide whether the step is pure."""
+        given, context, generators = self._inputs()
+        run = partial(compiled.run, given, context, self._batch, generators, fusion)
+        try:
+            result = run(may_capture=False)
+        except NotCaptured:
+            self.eager(counts=False, on_metric=compiled.disable)
+            result = run(may_capture=True)
+        if result is None:
+            return self.eager(counts)
+        losses, extra, logged, replaced, backward = result
+        return Evaluated(losses, extra, logged, self._written(given, replaced), backward, fusion)
 
     def _inputs(self) -> tuple[list[Tensor], dict[str, Tensor], ClientGenerators]:
         """The group's parameters and buffers, its ``client_context`` and its random streams."""
-        local, parts = self.local, self._parts
+        local, parts, tensors = self.local, self._parts, self._view.tensors
         # Views of rows are not contiguous, and batch_norm under vmap would update a copy of such a buffer.
         # The copies also keep a step that fails from changing the rows.
-        given = [
-            each if each.requires_grad else each.clone(memory_format=torch.contiguous_format) for each in self._tensors
-        ]
-        context = local.context_of([part.client for part in parts])
+        given = [each if each.requires_grad else each.clone(memory_format=torch.contiguous_format) for each in tensors]
+        context = local.context_of(self._clients)
         self.bank.rows.align()
         return given, context, ClientGenerators(lambda: [*map(local.seed_of, parts)], local.device)
 
-    def _write_back(self, given: Sequence[Tensor], replaced: dict[int, Tensor]) -> None:
-        for number, tensor in enumerate(self._tensors):
-            if (value := replaced.get(number, given[number])) is not tensor:
-                tensor.copy_(value.detach())
+    def _written(self, given: Sequence[Tensor], replaced: dict[int, Tensor]) -> dict[int, Tensor]:
+        for number, value in replaced.items():
+            if given[number].requires_grad or getattr(value, "shape", None) != given[number].shape:
+                raise CannotVectorize("the step replaces a parameter, or changes the shape of a buffer")
+        return {number: each for number, each in enumerate(given) if not each.requires_grad} | replaced
 
-    def eager(self) -> Evaluated:
-        """The losses at the present parameters, the step's other outputs, and its calls of ``self.log``."""
+    def eager(self, counts: bool, on_metric: Callable[[Exception], None] | None = None) -> Evaluated:
+        """One forward pass at the present parameters. Metrics keep its updates only if it ``counts``."""
         local, (given, context, generators) = self.local, self._inputs()
+        inputs = [each for each in given if each.requires_grad], context, self._batch
+        functions = PureFunctions(len(self._parts), generators, self._view.tensors, inputs, self._purity.shared_tensors)
+        metrics = self.metrics if counts else MetricCalls(self._purity.outside.metrics.values(), self.metrics)
 
-        def of_one_client(metrics: MetricCalls, *arguments: Any) -> Any:
+        def of_one_client(_: Tensor, *arguments: Any) -> Any:
             *tensors, own_context, own_batch = arguments
             with self._view.showing(tensors, own_context, metrics.batch_values) as logged:
                 output = self._step(own_batch, *local.step_arguments)
                 replaced = self._view.replaced(tensors)
             loss, extra = loss_and_extra(output, self.module.trainer.accumulate_grad_batches)
-            if loss is not None and loss.numel() != 1:
-                raise ValueError(f"training_step has returned a loss of shape {tuple(loss.shape)} instead of a scalar")
-            loss = loss.reshape(()) if loss is not None and loss.dim() else loss
-            return loss, without_stand_ins(extra), logged, replaced
+            if extra and not all(isinstance(leaf, Tensor) or is_constant(leaf) for leaf in tree_leaves(extra)):
+                raise CannotVectorize("returns an object that cannot be split by client")
+            return loss.reshape(()) if loss is not None and loss.dim() else loss, extra, logged, replaced
 
-        calls = PerClientCalls(len(self._parts), generators, tracks_tensors=self._effects.is_trial)
-        losses, extra, logged, replaced = self._effects.run(of_one_client, [*given, context, self._batch], calls)
-        self._write_back(given, replaced)
-        # Each client's parameters are in its own loss alone.
-        return Evaluated(losses, extra, logged, lambda: backpropagate(scaled(losses.sum(), self.bank.training.scaler)))
+        arguments = [torch.empty(len(self._parts)), *given, context, self._batch]
+        try:
+            with self._purity.enforced(functions), metrics.intercepted(functions):
+                losses, extra, logged, replaced = for_each_client(of_one_client, arguments)
+        finally:
+            if not counts:
+                metrics.undo()
+        if on_metric is not None and metrics.history:
+            on_metric(CannotVectorize("it updates a torchmetrics object"))
 
-    def log(self, logged: list[LogCall], clients: Sequence[int]) -> None:
+        def backward() -> None:
+            backpropagate(scaled(losses.sum(), self.bank.training.scaler))  # a client's weights are in its loss alone
+
+        return Evaluated(losses, extra, logged, self._written(given, replaced), backward)
+
+    def log(self, logged: list[LogCall]) -> None:
         if logged:
-            with self.local.logs.capture(map_tensors(itemgetter(0), self._batch), clients=clients):
+            with self.local.logs.capture(map_tensors(itemgetter(0), self._batch), clients=self._clients):
                 for values, log in logged:
                     log(self.local, values)
-
-    # --------------------------------------------------------------------------------------------------- gradients
-
-    def _snapshot(self) -> Snapshot:
-        """All that a vectorized step may change: buffers and minibatches."""
-        snapshot = Snapshot()
-        snapshot.add(
-            (self.bank.buffers.bound, self.bank.counters.bound, *filter(torch.is_tensor, tree_leaves(self._batch)))
-        )
-        return snapshot
-
-    def first(self, evaluate: Callable[[], Any]) -> tuple[Any, Callable[[], None] | None]:
-        """Evaluate the minibatches; also returns the function that repeats this for SAM."""
-        if self.local.passes.rule is None:
-            return evaluate(), None
-        before, start = self._snapshot(), self.bank.rows.bound.clone()
-        return evaluate(), partial(self._recompute, evaluate, before, start.sub_(self.bank.rows.bound))
-
-    @torch.enable_grad()
-    def _recompute(self, evaluate: Callable[[], Any], before: Snapshot, undo_writes: Tensor) -> None:
-        """Evaluate the same minibatches at the present rows, leaving no other trace."""
-        after = self._snapshot()
-        before.restore()
-        self.bank.sync()
-        after.add(self.bank.rows.bound)
-        self.bank.rows.bound.add_(undo_writes)  # zero, unless the step writes its own weights
-        self.bank.sync()
-        self.bank.training.clear_gradients()
-        try:
-            evaluate().backward()
-        except CannotVectorize as error:
-            raise irreversible(error, "in its second pass") from error
-        self.bank.rows.take_over()
-        self.bank.sync()
-        after.restore()
-
-
-def irreversible(error: CannotVectorize, when: str) -> RuntimeError:
-    reason = f": {error}" if str(error) else ""
-    return RuntimeError(
-        f"A vectorized step has failed {when}, so it cannot be repeated{reason}. Set clients_per_step=1."
-    )

@@ -2,57 +2,30 @@
 
 from __future__ import annotations
 
-import ctypes
 import math
-import random
-import traceback
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lightning_fed import checks
-from lightning_fed._lightning import DoublePrecision, HalfPrecision, LightningModule, lightning
-from lightning_fed.checks import first_line
-from lightning_fed.federation.clients.object_graph import ObjectGraph
-from lightning_fed.federation.clients.values import copied, equal
-from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
+from lightning_fed._lightning import DoublePrecision, HalfPrecision, rank_zero_warn
+from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.steps.direct_calls import loss_and_extra
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.optimizer_trials import stacking_problem
-from lightning_fed.federation.steps.vectorized.below_vmap import leaked
-from lightning_fed.module_state.checksums import mark
-from lightning_fed.module_state.references import References
-from lightning_fed.module_state.shared_values import outside_containers
+from lightning_fed.federation.steps.vectorized.below_vmap import map_tensors
 from lightning_fed.module_state.snapshot import Snapshot
 
-PACKAGE = Path(checks.__file__).parent
-LIBRARIES = [str(Path(library.__file__).parent) for library in (torch, lightning, np) if library.__file__] + [
-    str(PACKAGE)
-]
-METRIC_LIBRARIES = {"torchmetrics", "sklearn", "lightning_utilities"}
-MT19937_BYTES = 4 * 625  # 624 words and a position
 TF32_EPS = 2.0**-10
 # Other rounding may flip one ReLU or pooling index among a CNN's many, which changes a gradient by less than this.
 FLIP_DISTANCE = 0.03
-WAY_OUT = 'set clients_per_step=1, or "auto" to fall back to sequential training.'
 
 
 class CannotVectorize(RuntimeError):
     """A wave of clients cannot be trained in one step; the message says why, and ends without a full stop."""
-
-
-class Regroup(CannotVectorize):
-    """The step was undone. Repeat it in new groups with what has been learned, or this once ``sequentially``."""
-
-    def __init__(self, reason: str = "", *, sequentially: bool = False) -> None:
-        super().__init__(reason)
-        self.sequentially = sequentially
 
 
 # ------------------------------------------------------------------------------------------------------ the settings
@@ -84,6 +57,10 @@ def check_step_settings(local_step: LocalStep) -> None:
     for rule in federation.rules:
         if not rule.is_vectorizable:
             raise CannotVectorize(f"{type(rule).__name__} is a local rule for single clients (works_on_waves=False)")
+        if rule.takes_second_pass and module.trainer.accumulate_grad_batches > 1:
+            raise CannotVectorize(f"{type(rule).__name__} takes its second pass over accumulated minibatches")
+    if any(each._backward_hooks or each._post_accumulate_grad_hooks for each in federation.bank.parameters):
+        raise CannotVectorize("a parameter has a hook, which would get the gradients of several clients")
     if local_step.gradient_step is None:
         optimizer = federation.bank.training.optimizers[0]
         if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
@@ -100,141 +77,87 @@ def check_optimizer(optimizer: Optimizer) -> None:
 
 
 class Trial:
-    """Compares the first wave of a fit with sequential steps, and undoes it if they differ.
+    """Compares the gradients of the bound group's first and last client with those of sequential steps.
 
     Attributes:
-        writes_inputs: the step changes its minibatch or its parameters in place.
+        together: by their number, the loss, the gradient, and whether the loss depends on another client's parameters.
     """
 
-    def __init__(
-        self, local_step: LocalStep, joint: JointBatch, parts: Sequence[ClientBatch], step: Callable[..., Any]
-    ) -> None:
+    def __init__(self, local_step: LocalStep, parts: Sequence[ClientBatch], losses: Tensor | None) -> None:
         self.local_step, self.parts = local_step, parts
         self.bank, self.module = local_step.bank, local_step.module
-        joint.unstack()
-        self.bank.put_away()
-        self.bank.own.begin_group()
-        self.writes_inputs = False
-        self._in_rows = {id(tensor) for rows in self.bank.matrices for tensor in rows.tensors}
-        self._before = Snapshot(self._in_rows)
-        self._before.add(self.module)
-        watches = self.bank.own.detector.leaves.watches
-        for frozen in self._before.parameters:
-            if id(frozen) in watches and watches[id(frozen)].has_copy:  # steps may not change the others
-                self._before.add_tensor(frozen)
-        for part in parts:
-            self._before.add(part.batch)
-        self._slots = [self.bank.slot(part.client) for part in parts]
-        self._rows = [rows.matrix[self._slots] for rows in self.bank.matrices]
-        local_step.logs.of_wave = True
-        try:
-            with self.bank.without_traces():
-                self._alone = {number: self._sequential(parts[number], step) for number in (0, len(parts) - 1)}
-        except CannotVectorize:
-            self.restore()
-            raise
-        finally:
-            local_step.logs.of_wave = False
-        self.bank.own.begin_group()
-        self._graph = ObjectGraph(self.module, {*map(id, self.module.modules())}, self._in_rows, ())
-        self._marks = self._written_values()
-        self._positions = generator_positions()
-
-    def _sequential(self, part: ClientBatch, step: Callable[..., Any]) -> tuple[float, list[Tensor | None]]:
-        """One client's loss and gradient without vmap."""
-        losses = [math.nan]
-
-        def recording(*args: Any) -> Any:
-            with unchanged_schedules(self.local_step):
-                output = step(*args)
-            loss, _ = loss_and_extra(output, self.module.trainer.accumulate_grad_batches)
-            if loss is not None and loss.numel() == 1:
-                losses.append(loss.item())
-            return output
-
-        batch, outside = copied(part.batch), outside_containers(self.module)
-        gradient = self.local_step.gradient_of(part, recording)
-        self.bank.put_away()
-        is_same_row = equal(self.bank.rows.matrix[self._slots], self._rows[0])
-        self.writes_inputs |= not (is_same_row and equal(batch, part.batch))
-        self.restore()
-        if not outside.is_unchanged():
-            outside.restore()
-            raise Regroup("training_step changes a collection outside the module", sequentially=True)
-        return losses[-1], gradient
-
-    def compare(self, losses: Tensor | None, *, may_retry: bool = False) -> bool:
-        """Check the wave's gradients before they are applied.
-
-        Args:
-            losses: of the wave's clients.
-            may_retry: a difference that one flipped activation explains is left to the next wave.
-
-        Returns:
-            whether there was something to compare; else the next wave has to be tried too.
-
-        Raises:
-            CannotVectorize: if a client's gradient is not its own, or if the step has left something behind.
-        """
-        name = type(self.module).__name__
-        for part in self.module.modules():
-            for key, value in part.__dict__.items():
-                if leaked(value):
-                    raise CannotVectorize(
-                        f"{name}.training_step keeps a tensor in `{type(part).__name__}.{key}`, which would hold the "
-                        "values of all vectorized clients: return it, or log it"
-                    )
-        if not all(map(equal, self._written_values(), self._marks)):
-            raise Regroup(sequentially=True)  # which gives each client its own copy
-        for generator, position in generator_positions().items():
-            if position != self._positions[generator]:
-                raise CannotVectorize(
-                    f"{name}.training_step draws from {generator}, which would give all vectorized clients the same "
-                    "random numbers: draw with torch"
-                )
-        if losses is None:
-            return False
-        gradients, tolerance = self._gradients(losses.sum()), self._eps() ** 0.5
-        is_conclusive = True
-        for number, (loss, alone) in self._alone.items():
-            together = [None if gradient is None else gradient[number] for gradient in gradients]
-            distance = relative_distance(together, alone)
-            if distance <= tolerance or self._is_rounding(distance, losses, number, loss):
-                continue
-            has_overflowed = self.bank.training.scaler is not None and math.isinf(distance)
-            if (
-                distance > tolerance
-                and not has_overflowed
-                and not (may_retry and self._convolves() and distance < FLIP_DISTANCE)
-            ):
-                raise CannotVectorize(
-                    f"the gradient of client {self.parts[number].client} differs by {distance:.1%} from its "
-                    f"sequential gradient, so an operation in {name}.training_step mixes the vectorized clients"
-                )
-            is_conclusive = False  # also if the distance is NaN
-        return is_conclusive
+        self.together: dict[int, tuple[float, list[Tensor | None], bool]] = {}
+        if losses is not None:
+            of_all = self._gradients(losses.sum())
+            for number in (0, len(parts) - 1):
+                of_one = (each for each in self._gradients(losses[number]) if each is not None)
+                mixes = any(each[:number].any() or each[number + 1 :].any() for each in of_one)
+                own = [None if each is None else each[number].clone() for each in of_all]
+                self.together[number] = losses[number].item(), own, mixes
 
     def _gradients(self, loss: Tensor) -> list[Tensor | None]:
         trained = [parameter for parameter in self.bank.parameters if parameter.requires_grad]
         loss = loss if (scaler := self.bank.training.scaler) is None else scaler.scale(loss)
-        try:
-            found = torch.autograd.grad(loss, trained, retain_graph=True, allow_unused=True)
-        except Exception as error:
-            raise explain(error, self.module) from error
+        found = torch.autograd.grad(loss, trained, retain_graph=True, allow_unused=True)
         return [*map(dict(zip(trained, found)).get, self.bank.parameters)]
 
-    def _is_rounding(self, distance: float, losses: Tensor, number: int, sequential_loss: float) -> bool:
-        """Whether ReLUs or pooling indices that rounding has flipped explain the distance between two gradients.
+    def _sequential(
+        self, part: ClientBatch, step: Callable[..., Any], metrics: Iterable[nn.Module]
+    ) -> tuple[float, list[Tensor | None]]:
+        """One client's loss and gradient without vmap. The step is known to be pure."""
+        losses, before = [math.nan], Snapshot()
 
-        In ResNet-18 they change the gradient by about 1% in float32, 15% at the precision of TF32 and 30% at that of
-        bfloat16. But they do not change the loss, and never make it depend on another client's parameters.
+        def recording(*args: Any) -> Any:
+            loss, _ = loss_and_extra(output := step(*args), self.module.trainer.accumulate_grad_batches)
+            losses.append(math.nan if loss is None else loss.item())
+            return output
+
+        part = replace(part, batch=map_tensors(torch.clone, part.batch))  # the step may change its containers
+        for metric in metrics:
+            before.add(metric)
+        try:
+            with self.bank.without_traces():
+                gradient = self.local_step.gradient_of(part, recording)
+        finally:
+            before.restore()
+        return losses[-1], gradient
+
+    def compare(self, step: Callable[..., Any], metrics: Iterable[nn.Module], may_retry: bool) -> bool:
+        """Returns whether the comparison is conclusive; else the next group has to be tried too.
+
+        In ResNet-18, ReLUs that rounding has flipped change the gradient by about 1% in float32, 15% at the precision
+        of TF32 and 30% at that of bfloat16. But they do not change the loss, or make it depend on another client.
+
+        Args:
+            step: the ``training_step``.
+            metrics: those that it may update.
+            may_retry: a difference that one flipped activation explains is left to the next group.
+
+        Raises:
+            CannotVectorize: if rounding cannot explain a difference.
         """
-        eps = self._eps()
-        is_same_loss = abs(losses[number].item() - sequential_loss) <= eps ** (2 / 3) * max(abs(sequential_loss), 1)
-        if not (is_same_loss and distance < 3 * eps**0.25):
-            return False
-        gradients = [gradient for gradient in self._gradients(losses[number]) if gradient is not None]
-        return not any(gradient[:number].any() or gradient[number + 1 :].any() for gradient in gradients)
+        eps, is_conclusive, largest = self._eps(), bool(self.together), 0.0
+        for number, (loss, together, mixes) in self.together.items():
+            loss_alone, alone = self._sequential(self.parts[number], step, metrics)
+            distance = relative_distance(together, alone)
+            is_same_loss = abs(loss - loss_alone) <= eps ** (2 / 3) * max(abs(loss_alone), 1)
+            has_overflowed = self.bank.training.scaler is not None and math.isinf(distance)
+            may_be_flip = may_retry and self._convolves() and distance < FLIP_DISTANCE
+            if distance <= eps**0.5 or (is_same_loss and not mixes and distance < 3 * eps**0.25):
+                largest = max(largest, distance)
+            elif math.isnan(distance) or has_overflowed or may_be_flip:
+                is_conclusive = False
+            else:
+                raise CannotVectorize(
+                    f"the gradient of client {self.parts[number].client} differs by {distance:.1%} from its sequential "
+                    f"gradient, so an operation of the step mixes the vectorized clients"
+                )
+        if is_conclusive and largest > FLIP_DISTANCE:
+            rank_zero_warn(
+                f"A vectorized gradient differs by {largest:.0%} from the sequential one. Rounding in this precision "
+                "can explain that; to rule out another cause, compare with clients_per_step=1."
+            )
+        return is_conclusive
 
     def _eps(self) -> float:
         plugin, dtypes = self.local_step.precision, {parameter.dtype for parameter in self.bank.parameters}
@@ -254,34 +177,6 @@ class Trial:
             return matmul.fp32_precision == "tf32" or (self._convolves() and cudnn.conv.fp32_precision == "tf32")
         return matmul.allow_tf32 or (self._convolves() and cudnn.allow_tf32)
 
-    def _written_values(self) -> list[Any]:
-        """Copies of the shared tensors, arrays and generators; of frozen parameters only marks."""
-        return [mark(leaf) if isinstance(leaf, nn.Parameter) else copied(leaf) for _, leaf in self._graph.leaves]
-
-    def restore(self) -> None:
-        """Put back what a wave that failed may have changed."""
-        self.bank.put_away()  # else copies of rows would be written back afterwards
-        for rows, values in zip(self.bank.matrices, self._rows):
-            for slot, row in zip(self._slots, values):
-                rows.matrix[slot].copy_(row)
-        self._before.restore()
-
-
-@contextmanager
-def unchanged_schedules(local: LocalStep) -> Iterator[None]:
-    """Undo changes to learning rates and schedulers, and have the step run sequentially."""
-    before = References()
-    groups = [group for optimizer in local.bank.training.optimizers for group in optimizer.param_groups]
-    for store in (*groups, *(vars(config.scheduler) for config in local.module.trainer.lr_scheduler_configs)):
-        before.add_plain(store, {**store})
-    try:
-        yield
-    finally:
-        if is_changed := not before.is_unchanged():
-            before.restore()
-    if is_changed:
-        raise Regroup("training_step changes the optimizer's hyperparameters or a scheduler", sequentially=True)
-
 
 def relative_distance(gradients: Sequence[Tensor | None], others: Sequence[Tensor | None]) -> float:
     """``||g - h|| / ||h||`` of two gradients of a model; None is zero."""
@@ -296,26 +191,3 @@ def norm_of(tensors: Sequence[Tensor | None]) -> float:
     """The Euclidean norm over all tensors; None is zero."""
     norms = [float(tensor.double().norm()) for tensor in tensors if tensor is not None]
     return math.hypot(*norms)
-
-
-def is_library(filename: str) -> bool:
-    path = Path(filename)
-    is_standard = path.parent == Path(traceback.__file__).parent or filename.startswith("<frozen")
-    return is_standard or any(map(path.is_relative_to, LIBRARIES)) or not METRIC_LIBRARIES.isdisjoint(path.parts)
-
-
-def explain(error: Exception, module: LightningModule) -> CannotVectorize:
-    """Say what failed under vmap, and where in the user's code."""
-    own = [frame for frame in traceback.extract_tb(error.__traceback__) if not is_library(frame.filename)]
-    own = [frame for frame in own if frame.line]
-    where = f" at {own[-1].filename}:{own[-1].lineno} (`{own[-1].line}`)" if own else ""
-    reason = first_line(error).split(". ")[0].rstrip(".")
-    return CannotVectorize(f"{type(module).__name__}.training_step fails for several clients at once{where}: {reason}")
-
-
-def generator_positions() -> dict[str, Any]:
-    """A mark for each generator that changes when it is drawn from."""
-    bits: Any = np.random.get_bit_generator()  # type: ignore[attr-defined, unused-ignore]
-    is_default = type(bits) is np.random.MT19937  # whose `state` takes as long to read as a small layer to run
-    numpy_state = ctypes.string_at(bits.ctypes.state_address, MT19937_BYTES) if is_default else repr(bits.state)
-    return {"Python's `random`": random.getstate(), "`numpy.random`": numpy_state}

@@ -32,11 +32,12 @@ class GuardedStep:
         self._capturing = torch.compile(function, backend=backend, fullgraph=True, dynamic=False)
         self._cached = torch._dynamo.run(function)
 
-    def __call__(self, *args: Any) -> Any:
+    def __call__(self, *args: Any, may_capture: bool) -> Any:
         try:
             return self._cached(*args)  # changing Dynamo's settings takes longer than checking its guards
         except NotCaptured:
-            pass
+            if not may_capture:
+                raise
         with torch._dynamo.config.patch(DYNAMO_SETTINGS):
             return self._capturing(*args)
 
@@ -52,23 +53,12 @@ def forward_graph(captured: GraphModule) -> GraphModule:
     return GraphModule({}, graph)
 
 
-def side_effects() -> Any:
-    """Inside a backend, the step's changes to Python objects. Dynamo applies them after running the graph."""
+def is_changed_by_step(value: object) -> bool:
+    """Inside a backend, whether the step changes a Python object. Dynamo does that after running the graph."""
     from torch._dynamo.symbolic_convert import InstructionTranslator
 
-    return InstructionTranslator.current_tx().output.side_effects
-
-
-def is_changed_by_step(value: object) -> bool:
-    effects = side_effects()
+    effects = InstructionTranslator.current_tx().output.side_effects
     return value in effects and effects.is_modified(effects[value])
-
-
-def computed_attributes(owner: object) -> list[str]:
-    """The attributes to which the step assigns anything but a constant."""
-    effects = side_effects()
-    assigned = effects.store_attr_mutations.get(effects[owner], {}) if owner in effects else {}
-    return [name for name, value in assigned.items() if not value.is_python_constant()]
 
 
 def mark_loss(loss: Tensor) -> Tensor:

@@ -30,14 +30,8 @@ class Fusion:
     scalars: tuple[float, ...] = field(default=(0.0,), compare=False)
 
 
-def has_hooks(tensor: Tensor) -> bool:
-    return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
-
-
 def fusion_for(local: LocalStep, tensors: Sequence[Tensor], optimizer: Optimizer) -> Fusion:
     """As much as the current settings allow. Anything else runs afterwards on the graph's gradients."""
-    if any(map(has_hooks, tensors)):
-        return Fusion()
     ball, rho = None, 0.0
     if (rule := local.passes.rule) is not None:
         if type(rule) is not SharpnessAwareRule:

@@ -23,11 +23,11 @@ from lightning_fed.federation.steps.vectorized.below_vmap import _functorch, map
 from lightning_fed.federation.steps.vectorized.client_view import ClientView
 from lightning_fed.federation.steps.vectorized.compiled.capture import (
     GuardedStep,
-    computed_attributes,
+    NotCaptured,
     forward_graph,
     is_changed_by_step,
 )
-from lightning_fed.federation.steps.vectorized.compiled.fusion import Fusion, has_hooks
+from lightning_fed.federation.steps.vectorized.compiled.fusion import Fusion
 from lightning_fed.federation.steps.vectorized.compiled.graphs import MAX_GRAPHS, CannotTrace, scalars_for
 from lightning_fed.federation.steps.vectorized.compiled.group_graph import DATA, SHARED, GroupGraph
 from lightning_fed.federation.steps.vectorized.compiled.padding import padded, padded_size
@@ -66,7 +66,7 @@ class Call:
         storages, rest = set(), {}
         for weight, gradient in self.gradients.items():
             address = gradient.untyped_storage().data_ptr()
-            if weight.grad is None and gradient.is_contiguous() and address not in storages and not has_hooks(weight):
+            if weight.grad is None and gradient.is_contiguous() and address not in storages:
                 weight.grad = gradient
                 storages.add(address)
             else:
@@ -111,11 +111,18 @@ class CompiledStep:
         return self.is_enabled and self._is_full and self.update.step(optimizer)
 
     def run(
-        self, given: Sequence[Tensor], context: Any, batch: Any, generators: ClientGenerators, fusion: Fusion
+        self,
+        given: Sequence[Tensor],
+        context: Any,
+        batch: Any,
+        generators: ClientGenerators,
+        fusion: Fusion,
+        may_capture: bool,
     ) -> tuple[Any, ...] | None:
         """The losses, other outputs, log calls, replaced buffers, and the function that accumulates the gradients.
 
-        Returns None, with nothing changed, if the step must run eagerly.
+        Returns None, with nothing changed, if the step must run eagerly. Raises NotCaptured if it needs a new
+        graph and ``may_capture`` is False.
         """
         if not self.is_enabled:
             return None
@@ -137,10 +144,11 @@ class CompiledStep:
                     local.module.trainer.accumulate_grad_batches,
                     batch,
                     *local.step_arguments,
+                    may_capture=may_capture,
                 )
                 replaced = self._view.replaced(self._stand_ins)
         except Exception as error:
-            if call.has_run:
+            if call.has_run or (isinstance(error, NotCaptured) and not may_capture):
                 raise
             self.disable(error)
             return None
@@ -167,8 +175,6 @@ class CompiledStep:
         groups = [group for optimizer in local.bank.training.optimizers for group in optimizer.param_groups]
         if any(map(is_changed_by_step, [*groups, *local.federation.rules])):  # the graph would get the old values
             raise CannotTrace("it changes a setting of the optimizer or of a local rule")
-        if kept := [name for part in local.module.modules() for name in computed_attributes(part)]:
-            raise CannotTrace(f"it keeps a client's value in `{kept[0]}`")
         forward = forward_graph(captured)
         return partial(self._run_group, forward, extract_draws(forward))
 

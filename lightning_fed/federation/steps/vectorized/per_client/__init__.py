@@ -1,1 +1,0 @@
-"""The parts of a vectorized step that vmap cannot batch, which run once per client."""
