@@ -142,6 +142,22 @@ def test_lr_find_suggests_the_rate_of_plain_lightning_and_the_fit_uses_it(tmp_pa
     assert_same(module, fitted(lambda: Tunable(module.lr), max_epochs=4))
 
 
+def test_lr_find_validates_with_the_given_loader(tmp_path):
+    calls = []
+
+    class Validated(Tunable):
+        def validation_step(self, batch, batch_idx):
+            calls.append(self.global_step)
+
+    results = []
+    for strategy in ("auto", FedAvgStrategy(num_clients=2)):
+        trainer = silent_trainer(strategy, default_root_dir=tmp_path)
+        Tuner(trainer).lr_find(Validated(), loader(), loader(), num_training=30, update_attr=False)
+        results.append(calls.copy())
+        calls.clear()
+    assert results[0] == results[1] != []
+
+
 def reloaded(module):
     torch.save(module, file := io.BytesIO())
     return torch.load(io.BytesIO(file.getvalue()), weights_only=False)

@@ -43,6 +43,7 @@ def find_learning_rate(finder: LearningRateFinder, trainer: Trainer, module: Lig
 def range_test(finder: LearningRateFinder, trainer: Any, module: LightningModule) -> Any:
     """Run Lightning's finder on this rank's device. All ranks do, because the module's metrics may synchronize."""
     source, datamodule = trainer.fit_loop._data_source, trainer.datamodule
+    validation = trainer.fit_loop.epoch_loop.val_loop._data_source
     with ExitStack() as stack:
         stack.enter_context(isolate_rng())
         stack.callback(setattr, rank_zero_only, "rank", rank_zero_only.rank)  # type: ignore[attr-defined]
@@ -55,6 +56,7 @@ def range_test(finder: LearningRateFinder, trainer: Any, module: LightningModule
             plugins=[copy.deepcopy(trainer.precision_plugin), LightningEnvironment()],
             max_epochs=-1 if trainer.max_epochs is None else trainer.max_epochs,
             max_steps=trainer.max_steps,
+            check_val_every_n_epoch=trainer.check_val_every_n_epoch or 1,
             accumulate_grad_batches=trainer.accumulate_grad_batches,
             gradient_clip_val=trainer.gradient_clip_val,
             gradient_clip_algorithm=trainer.gradient_clip_algorithm,
@@ -67,6 +69,7 @@ def range_test(finder: LearningRateFinder, trainer: Any, module: LightningModule
         return Tuner(plain).lr_find(
             copy.deepcopy(module),
             train_dataloaders=None if source.is_module() else source.instance,
+            val_dataloaders=None if validation.is_module() else validation.instance,
             datamodule=datamodule if source.is_module() else None,
             min_lr=finder._min_lr,
             max_lr=finder._max_lr,
