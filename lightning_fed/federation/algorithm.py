@@ -341,6 +341,10 @@ class Algorithm(ABC):
         """The model that is evaluated and exported for a client of this rank; None: see :meth:`client_models`."""
         return None
 
+    def _export_warning(self) -> tuple[int, str] | None:
+        """If :meth:`personal_model` lacks trained parts: the first client for which it does, and what to say."""
+        return None
+
     def run_evaluation_step(self, step: Callable[[], Any], batch: Any, client: int) -> Any:
         """Run ``validation_step`` or ``test_step`` for a client's model; override it to predict with an ensemble."""
         return step()

@@ -5,9 +5,10 @@ import os
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest
+import torch
 from federations import FastClassifier, clients, loaders, silent_trainer
 
-from lightning_fed import FedAvgStrategy, SampleLevelPrivacy, UserLevelPrivacy
+from lightning_fed import FedAvgStrategy, FedInsStrategy, SampleLevelPrivacy, UserLevelPrivacy
 
 pytestmark = pytest.mark.integration
 
@@ -69,3 +70,15 @@ def use_clients_after_fit(folder):
 def test_the_clients_are_available_only_from_checkpoints_of_the_fit(in_notebook, tmp_path):
     logged, restored = in_notebook(use_clients_after_fit, tmp_path)
     assert restored == pytest.approx(logged, rel=1e-5)
+
+
+def logits_of_fedins(devices):
+    torch.manual_seed(0)
+    module, data = FastClassifier(norm=False), clients(2)
+    strategy = FedInsStrategy(num_clients=2, evaluate="consensus", start_method="fork", seed=0)
+    silent_trainer(strategy, devices, max_epochs=1).fit(module, loaders(data)[0])
+    return module.eval()(data[0][0][None]).flatten().tolist()
+
+
+def test_the_module_gets_the_pool_of_fedins(in_notebook):
+    assert in_notebook(logits_of_fedins, 2) == pytest.approx(logits_of_fedins(1), abs=1e-6)

@@ -115,6 +115,27 @@ def test_fedex_gives_the_mean_of_the_clients_weights_as_peft_merges_them(make, d
     assert error < 1e-6 and without > 1e-5
 
 
+class SavesAdapters(Tuned):
+    strict_loading = False
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["state_dict"] = {name: value for name, value in checkpoint["state_dict"].items() if "lora_" in name}
+
+    def predict_step(self, batch):
+        return self.model(batch)
+
+
+@pytest.mark.integration
+def test_fedex_keeps_the_base_weights_in_a_checkpoint_of_adapters(tmp_path):
+    trained, loaded = (SavesAdapters(convnet(), ["3"]) for _ in range(2))
+    fit(fed.FedExLoRAStrategy, trained).save_checkpoint(path := tmp_path / "last.ckpt")
+    data = DataLoader(IMAGES, len(IMAGES))
+    (outputs,) = silent_trainer(fed.FedExLoRAStrategy(num_clients=3)).predict(loaded, data, ckpt_path=path)
+    assert torch.equal(outputs, trained.model(IMAGES))
+    with pytest.warns(UserWarning, match="base_weights.pt"):
+        loaded.model.save_pretrained(tmp_path / "adapter")
+
+
 def test_fedex_sends_a_returning_client_all_residuals_that_it_missed():
     def run(kind):
         module = Tuned(nn.Sequential(nn.Flatten(), nn.Linear(32, 32)), ["1"])  # factors are smaller than the matrix

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -112,6 +113,8 @@ class ClientModels(Mapping[int, SavedModel]):
     def __getitem__(self, client: int) -> SavedModel:
         content, start, slot = self._clients[client]
         content = content | (content.get("personal", {}) if self._personal else {})
+        if self._personal and client >= self._header.get("export_warning", [math.inf])[0]:
+            rank_zero_warn(self._header.pop("export_warning")[1])
         model = SavedModel(self._consensus, self._consensus.checkpoint)
         for kind, layers in self._header["layers"].items():
             templates = [torch.empty(shape, device="meta") for _, shape in layers]

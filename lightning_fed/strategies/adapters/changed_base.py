@@ -1,18 +1,43 @@
-"""Keeps peft's ``save_pretrained`` from losing what a strategy adds to the frozen base weights."""
+"""Keeps checkpoints and peft's ``save_pretrained`` from losing what a strategy adds to the frozen base weights."""
 
 from __future__ import annotations
 
 import warnings
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import override
 
+from lightning_fed._lightning import Trainer, TrainerFn
+from lightning_fed.strategies.adapters.lora import LoraStrategy
 from lightning_fed.strategies.adapters.lora_layers import Lora, lora_layers
 
 BASE_FILE = "base_weights.pt"
+
+
+class ChangedBase(LoraStrategy):
+    """Saves the base weights wherever the adapters are saved."""
+
+    @override
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
+        if "state_dict" in checkpoint:
+            checkpoint["state_dict"].update(missing_bases(checkpoint["state_dict"], self._connected_module))
+        super().save_checkpoint(checkpoint, filepath, storage_options)
+
+    @override
+    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        super().load_model_state_dict(checkpoint, strict)
+        save_base_too(self._connected_module)
+
+    @override
+    def _take_worker_results(self, trainer: Trainer, results: dict[str, Any]) -> None:
+        super()._take_worker_results(trainer, results)
+        if trainer.state.fn == TrainerFn.FITTING:
+            save_base_too(trainer.lightning_module)
 
 
 def check_writable(module: nn.Module, loras: list[Lora]) -> None:
@@ -29,6 +54,12 @@ def check_writable(module: nn.Module, loras: list[Lora]) -> None:
                 f"The base weight of {lora.name!r} is tied to another layer, which the residual would change too. "
                 "Remove it from target_modules, or untie the weights."
             )
+
+
+def missing_bases(state: Mapping[str, Any], module: nn.Module) -> dict[str, Any]:
+    """The base weights that a state dict lacks although it has their adapters, as if a hook has kept only those."""
+    bases = {id(lora.base) for lora in lora_layers(module) if lora.a in state}
+    return {name: each.detach() for name, each in module.named_parameters() if id(each) in bases and name not in state}
 
 
 def save_base_too(module: nn.Module) -> None:

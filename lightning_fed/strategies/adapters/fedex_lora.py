@@ -8,13 +8,12 @@ from torch import Tensor
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.strategies.adapters.changed_base import check_writable, save_base_too
-from lightning_fed.strategies.adapters.lora import LoraStrategy
+from lightning_fed.strategies.adapters.changed_base import ChangedBase, check_writable, save_base_too
 from lightning_fed.strategies.adapters.lora_layers import stacked
 from lightning_fed.strategies.server.options import check_own_aggregation
 
 
-class FedExLoRAStrategy(LoraStrategy):
+class FedExLoRAStrategy(ChangedBase):
     """Averages A and B, and adds ``s (sum_i p_i B_i A_i - B A)`` to W, so the model is the mean of the clients'.
 
     Args:

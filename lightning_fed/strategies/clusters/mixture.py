@@ -154,6 +154,15 @@ class MixtureStrategy(ClusteredStrategy):
         models = [self.models_named(name) for name in (MAIN, *self.extra_models)]
         self.update_clusters(models, by_membership=self.averages_by_membership)
 
+    def _export_warning(self) -> tuple[int, str] | None:
+        if self.predict_with == "cluster" or self.num_clusters == 1:
+            return super()._export_warning()
+        return 0, (
+            f"{type(self).__name__} predicts with a mixture of {self.num_clusters} models, but a client's exported "
+            "model is only its heaviest component, so the logged metrics do not apply to it. Train with "
+            "predict_with='cluster' to evaluate that component, or use trainer.predict with ClientLoaders."
+        )
+
     def run_evaluation_step(self, step: Callable[[], Any], batch: Any, client: int) -> Any:
         if self.predict_with == "cluster":
             return step()

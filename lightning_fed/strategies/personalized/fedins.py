@@ -1,6 +1,6 @@
 """FedIns: each instance adapts a frozen backbone with sets from a shared pool (Feng et al., ICCV 2023)."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -13,12 +13,12 @@ from lightning_fed.federation.plan.phases import Phase
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.strategies.layer_search import HEAD
 from lightning_fed.strategies.personalized.head import Head, Patterns
-from lightning_fed.strategies.personalized.instance_setup import PoolSettings, pooled_head
-from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
+from lightning_fed.strategies.personalized.instance_setup import PoolSettings
+from lightning_fed.strategies.personalized.keeping_pool import KeepingPool
 from lightning_fed.strategies.personalized.step_changes import with_term
 
 
-class FedInsStrategy(PersonalizedStrategy):
+class FedInsStrategy(KeepingPool):
     """An instance uses the mean of the scales, shifts and heads whose keys are nearest to its unadapted features.
 
     The module is frozen and keeps the pool after the fit. Load its checkpoints with :func:`~lightning_fed.load_fedins`.
@@ -69,9 +69,3 @@ class FedInsStrategy(PersonalizedStrategy):
         super().setup_optimizers(trainer)
         if not any(p is self._pool.keys for one in self.optimizers for g in one.param_groups for p in g["params"]):
             raise ValueError("The optimizer does not train FedIns's pool. Give it the head's or module's parameters().")
-
-    @override
-    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
-        if self.lightning_module is not None and (head := pooled_head(checkpoint["state_dict"])):
-            self.pool_settings.add_to(self.lightning_module, derive_seed(Stream.MODEL, self.seed), head)
-        super().load_model_state_dict(checkpoint, strict)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import glob
-from collections.abc import Iterable, Sequence
+import io
+from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, TypeVar
@@ -116,9 +117,29 @@ def load_fedins(module: AnyModule, checkpoint: str | Path) -> AnyModule:
         raise ValueError(f"{str(checkpoint)!r} has no FedIns pool. Load it with load_from_checkpoint instead.")
     if pool_of(module) is not None:
         raise ValueError(f"This {type(module).__name__} already has a FedIns pool. Pass a new instance.")
+    add_stored_pool(module, head_name, state)
+    module.load_state_dict(state, strict=getattr(module, "strict_loading", True))
+    return module.eval()
+
+
+def add_stored_pool(module: nn.Module, head_name: str, state: Mapping[str, Any]) -> None:
+    """Give a module a pool into which that of a state dict can be loaded."""
     head, prefix = module.get_submodule(head_name), f"{head_name}.{POOL}"
     layers = [name for name, _ in module.named_modules() if f"{prefix}.scales.{entry_of(name)}" in state]
     assert isinstance(head, nn.Linear)
     add_pool(module, head, layers, len(state[f"{prefix}.keys"]), int(state[f"{prefix}.saved_top_k"]))
-    module.load_state_dict(state, strict=getattr(module, "strict_loading", True))
-    return module.eval()
+
+
+def packed_pool(module: nn.Module) -> bytes:
+    """The pool's part of a module's state dict, in a form that outlives this process."""
+    state = {name: value.cpu().clone() for name, value in module.state_dict().items() if f".{POOL}." in name}
+    torch.save(state, file := io.BytesIO())
+    return file.getvalue()
+
+
+def unpack_pool(module: nn.Module, packed: bytes) -> None:
+    """Inverse of :func:`packed_pool`."""
+    state = torch.load(io.BytesIO(packed), weights_only=True)
+    if (head_name := pooled_head(state)) is not None and pool_of(module) is None:
+        add_stored_pool(module, head_name, state)
+        module.load_state_dict(state, strict=False)

@@ -172,6 +172,16 @@ class PersonalizedStrategy(ServerStrategy):
         if trainer.state.fn != TrainerFn.FITTING and self.evaluate != "consensus":
             self._warn_unless_adapted("This state is from before the last round", "Evaluate the final checkpoint")
 
+    def _export_warning(self) -> tuple[int, str] | None:
+        is_adapting = self.adapted_in == self.round and self.federation.joint_index > 0
+        if not self.adapts or (self.is_adapted and not is_adapting):
+            return None
+        return 0 if self.fine_tunes_all else self.federation.num_trained, (
+            "This checkpoint was saved before the client had fine-tuned or adapted the last global model, so its model "
+            "is not the personalized one. Export from the checkpoint of a fit that ended by max_epochs, or save in the "
+            f"rounds of personalize_every={self.personalize_every!r}."
+        )
+
     def _warn_unless_adapted(self, cause: str, fix: str) -> None:
         if self.adapts and self.round and not self.is_adapted:
             rank_zero_warn(

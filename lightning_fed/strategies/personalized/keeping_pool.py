@@ -1,0 +1,44 @@
+"""Keeps FedIns's pool with the module across checkpoints and processes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from typing_extensions import override
+
+from lightning_fed._lightning import Trainer, TrainerFn, rank_zero_warn
+from lightning_fed.federation.plan.randomness import Stream, derive_seed
+from lightning_fed.strategies.personalized.instance_setup import PoolSettings, packed_pool, pooled_head, unpack_pool
+from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
+
+
+class KeepingPool(PersonalizedStrategy):
+    """A new module has no pool, so it gets one before weights are loaded into it."""
+
+    pool_settings: PoolSettings
+
+    @override
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        if not (module := self._connected_module).strict_loading:
+            rank_zero_warn(
+                f"{type(module).__name__} has strict_loading=False, so load_from_checkpoint and other strategies drop "
+                "FedIns's pool, which is all that is trained. Load the checkpoints with lightning_fed.load_fedins."
+            )
+
+    @override
+    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        if self.lightning_module is not None and (head := pooled_head(checkpoint["state_dict"])):
+            self.pool_settings.add_to(self.lightning_module, derive_seed(Stream.MODEL, self.seed), head)
+        super().load_model_state_dict(checkpoint, strict)
+
+    @override
+    def _worker_results(self) -> dict[str, Any]:
+        return {**super()._worker_results(), "pool": packed_pool(self._connected_module)}
+
+    @override
+    def _take_worker_results(self, trainer: Trainer, results: dict[str, Any]) -> None:
+        super()._take_worker_results(trainer, results)
+        if trainer.state.fn == TrainerFn.FITTING:  # Lightning has loaded only the weights that the module had
+            unpack_pool(trainer.lightning_module, results["pool"])
