@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -128,6 +129,23 @@ def test_a_rank_returns_from_the_newest_checkpoint(name: str, tmp_path: Path) ->
     assert round >= 10 and (tmp_path / "epoch=19.ckpt").exists()
     if name == "gossip":  # with the leader's model, of two steps a round; the others are sent one each round
         assert steps >= 2 * 12
+
+
+def resume_with_a_warning(folder: Path) -> None:
+    trainer = trainer_of("gossip", 3)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer.fit(Still(), *data(), ckpt_path=folder / "epoch=0.ckpt")
+    assert os.environ["RANK"] != "0" or sum("lacks 2 clients" in str(each.message) for each in caught) == 1
+
+
+def save_one_round(folder: Path) -> None:
+    trainer_of("gossip", 1, ModelCheckpoint(folder, "{epoch}")).fit(Still(), *data())
+
+
+def test_resuming_says_that_the_leader_saved_only_its_clients(tmp_path: Path) -> None:
+    on_two_ranks(save_one_round, tmp_path)
+    assert len(on_two_ranks(resume_with_a_warning, tmp_path)) == 2
 
 
 def test_a_new_leader_keeps_other_runs_out(tmp_path: Path) -> None:

@@ -289,3 +289,21 @@ def test_mixed_precision_keeps_no_whole_block_and_the_groups_have_the_timeout():
 
 def test_memory_the_module_after_the_fit_and_errors(tmp_path):
     np.testing.assert_array_equal(*run_ranks(2, one_client, str(tmp_path), timeout=600))  # with BatchNorm statistics
+
+
+def edit_and_resume(folder):
+    make = partial(FedAvgStrategy, num_clients=2)
+    for kind in (Blocks, ShardsItself):
+        trainer, module = run(make, True, module=kind, rounds=1, world=2)
+        with torch.no_grad():
+            if kind is ShardsItself or trainer.is_global_zero:
+                module.head.weight.fill_(0.25)
+        trainer.save_checkpoint(path := Path(folder) / f"{kind.__name__}.ckpt")
+        assert (torch.load(path)["state_dict"]["head.weight"] == 0.25).all()
+        stop = pl.callbacks.LambdaCallback(on_train_start=lambda t, _: t.optimizers[0].param_groups[0].update(lr=0.0))
+        resumed = run(make, True, resume=path, module=kind, rounds=2, world=2, callbacks=[stop])[1]
+        assert (whole_of(resumed.head.weight) == 0.25).all()
+
+
+def test_edits_after_the_fit_are_saved_and_reach_the_resumed_clients(tmp_path):
+    run_ranks(2, edit_and_resume, str(tmp_path))

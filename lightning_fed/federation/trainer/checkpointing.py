@@ -20,6 +20,7 @@ from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
 from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.resaved_files import weights_checksum
 from lightning_fed.federation.checkpoints.restoring import restore_training
+from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.saving import CheckpointWriter, remove_checkpoint, remove_replaced
 from lightning_fed.federation.checkpoints.settings import require_equal
@@ -33,10 +34,12 @@ from lightning_fed.federation.checkpoints.stopped_fits import (
 from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
 from lightning_fed.federation.extensions.sharding.module import whole_state
+from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.module.initial_model import common_tensors
 from lightning_fed.federation.plan.numbering import require_unplanned
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
+from lightning_fed.federation.rounds.written import keeping_edits
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.site_changes import SiteChanges, save_membership
 
@@ -45,6 +48,7 @@ LEFT_OUT = (
     "the federated strategy that saved this: without it the clients' models, their optimizers and the server's state "
     "are left out, and training goes on from the consensus model"
 )
+WAS_CUT = "ended_within_epoch"  # in a checkpoint that cannot go back to its last step
 
 
 class Checkpointing:
@@ -60,6 +64,7 @@ class Checkpointing:
         self.resume: FederationCheckpoint | None = None
         self.was_fitted_in_workers, self.sites = False, SiteChanges(fit.federation)
         self._last_step: LastStep | None = None  # of a fit that was stopped within an epoch
+        self._is_cut = False  # likewise, but without a copy of that step
 
     def keep_last_step(self, trainer: Trainer, settings: dict[str, Any], patches: Patches) -> None:
         """Copy the state before a stopped fit validates and ends its epoch (``stopped_fits.py``)."""
@@ -71,24 +76,29 @@ class Checkpointing:
                 self._last_step = copy_last_step(
                     trainer, self.federation, fit.running, fit.between_steps.engine_at_work
                 )
+            is_within = self.federation.joint_index > 0 or self.federation.round != self.federation.epoch_start
+            may_be_cut = is_within and self._last_step is None
+            self._is_cut = may_be_cut and is_stopping(trainer)
             on_advance_end(*args)
+            self._is_cut = may_be_cut and is_stopping(trainer)  # now also by this validation
 
         def after_fit() -> None:
             if self._last_step is not None:
                 self._last_step.final_weights = weights_checksum(trainer.lightning_module.state_dict())
 
-        self._last_step = None
+        self._last_step, self._is_cut = None, False
         patches.callback(after_fit)
         patches.wrap(loop, "on_advance_end", after_batch)
 
     def state_dict(self, module: LightningModule) -> dict[str, Any]:
         """The weights of the ordinary file: the whole consensus model, without the algorithm's own parameters."""
-        federation = self.federation
-        if federation.has_bank and (trainer := module.trainer).state.fn == TrainerFn.FITTING:
+        federation, trainer = self.federation, module._trainer
+        is_after_fit = trainer is not None and trainer.state.finished and self.fit.has_joint_step
+        if trainer is not None and federation.has_bank and (is_after_fit or trainer.state.fn == TrainerFn.FITTING):
             bank, bound = federation.bank, federation.bank.bound
             warn_of_last_model(federation, "a checkpoint", "save with every_n_epochs (resuming is exact in both cases)")
             with self.fit.between_steps.engine_at_work():
-                with bank.keeping_edits() if trainer.state.finished else nullcontext():
+                with keeping_edits(federation) if is_after_fit else nullcontext():
                     trainer.strategy.refresh_consensus()  # type: ignore[attr-defined]
                 state = bank.state_dict()
                 if bound is not None:
@@ -147,6 +157,8 @@ class Checkpointing:
         if federation.peers is not None:
             self.fit.folders.take_over()
         save_membership(federation, checkpoint)
+        if self._is_cut:
+            checkpoint[WAS_CUT] = True
         last_step = self._last_step
         add_last_step = None if last_step is None or last_step.is_outdated(module) else last_step.add_to
         writer.write(checkpoint, settings, self.fit.folders.depth_of(path), add_last_step)
@@ -166,6 +178,12 @@ class Checkpointing:
             resume.handle_missing_directory(self.sites.readers, strategy.on_missing_state == "restart")
             if goes_on_after(checkpoint, trainer):
                 resume.return_to_last_step(checkpoint)
+            elif checkpoint.get(WAS_CUT) and not 0 <= trainer.max_steps <= checkpoint["global_step"]:
+                rank_zero_warn(
+                    f"{str(path)!r} is from a fit that stopped within an epoch. Training goes on with the next epoch, "
+                    "and differs from an uninterrupted fit. To resume exactly, end fits by max_epochs, or use a "
+                    "checkpoint of ModelCheckpoint(every_n_train_steps=...)."
+                )
         if fitting or federation.policy.evaluate != "consensus":
             resume.open_files(checkpoint, strategy, weights_only)
         if federation.ranks.are_sites:
@@ -208,6 +226,9 @@ class Checkpointing:
             self.fit.running.published = checkpoint[METRICS_KEY]
             for logged in self.resume.logged:
                 self.fit.running.resume(logged)
+            trainer = self.fit.joint_step.module.trainer
+            correct_resumed_epoch(trainer, self.federation, self.resume.header, self.fit.patches)
+            warn_of_missing_clients(self.federation, self.resume)
             self.resume = None
 
     def remove(self, filepath: str | Path, io: CheckpointIO) -> None:
@@ -216,6 +237,21 @@ class Checkpointing:
         known = [writes for folder, writes in self.fit.folders.is_writer.items() if path.is_relative_to(folder)]
         if known[0] if known and (ranks.are_sites or not ranks.is_elastic) else ranks.is_global_zero:
             remove_checkpoint(path, io)
+
+
+def is_stopping(trainer: Trainer) -> bool:
+    return 0 < trainer.max_steps <= trainer.global_step or (trainer.should_stop and trainer.fit_loop._can_stop_early)
+
+
+def warn_of_missing_clients(federation: Federation, resume: FederationCheckpoint) -> None:
+    """A fault-tolerant leader saves only its own clients."""
+    missing = federation.num_clients - sum(stop - start for start, stop in resume.header["blocks"])
+    has_state = federation.algorithm.keeps_rows or federation.policy.optimizer_state == "keep"
+    if missing > 0 and has_state and not federation.ranks.are_sites and "hosts" not in resume.header:
+        rank_zero_warn(
+            f"{str(resume.path)!r} was saved with on_peer_loss='drop' and lacks {missing} clients, which resume from "
+            "the consensus model with new optimizers. To save all clients, use on_peer_loss='raise' or data='own'."
+        )
 
 
 def optimizer_names(optimizers: Sequence[Optimizer]) -> dict[str, str]:

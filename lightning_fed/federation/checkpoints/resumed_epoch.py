@@ -1,0 +1,33 @@
+"""Corrects what Lightning does too early, or not at all, in the epoch in which a fit resumes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from lightning_fed._lightning import StochasticWeightAveraging, Trainer
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.federation import Federation
+
+
+def correct_resumed_epoch(trainer: Trainer, federation: Federation, header: dict[str, Any], patches: Patches) -> None:
+    """Call when all of the checkpoint with this header is restored."""
+    exchange = federation.exchange
+
+    def start_fit(on_run_start: Callable[[], None]) -> None:
+        # Lightning has prefetched the next epoch, whose cohort must be chosen after the hooks that precede it.
+        if federation.has_asked_rule and header["cohorts"] is None:
+            exchange.sent_bytes[:], exchange.server_bytes = header["sent_bytes"], header["server_bytes"]
+            federation.participation.load_state(header["participation"])
+            federation.set_cohorts()
+            patches.wrap(trainer.fit_loop.epoch_loop, "on_run_start", start_epoch)
+        on_run_start()
+        for callback in trainer.callbacks:  # type: ignore[attr-defined]
+            is_swa = isinstance(callback, StochasticWeightAveraging)
+            if is_swa and callback.state_dict()["latest_update_epoch"] == trainer.current_epoch:
+                callback.on_train_epoch_start(trainer, trainer.lightning_module)  # which creates its scheduler
+
+    def start_epoch(on_run_start: Callable[[Any], None], fetcher: Any) -> None:
+        on_run_start(iter(fetcher) if trainer.fit_loop.is_resuming else fetcher)
+
+    patches.wrap(trainer.fit_loop, "on_run_start", start_fit)
