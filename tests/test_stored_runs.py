@@ -39,6 +39,7 @@ from lightning_fed import (
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
 from lightning_fed.cli import main
 from lightning_fed.compat.storage import FORMAT, FORMAT_KEY, NewerFormatError
+from lightning_fed.compat.storage.random_graphs import redrawn
 from lightning_fed.compression import TopK
 from lightning_fed.configuration.federated_cli import ReadyToFit
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
@@ -49,7 +50,7 @@ from lightning_fed.hub.roster import read_roster
 from lightning_fed.modules import DiffusionTraining, FDistill, TabularModel
 from lightning_fed.modules.diffusion import load_denoiser
 from lightning_fed.report import write_report
-from lightning_fed.topology import ErdosRenyi
+from lightning_fed.topology import ErdosRenyi, Topology
 
 FORMATS = range(1, FORMAT + 1)
 OF_RELEASES = [(release, name) for release, names in ARCHIVED.items() for name in names]
@@ -196,6 +197,16 @@ def test_a_migrated_run_saves_and_resumes_again(version, name, step, enter):
     outcome, second = fit(name, folder, CHECKPOINT)
     assert second < first
     assert_resumed(outcome, second)
+
+
+def test_an_earlier_random_graph_reaches_a_custom_topology_that_creates_it_late():
+    class Custom(Topology):
+        def graph(self, num_clients, round=0):
+            return ErdosRenyi(0.6, seed=1).graph(num_clients)
+
+    with four_clients_are_many():
+        earlier = redrawn(ErdosRenyi(0.6, seed=1), 4, pairwise=True).weights(4).tolist()
+        assert redrawn(Custom(), 4, pairwise=True).weights(4).tolist() == earlier != Custom().weights(4).tolist()
 
 
 def test_an_earlier_random_graph_does_not_reach_new_runs(enter):

@@ -6,6 +6,7 @@ Shapes: N = clients.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
 import networkx as nx
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 Mixing = Literal["metropolis", "uniform"]
+# While a topology with ``_is_always_pairwise`` builds its matrix, also for the random graphs that it creates meanwhile.
+DRAWS_PAIRWISE = ContextVar("draws_pairwise", default=False)
 
 
 class Topology(ABC):
@@ -44,6 +47,7 @@ class Topology(ABC):
     """
 
     mixings: tuple[str, ...] = get_args(Mixing)
+    _is_always_pairwise = False  # to resume a run that began before large random graphs had their own method
 
     def __init__(self, mixing: Mixing = "metropolis") -> None:
         check_choice("mixing", mixing, *self.mixings)
@@ -168,6 +172,12 @@ class Topology(ABC):
         """All edges of a period; those of round 0 if there is no period."""
         return nx.compose_all([self.graph(num_clients, round) for round in range(self.period(num_clients) or 1)])
 
+    def _is_large(self, num_clients: int) -> bool:
+        """Whether the edges may depend on ``_is_always_pairwise``: a custom graph may contain a large random one."""
+        from lightning_fed.topology.random_graphs import PAIRWISE_CLIENTS  # which imports this file
+
+        return num_clients > PAIRWISE_CLIENTS and not type(self).__module__.startswith("lightning_fed.")
+
     def _check_connected(self, union: csr_array) -> None:
         # Under doubly stochastic weights a weakly connected graph is strongly connected: one test serves both.
         parts = connected_components(union, directed=False, return_labels=False)
@@ -178,7 +188,11 @@ class Topology(ABC):
             )
 
     def _matrix(self, num_clients: int, round: int) -> csr_array:
-        graph = self.graph(num_clients, round)
+        token = DRAWS_PAIRWISE.set(self._is_always_pairwise or DRAWS_PAIRWISE.get())
+        try:
+            graph = self.graph(num_clients, round)
+        finally:
+            DRAWS_PAIRWISE.reset(token)
         name = type(self).__name__
         if set(graph) != set(range(num_clients)):
             raise ValueError(

@@ -8,7 +8,7 @@ import random
 import networkx as nx
 
 from lightning_fed.checks import check_counts, check_numbers
-from lightning_fed.topology.base import Mixing, Topology
+from lightning_fed.topology.base import DRAWS_PAIRWISE, Mixing, Topology
 
 CONNECTED_DRAWS = 100
 PAIRWISE_CLIENTS = 30_000  # up to this size, an Erdos-Renyi graph draws a number for every pair
@@ -68,8 +68,6 @@ class ErdosRenyi(Topology):
         mixing: see :class:`Topology`.
     """
 
-    _is_always_pairwise = False  # to resume a run that began before large graphs had their own method
-
     def __init__(self, probability: float, seed: int = 0, mixing: Mixing = "metropolis") -> None:
         super().__init__(mixing)
         check_numbers("(0, 1]", probability=probability)
@@ -81,7 +79,7 @@ class ErdosRenyi(Topology):
         return num_clients > PAIRWISE_CLIENTS
 
     def graph(self, num_clients: int, round: int = 0) -> nx.Graph:
-        is_fast = self._is_large(num_clients) and not self._is_always_pairwise
+        is_fast = self._is_large(num_clients) and not (self._is_always_pairwise or DRAWS_PAIRWISE.get())
         draw = nx.fast_gnp_random_graph if is_fast else nx.gnp_random_graph
         graph = draw(num_clients, self.probability, seed=self.seed)
         if not nx.is_connected(graph):
