@@ -235,6 +235,15 @@ def test_a_soup_of_clients_is_at_least_as_good_as_the_best_of_them(place: Path) 
     assert of_loss(average(models, learned)) > max(of_loss(average(models)), *map(of_loss, models.values()))
 
 
+def test_averaged_batch_normalization_statistics_cause_a_warning(recwarn) -> None:
+    models = [Classifier().state_dict() for _ in range(2)]
+    average(models, {0: 1.0, 1: 0.0})
+    average([Classifier(norm=False).state_dict()] * 2)
+    assert not recwarn
+    with pytest.warns(UserWarning, match="update_bn"):
+        average(models)
+
+
 def test_batch_normalization_gets_the_statistics_of_the_merged_model() -> None:
     train, val = samples(60), samples(37, seed=1)
     judge = Judge(Classifier(), data_of(train, val))

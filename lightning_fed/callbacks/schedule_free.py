@@ -18,6 +18,7 @@ from lightning_fed._lightning import (
     ModelCheckpoint,
     SingleDeviceStrategy,
     Trainer,
+    rank_zero_warn,
 )
 from lightning_fed.federation.clients.optimizer_state import has_evaluation_point
 
@@ -30,7 +31,8 @@ class ScheduleFree(Callback):
     training, and a resumed fit continues exactly. A checkpoint is larger by one copy of the parameters.
 
     It works with the classes of ``schedulefree``, and with those of ``pytorch_optimizer`` that have both methods.
-    Between batches other callbacks see y, and BatchNorm's running statistics also belong to y.
+    Between batches other callbacks see y, and BatchNorm's running statistics also belong to y. A warning says
+    so if a validation or the end of the fit finds them not recomputed.
 
     Raises:
         ValueError: at setup, for strategies that do not keep whole weights on each rank, and for checkpoints of weights
@@ -39,11 +41,13 @@ class ScheduleFree(Callback):
 
     def __init__(self) -> None:
         self._y: dict[str, Tensor] = {}  # by parameter, while the module holds x
+        self._checked: Tensor | None = None  # BatchNorm's means at the last check; None after the warning
+        self._of_y = torch.empty(0)  # and when the module last held y
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         if stage != "fit":
             return
-        self._y = {}  # of an earlier fit
+        self._y, self._checked = {}, None  # of an earlier fit
         if not isinstance(trainer.strategy, (SingleDeviceStrategy, DDPStrategy)):
             raise ValueError(
                 f"ScheduleFree needs whole weights on each rank, which {type(trainer.strategy).__name__} does not "
@@ -61,11 +65,31 @@ class ScheduleFree(Callback):
         if not any(map(has_evaluation_point, trainer.optimizers)):
             names = ", ".join(type(optimizer).__name__ for optimizer in trainer.optimizers)
             raise ValueError(f"ScheduleFree: {names} has no train() and eval(): leave the callback out.")
+        self._checked = running_means(pl_module)
         self._train(trainer, pl_module)
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.state.fn == "fit":
             self._evaluate(trainer, pl_module)
+
+    def on_validation_batch_start(self, trainer: Trainer, pl_module: LightningModule, *args: Any, **_: Any) -> None:
+        if trainer.state.fn == "fit":
+            self._warn_of_statistics(pl_module)
+
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._warn_of_statistics(pl_module)
+
+    def _warn_of_statistics(self, module: LightningModule) -> None:
+        if self._checked is None or torch.equal(self._checked, self._of_y):
+            return
+        self._checked = running_means(module)
+        if torch.equal(self._checked, self._of_y):
+            self._checked = None
+            rank_zero_warn(
+                "ScheduleFree: BatchNorm's statistics belong to the training weights, not to the averaged weights that "
+                "are evaluated and saved. Recompute them with torch.optim.swa_utils.update_bn in the module's "
+                "on_validation_start and on_train_end."
+            )
 
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.state.fn == "fit":
@@ -96,7 +120,7 @@ class ScheduleFree(Callback):
         """Let the module hold x, if it does not."""
         if self._y:
             return
-        optimizers = schedule_free(trainer)
+        optimizers, self._of_y = schedule_free(trainer), running_means(module)
         self._y = {name: parameter.detach().clone() for name, parameter in stepped(module, optimizers).items()}
         for optimizer in optimizers:
             if any(optimizer.state.values()):  # before the first step x is y, and some would look for an average
@@ -112,6 +136,12 @@ class ScheduleFree(Callback):
         for name, y in self._y.items():
             parameters[name].copy_(y)
         self._y = {}
+
+
+def running_means(module: nn.Module) -> Tensor:
+    """A copy of those of all normalization layers, as one vector."""
+    means = [buffer for name, buffer in module.named_buffers() if name.endswith("running_mean")]
+    return torch.cat([torch.empty(0), *(mean.flatten().float().cpu() for mean in means)])
 
 
 def schedule_free(trainer: Trainer) -> list[Optimizer]:

@@ -26,7 +26,7 @@ from lightning_fed.configuration.last_run import EXPERIMENT
 from lightning_fed.federation.checkpoints.client_models import client_models
 from lightning_fed.federation.checkpoints.manifest import peek
 from lightning_fed.federation.checkpoints.saving import KEY
-from lightning_fed.merging.average import Models, Weights, average
+from lightning_fed.merging.average import Models, Weights, weighted_sum
 from lightning_fed.merging.judge import Judge
 from lightning_fed.merging.picture import draw_models
 from lightning_fed.merging.soups import diwa, frank_wolfe_soup, greedy_soup, learned_soup, uniform_soup
@@ -103,7 +103,7 @@ def _merge(options: argparse.Namespace) -> None:
         weights = uniform_soup(models)
     else:
         weights = JUDGED[options.method](models, judge, **given(steps=options.steps))
-    state = average(models, weights)
+    state = weighted_sum(models, weights)
     if judge is not None:
         print(f"{options.metric + ':':<13}{judge.measure(state):.4f}")
         new = judge.module.state_dict()  # BatchNorm's statistics

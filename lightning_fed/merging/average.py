@@ -5,6 +5,7 @@ State dictionaries are averaged: parameters and float buffers. ``w`` are weights
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -32,8 +33,8 @@ def average(models: Models, weights: Mapping[Any, float] | None = None) -> Saved
     """The model ``sum_i w_i theta_i``, added up in float64; one model is in memory at a time, if they are in files.
 
     Integers (``num_batches_tracked``), extra states and the infinities of attention masks are copied from the first
-    model. Averaged BatchNorm statistics match no data; recompute them with ``torch.optim.swa_utils.update_bn`` or
-    :class:`Judge`.
+    model. Averaged BatchNorm statistics match no data, which a warning says; recompute them with
+    ``torch.optim.swa_utils.update_bn`` or :class:`Judge`.
 
     Args:
         models: models of one architecture.
@@ -43,6 +44,19 @@ def average(models: Models, weights: Mapping[Any, float] | None = None) -> Saved
         ValueError: if models differ in a name, a shape or what they predict, hold adapters, or have other names than
             the weights.
     """
+    state = weighted_sum(models, weights)
+    statistics = [key for key in state if key.endswith("running_var")]
+    if statistics and sum(map(bool, (weights or equal(named(models))).values())) > 1:
+        warnings.warn(
+            f"BatchNorm statistics such as {statistics[0]!r} were averaged, and do not match the merged weights. After "
+            "loading the model, recompute them with torch.optim.swa_utils.update_bn or Judge.measure.",
+            stacklevel=2,
+        )
+    return state
+
+
+def weighted_sum(models: Models, weights: Mapping[Any, float] | None = None) -> SavedModel:
+    """:func:`average` for callers that deal with BatchNorm statistics themselves."""
     models = named(models)
     weights = equal(models) if weights is None else weights
     if not isinstance(weights, Mapping) or not set(weights) <= set(models) or not any(weights.values()):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from lightning_fed.callbacks.figures import new_figure, plot_line, style
-from lightning_fed.merging.average import Models, average, named, read
+from lightning_fed.merging.average import Models, named, read, weighted_sum
 from lightning_fed.merging.judge import Judge
 from lightning_fed.merging.soups import rewarded_soups
 
@@ -42,7 +42,7 @@ def draw_models(models: Models, judge: Judge) -> Figure:
     figure = new_figure(10, 4)
     paths, plane = figure.subplots(1, 2)
 
-    mean = average(states)
+    mean = weighted_sum(states)
     for state in states.values():
         plot_line(paths, *zip(*rewarded_soups(mean, state, judge.measure)), color="C0", alpha=0.5)
     style(paths, "Interpolation from the mean to each model", "interpolation weight")
@@ -52,7 +52,7 @@ def draw_models(models: Models, judge: Judge) -> Figure:
     places = u * s
     ticks = torch.linspace(-REACH, REACH, SIDE).double() * places.abs().max()
     weights = 1 / len(u) + torch.cartesian_prod(ticks, ticks) / s @ u.T
-    values = torch.tensor([judge.measure(average(states, dict(zip(states, w)))) for w in weights.tolist()])
+    values = torch.tensor([judge.measure(weighted_sum(states, dict(zip(states, w)))) for w in weights.tolist()])
     filled = plane.contourf(ticks, ticks, values.view(SIDE, SIDE).T, levels=12, cmap="viridis")
     figure.colorbar(filled, label=judge.metric).outline.set_visible(False)
     plane.plot(*places.T, "o", color="white", markeredgecolor="black", label="models")

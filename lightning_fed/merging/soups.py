@@ -26,11 +26,11 @@ from lightning_fed.merging.average import (
     Models,
     State,
     Weights,
-    average,
     check_common_start,
     equal,
     named,
     read,
+    weighted_sum,
 )
 from lightning_fed.merging.judge import Judge
 from lightning_fed.second_pass import restored_modes, training_loss, untraced
@@ -69,12 +69,12 @@ def diwa(models: Models, score: Score) -> Weights:
 
 
 def _greedy(models: Models, score: Score, accepts: Callable[[float, float], bool]) -> Weights:
-    scores = {name: score(average(models, {name: 1.0})) for name in named(models)}
+    scores = {name: score(weighted_sum(models, {name: 1.0})) for name in named(models)}
     scores = {name: -math.inf if math.isnan(found) else found for name, found in scores.items()}
     best, *others = sorted(scores, key=scores.__getitem__, reverse=True)
     chosen, reached = [best], scores[best]
     for name in others:
-        found = score(average(models, equal([*chosen, name])))
+        found = score(weighted_sum(models, equal([*chosen, name])))
         if accepts(found, reached):
             chosen, reached = [*chosen, name], found
     return equal(chosen)
@@ -143,7 +143,7 @@ def loss_of_weights(
     parameters = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
 
     def loss_and_slopes(w: np.ndarray) -> tuple[float, np.ndarray]:
-        judge.load(average(states, dict(zip(states, w.tolist()))))
+        judge.load(weighted_sum(states, dict(zip(states, w.tolist()))))
         total, slopes = 0.0, np.zeros(len(w))
         torch.manual_seed(0)  # a loss may draw noise, and must be one function of the weights
         for batch in batches:
@@ -181,7 +181,7 @@ def rewarded_soups(
     """
     check_counts(2, num=num)
     shares = np.linspace(0, 1, num).tolist()
-    return [(share, rewards(average([one, other], {0: 1 - share, 1: share}))) for share in shares]
+    return [(share, rewards(weighted_sum([one, other], {0: 1 - share, 1: share}))) for share in shares]
 
 
 def ensemble_weights(predictions: Mapping[Any, ArrayLike] | Sequence[ArrayLike], targets: ArrayLike) -> Weights:

@@ -131,3 +131,19 @@ def test_what_cannot_be_right_is_refused() -> None:
     for kind in OPTIMIZERS:
         with pytest.raises(ValueError, match=r"uses different weights for training and evaluation"):
             silent_trainer(FedAvgStrategy(num_clients=4)).fit(Free(kind), *loaders(clients(4)))
+
+
+@pytest.mark.parametrize(("refreshes", "expected"), [(False, 1), (True, 0)])
+def test_batch_norm_statistics_of_the_training_weights_cause_a_warning(refreshes, expected, recwarn):
+    class Normalized(Free):
+        def on_validation_start(self):
+            if refreshes:
+                torch.optim.swa_utils.update_bn(DataLoader(DATA, BATCH), self.net)
+
+        on_train_end = on_validation_start
+
+    module = Normalized(schedulefree.SGDScheduleFree)
+    module.net = nn.Sequential(module.net, nn.BatchNorm1d(4))
+    trainer = silent_trainer("auto", max_epochs=2, callbacks=[ScheduleFree()], num_sanity_val_steps=1)
+    trainer.fit(module, DataLoader(DATA, BATCH), DataLoader(DATA, len(DATA)))
+    assert sum("update_bn" in str(each.message) for each in recwarn) == expected
