@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -12,7 +12,11 @@ from torch.optim import SGD
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
+from lightning_fed.step_watchers.metric_reads import MetricReads
+from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
+from lightning_fed.step_watchers.two_step_optimizers import watch_two_step_optimizer
 
 
 def warn_of_discarded_state(federation: Federation, trainer: Trainer) -> None:
@@ -29,22 +33,39 @@ def warn_of_discarded_state(federation: Federation, trainer: Trainer) -> None:
             )
 
 
-def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> None:
-    """Warn about a per-step schedule whose length counts other steps than those that advance it."""
-    module, sampler, epochs = trainer.lightning_module, federation.sampler, trainer.max_epochs or -1
-    if federation.num_clients == 1 or epochs < 0:
-        return
-    configs = trainer.lr_scheduler_configs
-    per_step = [config.scheduler for config in configs if config.interval == "step"]
+def watch_steps(federation: Federation, trainer: Trainer, patches: Patches, on_run_start: Callable[[], None]) -> None:
+    """After the start hooks of a fit, install the checks that watch its steps."""
+    on_run_start()
+    watch_two_step_optimizer(trainer, patches)
+    if federation.num_clients > 1:
+        MetricReads(trainer.lightning_module, lambda: federation.bank.bound is not None, patches)
+        if not step_schedulers(trainer):
+            watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
+
+
+def step_schedulers(trainer: Trainer) -> list[Any]:
+    """The schedulers that Lightning advances at every step, or that the module may."""
+    module, configs = trainer.lightning_module, trainer.lr_scheduler_configs
     known = [config.scheduler for config in configs]
     by_hand = [each for each in vars(module).values() if isinstance(each, LRScheduler) and each not in known]
-    schedulers = [*(per_step if module.automatic_optimization else known), *by_hand]
-    if not schedulers:
+    per_step = [config.scheduler for config in configs if config.interval == "step"]
+    return [*(per_step if module.automatic_optimization else known), *by_hand]
+
+
+def pooled_steps(federation: Federation, epochs: int) -> tuple[int, int]:
+    """Bounds of ``epochs * len(loader)``: the clients' full minibatches, and all of their minibatches."""
+    sizes, work = federation.sampler.sizes, federation.sampler.work
+    most = epochs * math.ceil(sum(map(work.batches_per_pass, sizes)) / work.accumulate)
+    return min(most, epochs * (sum(sizes) // work.client_batch_size // work.accumulate)), most
+
+
+def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> None:
+    """Warn about a per-step schedule whose length counts other steps than those that advance it."""
+    schedulers, epochs = step_schedulers(trainer), trainer.max_epochs or -1
+    if federation.num_clients == 1 or epochs < 0 or not schedulers:
         return
-    steps, work = trainer.estimated_stepping_batches, sampler.work
-    # len(loader) lies between the clients' full minibatches and all of their minibatches.
-    most = epochs * math.ceil(sum(map(work.batches_per_pass, sampler.sizes)) / work.accumulate)
-    least = min(most, epochs * (sum(sampler.sizes) // work.client_batch_size // work.accumulate))
+    per_step = [config.scheduler for config in trainer.lr_scheduler_configs if config.interval == "step"]
+    steps, (least, most) = trainer.estimated_stepping_batches, pooled_steps(federation, epochs)
     for scheduler in schedulers:
         name, lengths = type(scheduler).__name__, set(numbers_of(scheduler))
         if federation.policy.schedule_by == "client_steps":

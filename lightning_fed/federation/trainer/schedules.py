@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed.federation.checks.optimization_warnings import watch_steps
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.step_counts import steps_per_phase
@@ -31,6 +32,7 @@ def adapt_schedules(trainer: Trainer, fit: Fit) -> None:
         return steps if self.max_steps < 0 else min(steps, self.max_steps)
 
     fit.patches.override(trainer, estimated_stepping_batches=property(estimate))
+    fit.patches.wrap(trainer.fit_loop, "on_run_start", partial(watch_steps, federation, trainer, fit.patches))
     if federation.policy.schedule_by == "client_steps":
         fit.patches.wrap(loop, "update_lr_schedulers", partial(update_per_client, trainer, fit))
 

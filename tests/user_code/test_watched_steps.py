@@ -1,0 +1,107 @@
+"""Steps that train differently from what their author expects get one warning, and correct ones get none."""
+
+import math
+import warnings
+
+import pytest
+import pytorch_optimizer
+import torch
+from federations import silent_trainer
+from module_zoo import FEATURES, Net
+from torch.utils.data import DataLoader, TensorDataset
+from torchmetrics import MeanMetric
+
+from lightning_fed import FedAvgStrategy
+
+CLIENTS, STEPS = 4, 8  # Trainer steps in two epochs
+
+
+def count_warnings(words, module, **options):
+    x = torch.randn(CLIENTS * STEPS, FEATURES, generator=torch.Generator().manual_seed(0))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer = silent_trainer(FedAvgStrategy(num_clients=CLIENTS, **options), max_epochs=2)
+        trainer.fit(module, DataLoader(TensorDataset(x, x[:, :1]), 2))
+    assert "training_step" not in vars(module)
+    return sum(words in str(each.message) for each in caught)
+
+
+class Running(Net):
+    def __init__(self, use):
+        super().__init__()
+        self.mean, self.use = MeanMetric(), use
+
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)
+        self.mean.update(loss.detach())
+        return self.use(self, loss)
+
+
+def logged(self, loss):
+    self.log_dict({"tensor": self.mean.compute(), "number": self.mean.compute().item()})
+    return loss * (0.5 + self.global_step / 10)
+
+
+def of_this_minibatch(self, loss):
+    value = self.mean.compute()
+    self.mean.reset()
+    return loss / value
+
+
+@pytest.mark.parametrize(
+    ("use", "expected"),
+    [
+        (lambda self, loss: loss / (1 + self.mean.compute()), 1),
+        (lambda self, loss: loss / (1 + self.mean.compute().item()), 1),
+        (lambda self, loss: loss if self.mean.compute() > 0.1 else 2 * loss, 1),
+        (lambda self, loss: loss / self.mean(loss.detach()), 0),
+        (logged, 0),
+        (of_this_minibatch, 0),
+    ],
+)
+def test_a_loss_that_reads_a_metric(use, expected):
+    assert count_warnings("mean.compute()", Running(use)) == expected
+
+
+class WithSAM(Net):
+    def configure_optimizers(self):
+        return pytorch_optimizer.SAM(self.parameters(), torch.optim.SGD, lr=0.01)
+
+
+class GradientFirst(WithSAM):
+    def optimizer_step(self, epoch, batch_idx, optimizer, optimizer_closure):
+        optimizer_closure()
+        optimizer.step(closure=optimizer_closure)
+
+
+@pytest.mark.parametrize(("module", "expected"), [(WithSAM, 1), (GradientFirst, 0)])
+def test_an_optimizer_that_perturbs_before_the_closure(module, expected):
+    assert count_warnings("SharpnessAware", module()) == expected
+
+
+class Formula(Net):
+    def __init__(self, factor, length):
+        super().__init__()
+        self.factor, self.length = factor, length
+
+    def optimizer_step(self, epoch, batch_idx, optimizer, optimizer_closure):
+        optimizer.param_groups[0]["lr"] = 0.01 * self.factor(self.global_step / self.length)
+        optimizer.step(closure=optimizer_closure)
+
+
+FORMULAS = {
+    "linear": lambda done: 1 - 0.9 * done,
+    "cosine": lambda done: (1 + math.cos(math.pi * done)) / 2,
+    "warm-up": lambda done: min(1.0, 3 * done),
+}
+
+
+@pytest.mark.parametrize("name", FORMULAS)
+def test_a_rate_formula_for_the_steps_of_all_clients(name):
+    assert count_warnings("warm-up or early decay", Formula(FORMULAS[name], CLIENTS * STEPS)) == 1
+    assert count_warnings("warm-up or early decay", Formula(FORMULAS[name], STEPS)) == 0
+
+
+@pytest.mark.parametrize("factor", [lambda step: 0.95**step, lambda step: (1 + step) ** -0.5])
+def test_a_rate_formula_without_a_length(factor):
+    assert count_warnings("warm-up or early decay", Formula(factor, 1)) == 0
