@@ -7,6 +7,7 @@ from pathlib import Path
 
 import lightning.pytorch as pl
 import numpy as np
+import pytest
 import torch
 from federations import silent_trainer
 from module_zoo import FEATURES, Net
@@ -30,13 +31,23 @@ def loader(dataset=None, **options):
     return DataLoader(FederatedDataset(dataset, shards), BATCH, shuffle=True, **options)
 
 
-def checked(module, strategy=None, data=None, callbacks=(), check=None, resume=None, **settings):
+def checked(module, strategy=None, data=None, callbacks=(), check=None, resume=None, validation=None, **settings):
     """Fit one epoch with the check on the first and last client; returns the steps compared for each."""
     check = check or IsolationCheck(2, timeout=60)
     settings = {"max_epochs": 1, "callbacks": [*callbacks, check], **settings}
     trainer = silent_trainer(strategy or FedAvgStrategy(num_clients=CLIENTS), **settings)
-    trainer.fit(module, loader() if data is None else data, ckpt_path=resume)
+    trainer.fit(module, loader() if data is None else data, validation, ckpt_path=resume)
     return check.compared
+
+
+def report(*args, **kwargs):
+    with pytest.raises(ValueError, match="does not train as if it were alone") as error:
+        checked(*args, **kwargs)
+    return str(error.value)
+
+
+def named(message):
+    return [line.removeprefix("  - ") for line in message.splitlines() if line.startswith("  - ")]
 
 
 class Shifted(Net):

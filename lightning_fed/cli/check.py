@@ -4,8 +4,9 @@
 
     lightning-fed check --config experiment.yaml
 
-It takes the arguments of ``fit``, trains on the CPU in one process, and stops when the check has passed. It saves no
-logs or checkpoints. The exit status is 1 if a client does not train as if it were alone.
+It takes the arguments of ``fit``, trains on the CPU in one process, and stops after three epochs unless the command
+line sets ``--trainer.max_epochs`` or ``--trainer.max_steps``. It saves no logs or checkpoints. The exit status is 1 if
+a client does not train as if it were alone.
 """
 
 from __future__ import annotations
@@ -18,12 +19,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from lightning_fed._lightning import Checkpoint, DummyLogger, ProgressBar, SaveConfigCallback, Trainer
+from lightning_fed._lightning import Checkpoint, DummyLogger, LightningModule, ProgressBar, SaveConfigCallback, Trainer
 from lightning_fed.configuration.federated_cli import FederatedCLI
 from lightning_fed.isolation.check import IsolationCheck
+from lightning_fed.isolation.sandbox import is_forked
 
 ONE_PROCESS = ("--trainer.accelerator=cpu", "--trainer.devices=1", "--trainer.num_nodes=1")
 NO_OUTPUT = ("--trainer.logger=false", "--trainer.enable_model_summary=false")
+LENGTHS = ("--trainer.max_epochs", "--trainer.max_steps")
+EPOCHS = 3
 
 
 class Passed(Exception):
@@ -31,15 +35,27 @@ class Passed(Exception):
 
 
 class StoppingCheck(IsolationCheck):
-    """Ends the fit when the check has passed."""
+    """Ends the program with the fit, or after some epochs. The Trainer's limits stay, since schedules read them."""
 
-    def _finish(self) -> None:
-        super()._finish()
+    epochs: int | None = None
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self.epochs == 0 and self.compared and not is_forked():
+            self._omitted = [f"epochs from {trainer.current_epoch} on (pass --trainer.max_epochs)"]
+            self.on_train_end(trainer, pl_module)
+        self.epochs = self.epochs and self.epochs - 1
+
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        super().on_train_end(trainer, pl_module)
         raise Passed
 
 
 class CheckCLI(FederatedCLI):
     """Fits with the check, which takes its settings from an ``IsolationCheck`` in the config, if there is one."""
+
+    def __init__(self, arguments: Sequence[str]) -> None:
+        self._epochs = None if any(argument.startswith(LENGTHS) for argument in arguments) else EPOCHS
+        super().__init__([*arguments])
 
     def instantiate_trainer(self, **settings: Any) -> Trainer:
         trainer = super().instantiate_trainer(**settings)
@@ -47,7 +63,9 @@ class CheckCLI(FederatedCLI):
         given = next((callback for callback in callbacks if isinstance(callback, IsolationCheck)), IsolationCheck())
         dropped = (Checkpoint, IsolationCheck, ProgressBar, SaveConfigCallback)
         callbacks[:] = [callback for callback in callbacks if not isinstance(callback, dropped)]
-        callbacks.append(StoppingCheck(given.num_clients, tolerance=given.tolerance, timeout=given.timeout))
+        check = StoppingCheck(given.num_clients, tolerance=given.tolerance, timeout=given.timeout)
+        check.epochs = self._epochs
+        callbacks.append(check)
         trainer.logger = DummyLogger()  # some callbacks require a logger
         return trainer
 

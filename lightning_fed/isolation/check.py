@@ -3,69 +3,45 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from contextlib import nullcontext
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import chain
 from typing import Any
 
-import numpy as np
-
-from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info
+from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_counts, check_numbers, check_seconds
-from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.sources.source import MAX_REPLAYED
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.isolation.differences import explain, first_difference, suspects
-from lightning_fed.isolation.recording import Record, Recorder
-from lightning_fed.isolation.repeat import feeds_with_workers, repeat
-from lightning_fed.isolation.sandbox import Result, run_forked
+from lightning_fed.isolation.boundary import Boundary, Next, has_epoch_hooks
+from lightning_fed.isolation.coverage import Coverage, least_checked
+from lightning_fed.isolation.differences import Outcome
+from lightning_fed.isolation.leftovers import Leftovers
+from lightning_fed.isolation.repeat import feeds_with_workers, next_phase, strategy_of
+from lightning_fed.isolation.samples import Samples
+from lightning_fed.isolation.sandbox import is_forked
+from lightning_fed.isolation.segment import Segment, Settings
 
-MIN_STEPS = 3  # of one client: further rounds are checked if the first has fewer
-MAX_ROUNDS = 10
+FIRST_ROUNDS = 10  # after which one client is repeated per round, unless some have not had their turn
+BOUNDARY_CLIENTS = 2  # one of them may be the client whose value all others get
 NOTHING_COMPARED = (
     "IsolationCheck has compared nothing: no round trained two clients in one process and changed their weights. "
     "Run it with devices=1, at least two clients per round, and a learning rate above 0."
 )
-FORK_LIMITS = (
-    "Either it depends on what other clients have done, or the program uses a thread, a connection or a GPU that a "
-    "fork does not inherit; turn that off for the check. The forked process"
-)
 SEVERAL_RANKS = "\nA forked process gets no messages from other ranks, so confirm this with devices=1."
-
-
-@dataclass
-class Segment:
-    """Consecutive local steps without communication or validation, which one fork per client can repeat.
-
-    Attributes:
-        round: that it belongs to.
-        stop: the first joint step after its phase.
-        alone: what each checked client's own process has reported.
-        together: the records of those clients when all clients train.
-        recorder: that collects them from the fit; None if the fit is not observed.
-        failure: why the clients could not be trained together.
-    """
-
-    round: int
-    stop: int
-    alone: dict[int, Result] = field(default_factory=dict)
-    together: list[Record] = field(default_factory=list)
-    recorder: Recorder | None = None
-    failure: str | None = None
 
 
 class IsolationCheck(EngineCallback):
     """Raises an error if a client's training depends on the other clients in its process.
 
-    A few clients first train the fit's first round alone, each in a forked process. Their weights after every local
-    step must equal those in the fit. The check changes neither the fit nor its logs or files. It needs Linux and the
-    CPU, and raises an error if it has compared nothing.
+    Before each round, forked processes train it with all clients and with single ones, which take turns. A client's
+    weights after every local step must be the same in both. Validation and epoch hooks are repeated without the other
+    clients too. The check changes neither the fit nor its logs or files, and ends by stating what it has covered. It
+    needs Linux and the CPU, and raises an error if it has compared nothing.
 
     Args:
-        num_clients: how many clients of each rank to repeat: the first, the last and evenly spaced ones between.
+        num_clients: how many clients of each rank train alone in a round, those first that were checked least.
         tolerance: the allowed difference, relative to the largest weight; 0 requires equal bits.
         timeout: seconds that a forked process may take for one step.
 
@@ -73,14 +49,14 @@ class IsolationCheck(EngineCallback):
         compared: for each checked client, the number of steps that changed it and were found equal; on every rank.
     """
 
+    _omitted: Sequence[str] = ()  # further things that the verdict lists as not checked
+
     def __init__(self, num_clients: int = 3, *, tolerance: float = 0.0, timeout: float = 300.0) -> None:
         check_counts(num_clients=num_clients)
         check_numbers("[0, inf)", tolerance=tolerance)
         check_seconds(timeout=timeout)
         self.num_clients, self.tolerance, self.timeout = num_clients, tolerance, timeout
         self.compared: dict[int, int] = {}
-        self._segment: Segment | None = None
-        self._last_round: int | None = None  # None unless the check is running
         self._patches = Patches()
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
@@ -91,119 +67,149 @@ class IsolationCheck(EngineCallback):
         self.compared = {}
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        settings = Settings(trainer, Samples(self.timeout), self.tolerance, self.timeout)
+        fit = CheckedFit(settings, self.num_clients)
+        self.compared = fit.coverage.steps
         # Batch hooks would change which code path the engine takes, and come after the minibatches are loaded.
         loop = trainer.fit_loop.epoch_loop
-        self._last_round = federation_of(trainer).round + MAX_ROUNDS - 1
-        self._patches.wrap(loop, "advance", partial(self._advance, trainer))
-
-    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._conclude(trainer)
-
-    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self._conclude(trainer)
+        self._patches.wrap(loop, "advance", partial(fit.before, Next.STEP))
+        self._patches.wrap(loop.val_loop, "run", partial(fit.before, Next.VALIDATION))
+        self._patches.wrap(trainer.fit_loop, "on_advance_end", partial(fit.before, Next.EPOCH_END))
+        self._patches.set(self, "_fit", fit)
+        self._patches.hide_from_copies(self)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if self._last_round is not None:
-            self._finish()
+        fit: CheckedFit = vars(self)["_fit"]
+        self._patches.close()
+        self.compared = dict(sorted(self.compared.items()))
+        if not self.compared:
+            raise ValueError(NOTHING_COMPARED)
+        rank_zero_info(fit.coverage.verdict(fit.settings.samples.is_readable, self._omitted))
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if not self.compared:  # training has not even started
             raise ValueError(NOTHING_COMPARED)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
-        self._stop()
-
-    def _advance(self, trainer: Trainer, advance: Callable[[Any], None], fetcher: Any) -> None:
-        """Run one Trainer step of the fit."""
-        federation = federation_of(trainer)
-        segment = self._segment = self._segment or self._fork(trainer)
-        federation.align_parameters()
-        with nullcontext() if segment.recorder is None else segment.recorder.recording():
-            advance(fetcher)
-        if federation.round > segment.round or federation.joint_index >= segment.stop:
-            self._conclude(trainer)
-
-    def _fork(self, trainer: Trainer) -> Segment:
-        """Train the next segment of the chosen clients alone."""
-        federation = federation_of(trainer)
-        active, stop = next_phase(federation)
-        positions = np.linspace(len(active) - 1, 0, self.num_clients).round().astype(int)
-        clients = sorted({active[position] for position in positions}) if len(active) > 1 else []
-        segment = Segment(federation.round, stop)
-        for rank in range(trainer.world_size):  # in turn, since ranks may change and restore the same files
-            if rank == trainer.global_rank and clients:
-                self._repeat(trainer, segment, clients)
-            federation.ranks.gather_plain(None)
-        return segment
-
-    def _repeat(self, trainer: Trainer, segment: Segment, clients: list[int]) -> None:
-        federation = federation_of(trainer)
-        for client in clients:
-            result = run_forked(partial(repeat, trainer, [client], segment.stop, alone=True), self.timeout)
-            segment.alone[client] = result
-            if result.failure is not None:  # reported later: the fit may fail too, with the error that matters
-                break
-        if federation.policy.clients_per_step == 1:
-            module = trainer.lightning_module
-            segment.recorder = Recorder(federation, module, clients, lambda new, _: segment.together.extend(new))
-        elif result.failure is None:  # vectorized clients round differently, so they are compared one by one
-            result = run_forked(partial(repeat, trainer, clients, segment.stop, alone=False), self.timeout)
-            segment.together, segment.failure = [*chain.from_iterable(result.messages)], result.failure
-
-    def _conclude(self, trainer: Trainer) -> None:
-        """Compare the segment that has just ended; a collective call."""
-        segment, self._segment = self._segment, None
-        if segment is None:
-            return
-        assert self._last_round is not None
-        federation = federation_of(trainer)
-        verdicts = federation.ranks.gather_plain([*self._verdict(segment), bool(feeds_with_workers(federation))])
-        for problem, clients, _ in verdicts:
-            if problem is not None:
-                raise ValueError(problem + (SEVERAL_RANKS if trainer.world_size > 1 else ""))
-            for client in clients:
-                self.compared[client] = self.compared.get(client, 0) + 1
-        # Later segments may begin with messages from other ranks, or with a worker in the middle of a stream.
-        is_only_segment = trainer.world_size > 1 or any(has_workers for *_, has_workers in verdicts)
-        is_enough = federation.round > segment.round and max(self.compared.values(), default=0) >= MIN_STEPS
-        if (is_only_segment and self.compared) or is_enough or federation.round > self._last_round:
-            self._finish()
-
-    def _verdict(self, segment: Segment) -> tuple[str | None, list[int]]:
-        """This rank's error message, if any, and the client of each step that counts as compared."""
-        alone = {
-            (record.client, record.step): record
-            for result in segment.alone.values()
-            for record in chain.from_iterable(result.messages)
-        }
-        pairs = [(record, alone[key]) for record in segment.together if (key := (record.client, record.step)) in alone]
-        if (pair := first_difference(pairs, self.tolerance)) is not None:
-            files = sorted({file for result in segment.alone.values() for file in result.files})
-            return explain(pair, segment.round, suspects(pairs, files, pair[0].step)), []
-        failures = {f"client {client} alone": result.failure for client, result in segment.alone.items()}
-        for who, failure in {**failures, "the clients one by one": segment.failure}.items():
-            if failure is not None:
-                return f"IsolationCheck could not train {who} in round {segment.round}. {FORK_LIMITS} {failure}", []
-        return None, [record.client for record, _ in pairs if record.is_trained]
-
-    def _finish(self) -> None:
-        self._stop()
-        if not self.compared:
-            raise ValueError(NOTHING_COMPARED)
-        rank_zero_info(
-            f"IsolationCheck passed: clients {sorted(self.compared)} train as if they were alone "
-            f"({sum(self.compared.values())} local steps compared)."
-        )
-
-    def _stop(self) -> None:
         self._patches.close()
-        self._segment = self._last_round = None
 
 
-def federation_of(trainer: Trainer) -> Federation:
-    """The run state of the Trainer's strategy."""
-    assert isinstance(trainer.strategy, FederatedStrategy)
-    return trainer.strategy.federation
+class CheckedFit:
+    """Divides a fit into segments and the boundaries between them, and compares each before it runs."""
+
+    def __init__(self, settings: Settings, num_clients: int) -> None:
+        self.settings, self.coverage = settings, Coverage()
+        self._trainer, self._federation = settings.trainer, strategy_of(settings.trainer).federation
+        self._num_clients, self._first_round = num_clients, self._federation.round
+        self._running: tuple[Segment, Outcome] | None = None
+        self._leftovers = Leftovers()
+        self._turns, self._boundary_turns = Counter[int](), Counter[int]()
+        self._passed, self._checked = set[str](), set[str]()  # kinds of code since the last segment
+        self._epoch: int | None = None  # of the last segment
+        self._has_stalled = {Segment: False, Boundary: False}
+        self._has_warned = False
+
+    def before(self, next: Next, method: Callable[..., Any], *args: Any) -> Any:
+        """Check what is due, and go on with one of Lightning's loops."""
+        federation = self._federation
+        if is_forked():
+            return method(*args)
+        if self._running is not None:
+            segment = self._running[0]
+            if next is not Next.STEP or federation.round > segment.round or federation.joint_index >= segment.stop:
+                self._end_segment()
+                self._check_boundary(next)
+        if next is not Next.STEP:
+            self._passed.add("validation" if next is Next.VALIDATION else "epoch hooks")
+        elif self._running is None:
+            self._begin_segment()
+        return method(*args)
+
+    @property
+    def _is_early(self) -> bool:
+        return self._federation.round < self._first_round + FIRST_ROUNDS
+
+    def _begin_segment(self) -> None:
+        """A collective call."""
+        trainer, federation, coverage = self._trainer, self._federation, self.coverage
+        if not (coverage.steps or self._is_early):
+            raise ValueError(NOTHING_COMPARED)
+        coverage.boundaries.update(self._passed)
+        coverage.checked_boundaries.update(self._passed & self._checked)
+        self._passed, self._checked = set(), set()
+        active, stop = next_phase(federation)
+        changes_samples, self._epoch = self._is_early or self._epoch != trainer.current_epoch, trainer.current_epoch
+        segment, outcome = Segment(self.settings, active, stop, changes_samples, not coverage.steps), Outcome()
+        for rank in range(trainer.world_size):  # in turn, since ranks may change and restore the same files
+            if rank == trainer.global_rank and len(active) > 1:
+                outcome = self._compare(segment)
+            if (problem := federation.ranks.gather_plain(outcome.problem)[rank]) is not None:
+                raise ValueError(problem + (SEVERAL_RANKS if trainer.world_size > 1 else ""))
+        self._running = segment, outcome
+
+    def _is_repeatable(self, kind: type) -> bool:
+        """A forked process reads a stream with workers again from its start, which must not take ever longer."""
+        is_far = any(feed.source.index > MAX_REPLAYED for feed in feeds_with_workers(self._federation))
+        return not (self._has_stalled[kind] or (is_far and self.coverage.steps))
+
+    def _compare(self, segment: Segment) -> Outcome:
+        if not self._is_repeatable(Segment):
+            return Outcome(obstacle="")
+        number = self._num_clients if self._is_early or not all(self._turns[each] for each in segment.active) else 1
+        clients = least_checked(segment.active, self._turns, number)
+        self._turns.update(clients)
+        outcome = segment.compare(clients, self._leftovers.files)
+        self._has_stalled[Segment] = outcome.has_stalled
+        return outcome
+
+    def _end_segment(self) -> None:
+        """Count the steps that the fit has run, and report an obstacle now that the fit has not failed itself."""
+        assert self._running is not None
+        (segment, outcome), self._running = self._running, None
+        federation, coverage = self._federation, self.coverage
+        done = segment.stop if federation.round > segment.round else federation.joint_index
+        clients = [record.client for record in outcome.records if record.is_trained and record.step < done]
+        reports = federation.ranks.gather_plain([outcome.obstacle, clients, segment.active])
+        is_first = not coverage.steps
+        for obstacle, clients, active in reports if done else ():
+            if obstacle and is_first:
+                raise ValueError(f"IsolationCheck {obstacle}" + (SEVERAL_RANKS if len(reports) > 1 else ""))
+            self._warn(obstacle)
+            coverage.steps.update(clients)
+            coverage.trained.update(active)
+            coverage.trained_rounds.add(segment.round)
+            coverage.rounds.update([segment.round] if clients else ())
+            coverage.skipped_rounds.update([segment.round] if obstacle is not None else ())
+        self._leftovers.update({*segment.active}, segment.checksums, segment.values)
+
+    def _check_boundary(self, next: Next) -> None:
+        trainer, leftovers = self._trainer, self._leftovers
+        is_epoch_over = next is Next.EPOCH_END or trainer.fit_loop.epoch_loop.done
+        is_last_epoch = trainer.max_epochs is not None and 0 <= trainer.max_epochs <= trainer.current_epoch + 1
+        if trainer.world_size > 1 or (is_epoch_over and is_last_epoch) or not self._is_repeatable(Boundary):
+            return
+        if leftovers or next is Next.VALIDATION or (is_epoch_over and has_epoch_hooks(trainer)):
+
+            def choose(active: list[int]) -> list[int]:
+                number = min(self._num_clients, BOUNDARY_CLIENTS if self._is_early else 1)
+                return least_checked([*filter(leftovers.of, active)] or active, self._boundary_turns, number)
+
+            boundary = Boundary(self.settings, next, leftovers.of)
+            outcome = boundary.compare(choose, leftovers.files)
+            if outcome.problem is not None:
+                raise ValueError(outcome.problem)
+            self._warn(outcome.obstacle)
+            self._has_stalled[Boundary] = outcome.has_stalled
+            self._boundary_turns.update({record.client for record in outcome.records})
+            if not outcome.records:
+                return
+            leftovers.update(range(self._federation.num_clients), boundary.checksums, boundary.values)
+        self._checked = {"validation", "epoch hooks"}
+
+    def _warn(self, obstacle: str | None) -> None:
+        if obstacle and not self._has_warned:
+            self._has_warned = True
+            rank_zero_warn(f"IsolationCheck leaves a part of the fit unchecked: it {obstacle}")
 
 
 def obstacle(trainer: Trainer) -> str | None:
@@ -229,17 +235,3 @@ def obstacle(trainer: Trainer) -> str | None:
             "rank(s). Run it with more clients or fewer devices."
         )
     return None
-
-
-def next_phase(federation: Federation) -> tuple[list[int], int]:
-    """This rank's clients in the next joint step, and the first joint step after that step's phase."""
-    sampler, first = federation.sampler, 0
-    turns = sampler.turns_in(federation.round)
-    clients = sampler.share_of(np.flatnonzero(turns.any(axis=0))).tolist()
-    for of_phase in turns:
-        stop = first + sampler.joint_steps_for(of_phase)
-        if stop > federation.joint_index:
-            steps_of, done = sampler.work.batches_per_phase, federation.joint_index - first
-            return [client for client in clients if steps_of(sampler.sizes[client], of_phase[client]) > done], stop
-        first = stop
-    return [], first

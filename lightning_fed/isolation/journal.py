@@ -32,14 +32,12 @@ class Journal:
         folder: empty, inside a temporary directory that is not recorded. Each changed path gets a subfolder.
 
     Attributes:
-        read: the paths that this process has opened for reading.
-        written: those that it has changed.
+        written: the paths that this process has changed.
     """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder.resolve()
         self._busy: set[int] = set()  # threads whose file operations are the journal's own
-        self.read: set[str] = set()
         self.written: set[str] = set()
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
@@ -50,8 +48,6 @@ class Journal:
             path, _, flags = arguments
             if isinstance(path, int):
                 return
-            if not flags & os.O_WRONLY:
-                self.read.add(os.path.realpath(os.fsdecode(path)))
             if flags & WRITE_FLAGS and not os.path.isdir(path):
                 self.back_up(os.path.realpath(os.fsdecode(path)))
             return

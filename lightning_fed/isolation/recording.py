@@ -1,4 +1,4 @@
-"""Records what local steps make of some clients, in the fit and in a forked process alike."""
+"""Records what local steps make of the clients in a forked process."""
 
 from __future__ import annotations
 
@@ -12,15 +12,14 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.module_state.checksums import crc32
-from lightning_fed.module_state.shared_values import MODULE_ATTRIBUTE, Name, checksum_of, shared_values, thinned
+from lightning_fed.module_state.shared_values import checksum_of, thinned
 
 SAMPLED_NUMBERS = 4096
-SEARCHED_STEPS = 3  # after each of which, and after a client's last one, shared values are recorded
+FEW_NUMBERS = 64
 
 
 @dataclass
@@ -29,23 +28,23 @@ class Record:
 
     Attributes:
         client: its number.
+        round: that of the step.
         step: the number of the minibatch in the round, from 0.
         quantity: ``"weights"``, or ``"gradients"`` if the strategy exchanges those before the optimizer steps.
         checksums: of that quantity and of the float buffers.
         sample: evenly spaced entries of both, to measure a difference.
         is_trained: the step has produced a gradient, or weights other than before.
         minibatch: checksums of its tensors and arrays.
-        values: checksums of the values that user code can reach; empty in most steps.
     """
 
     client: int
+    round: int
     step: int
     quantity: str
     checksums: list[int]
     sample: np.ndarray
     is_trained: bool
     minibatch: list[Any]
-    values: dict[Name, Any]
 
 
 class Recorder:
@@ -53,20 +52,19 @@ class Recorder:
 
     Args:
         federation: whose steps.
-        module: the user's.
         clients: those to record.
+        detailed: those of them whose records get a large sample.
         emit: receives the records of each joint step, and that step.
     """
 
     def __init__(
         self,
         federation: Federation,
-        module: LightningModule,
         clients: Collection[int],
+        detailed: Collection[int],
         emit: Callable[[list[Record], JointBatch], None],
     ) -> None:
-        self._federation, self._module, self._clients, self._emit = federation, module, clients, emit
-        self._first = federation.joint_index
+        self._federation, self._clients, self._detailed, self._emit = federation, {*clients}, detailed, emit
         self._weights = dict.fromkeys(clients, crc32(federation.bank.consensus[:1]))
 
     @contextmanager
@@ -91,19 +89,10 @@ class Recorder:
         parts = {part.client: part for part in joint.parts if part.client in self._clients}
         bank = self._federation.bank
         bank.absorb()
-        is_searched = joint.index < self._first + SEARCHED_STEPS or any(part.is_last for part in parts.values())
-        values = shared_values(self._module) if is_searched else {}
         clients = parts if gradients is None else self._clients  # also those whose last minibatch came earlier
-        self._emit([self._of(client, joint, parts.get(client), gradients, values) for client in clients], joint)
+        self._emit([self._of(client, joint, parts.get(client), gradients) for client in clients], joint)
 
-    def _of(
-        self,
-        client: int,
-        joint: JointBatch,
-        part: ClientBatch | None,
-        gradients: Tensor | None,
-        values: dict[Name, Any],
-    ) -> Record:
+    def _of(self, client: int, joint: JointBatch, part: ClientBatch | None, gradients: Tensor | None) -> Record:
         bank = self._federation.bank
         slot, is_bound = bank.slot(client), bank.bound == client
         vectors = [rows.bound if is_bound else rows.matrix[slot] for rows in (bank.rows, bank.buffers)]
@@ -112,12 +101,11 @@ class Recorder:
         checksums = [crc32([vector]) for vector in vectors]
         is_trained = checksums[0] != self._weights[client] if gradients is None else bool(vectors[0].any())
         self._weights[client] = checksums[0]
-        sample = torch.cat([as_real(thinned(vector.detach(), SAMPLED_NUMBERS)) for vector in vectors])
-        if not is_bound:  # the module shows another client's attributes
-            values = {name: checksum for name, checksum in values.items() if name[0] != MODULE_ATTRIBUTE}
+        numbers = SAMPLED_NUMBERS if client in self._detailed else FEW_NUMBERS
+        sample = torch.cat([as_real(thinned(vector.detach(), numbers)) for vector in vectors])
         minibatch = [checksum_of(leaf) for leaf in tree_leaves(None if part is None else part.batch)]
         quantity = "weights" if gradients is None else "gradients"
-        return Record(client, joint.index, quantity, checksums, sample.numpy(), is_trained, minibatch, values)
+        return Record(client, joint.round, joint.index, quantity, checksums, sample.numpy(), is_trained, minibatch)
 
 
 def as_real(vector: Tensor) -> Tensor:

@@ -36,6 +36,7 @@ MAP_FIXED, MAP_NORESERVE, PR_SET_PDEATHSIG, OMP_PAUSE_SOFT = 0x10, 0x4000, 1, 1
 KEPT_FLAGS = os.O_RDWR | os.O_APPEND
 STACK_SECONDS = 0.5  # for a stalled process to write it
 Send = Callable[[Any], None]
+journals: list[Journal] = []  # in a forked process, its own
 
 
 class Finished(BaseException):
@@ -49,12 +50,12 @@ class Result:
     Attributes:
         messages: those that it has sent, in order.
         failure: why it did not finish, as a predicate such as ``"raised ..."``; None if it did.
-        files: those that it has read and that training also writes.
+        has_stalled: it has reached the timeout.
     """
 
     messages: list[Any] = field(default_factory=list)
     failure: str | None = None
-    files: list[str] = field(default_factory=list)
+    has_stalled: bool = False
 
 
 def run_forked(work: Callable[[Send], None], timeout: float) -> Result:
@@ -97,9 +98,9 @@ def collect(reader: Connection, timeout: float, stack: Callable[[], str]) -> Res
         except EOFError:
             return Result(messages, "crashed")
         if isinstance(message, Result):
-            return Result(messages, message.failure, message.files)
+            return Result(messages, message.failure)
         messages.append(message)
-    return Result(messages, f"made no progress for timeout={timeout} seconds\n\n{stack()}")
+    return Result(messages, f"made no progress for timeout={timeout} seconds\n\n{stack()}", has_stalled=True)
 
 
 def stack_of(pid: int, folder: str) -> str:
@@ -113,14 +114,14 @@ def stack_of(pid: int, folder: str) -> str:
 def run_child(work: Callable[[Send], None], writer: Connection, journal: Journal, folder: str) -> NoReturn:
     """Never returns into the caller, and runs no exit handlers."""
     try:
-        failure, held = None, set()
+        failure = None
         try:
             os.setpgid(0, 0)
             ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
             unshare_memory()
             # As a multiprocessing.Process does; otherwise loader workers would fetch shared tensors from the fit.
             multiprocessing.util._run_after_forkers()  # type: ignore[attr-defined]
-            held = unshare_descriptors(writer.fileno(), folder)
+            unshare_descriptors(writer.fileno(), folder)
             faulthandler.register(signal.SIGUSR2, os.open(Path(folder) / "stack", os.O_WRONLY | os.O_CREAT))
             watch_files(journal, folder)
             restart_thread_pools()
@@ -129,7 +130,7 @@ def run_child(work: Callable[[Send], None], writer: Connection, journal: Journal
             pass
         except BaseException as error:
             failure = f"raised {error!r}\n\n{traceback.format_exc()}"
-        writer.send(Result([], failure, sorted(journal.read & (journal.written | held))))
+        writer.send(Result([], failure))
         signal.pause()
     finally:
         os._exit(1)
@@ -173,23 +174,16 @@ def unshare_memory() -> None:
             os.close(source)
 
 
-def unshare_descriptors(kept: int, folder: str) -> set[str]:
-    """Give inherited files their own offset, and disconnect outputs, sockets and pipes.
-
-    Returns:
-        the paths of the files that were open for writing.
-    """
+def unshare_descriptors(kept: int, folder: str) -> None:
+    """Give inherited files their own offset, and disconnect outputs, sockets and pipes."""
     import fcntl  # not on all platforms
 
-    writable = set()
     for number, status in open_descriptors().items():
         is_file, link = stat.S_ISREG(status.st_mode), f"/proc/self/fd/{number}"
         is_channel = stat.S_ISSOCK(status.st_mode) or stat.S_ISFIFO(status.st_mode) or os.isatty(number)
         if number == kept or not (is_file or is_channel):
             continue
         flags, path = fcntl.fcntl(number, fcntl.F_GETFL), os.readlink(link)
-        if is_file and flags & (os.O_WRONLY | os.O_RDWR):
-            writable.add(path)
         if is_channel or number <= 2 or flags & os.O_WRONLY:
             own = os.open(os.devnull, os.O_RDWR)
         else:
@@ -203,7 +197,6 @@ def unshare_descriptors(kept: int, folder: str) -> set[str]:
         os.dup2(own, number, inheritable=os.get_inheritable(number))
         os.close(own)
     sys.stdout = sys.stderr = open(os.devnull, "w")  # noqa: SIM115  # a notebook's streams need its threads
-    return writable
 
 
 def watch_files(journal: Journal, folder: str) -> None:
@@ -220,6 +213,17 @@ def watch_files(journal: Journal, folder: str) -> None:
 
     vars(torch.serialization)["_open_zipfile_writer"] = open_backed_up
     sys.addaudithook(journal.audit)
+    journals.append(journal)
+
+
+def is_forked() -> bool:
+    """Whether this is one of the forked processes."""
+    return bool(journals)
+
+
+def written_files() -> list[str]:
+    """The paths that this forked process has changed."""
+    return [path for journal in journals for path in journal.written]
 
 
 def restart_thread_pools() -> None:

@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 from unittest.mock import MagicMock
 
 import torch.distributed as dist
 
-from lightning_fed._lightning import Checkpoint, DummyLogger, ProgressBar, Trainer
+from lightning_fed._lightning import Callback, Checkpoint, DummyLogger, EarlyStopping, ProgressBar, Trainer
 
 IN_PLACE = ("allreduce", "allreduce_coalesced", "barrier", "broadcast", "reduce", "send")
+SILENCED = (Checkpoint, EarlyStopping, ProgressBar)
+HOOKS = [name for name in vars(Callback) if name.startswith(("on_train", "on_validation"))]
+
+
+class OutsideEffect(BaseException):
+    """Ends a forked process; user code does not catch it and try again."""
 
 
 def ignore(*args: Any, **kwargs: Any) -> None:
@@ -28,8 +36,8 @@ def silence(trainer: Trainer) -> None:
         for name in methods:
             vars(logger).pop(name, None)
     for callback in trainer.callbacks:  # type: ignore[attr-defined]
-        if isinstance(callback, (Checkpoint, ProgressBar)):
-            vars(callback).update(on_train_batch_start=ignore, on_train_batch_end=ignore)
+        if isinstance(callback, SILENCED):
+            vars(callback).update(dict.fromkeys(HOOKS, ignore))
     vars(trainer)["save_checkpoint"] = ignore
     if (run := getattr(sys.modules.get("wandb"), "run", None)) is not None:  # else `wandb.log` reconnects to the run
         vars(run).update(_attach_pid=os.getpid(), _interface=MagicMock())
@@ -37,6 +45,23 @@ def silence(trainer: Trainer) -> None:
         tensorboard.FileWriter.add_event = tensorboard.FileWriter.flush = ignore  # they wait for a thread
     if dist.is_available():
         answer_collectives()
+
+
+@contextmanager
+def offline() -> Iterator[None]:
+    """Inside, the process ends before it connects to a host or starts a program: epoch hooks upload and notify."""
+    is_active = True
+
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        is_connection = event in ("socket.connect", "socket.sendto") and isinstance(arguments[1], tuple)
+        if is_active and (is_connection or event in ("os.system", "subprocess.Popen")):
+            raise OutsideEffect(f"{event} is not repeated")
+
+    sys.addaudithook(audit)
+    try:
+        yield
+    finally:
+        is_active = False
 
 
 def answer_collectives() -> None:

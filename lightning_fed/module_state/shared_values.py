@@ -36,23 +36,8 @@ Name = tuple[str, str]  # the kind of value, such as "the global", and an expres
 Found = Iterator[tuple[Name, Any]]
 
 
-def shared_values(module: LightningModule) -> dict[Name, Any]:
-    """A checksum of each value that the module, the callbacks or the training data refer to, nearest first."""
-    trainer = module.trainer
-    callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]
-    dataset = getattr(trainer.train_dataloader, "dataset", None)
-    roots = [
-        *((("the callback's attribute", type(callback).__name__), callback) for callback in callbacks),
-        ((MODULE_ATTRIBUTE, type(module).__name__), module),
-        (("the data module's attribute", "datamodule"), getattr(trainer, "datamodule", None)),
-        (("the dataset's attribute", "dataset"), getattr(dataset, "data_of_user", dataset)),
-        (("the collate function's attribute", "collate_fn"), getattr(dataset, "collate_of_user", None)),
-    ]
-    return checksums_of(reachable(roots, MAX_VALUES))
-
-
 def outside_values(module: nn.Module) -> dict[Name, Any]:
-    """The same for a module's iterators, and the numbers and generators that its code keeps outside its attributes."""
+    """Checksums of a module's iterators, and of the numbers and generators that its code keeps outside it."""
     tensors = {*map(id, (*module.parameters(), *module.buffers()))}
 
     def is_outside(name: Name, value: Any) -> bool:

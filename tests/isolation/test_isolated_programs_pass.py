@@ -53,7 +53,7 @@ def test_every_strategy(name):
 )
 def test_ways_to_train_clients_of_unequal_size(strategy, settings):
     compared = checked(FastClassifier(dropout=0.0), strategy(), loaders(clients(4))[0], **settings)
-    assert len(compared) == 2 and min(compared.values()) >= 2
+    assert len(compared) >= 2 and min(compared.values()) >= 2  # more with several rounds or phases
 
 
 @integration
@@ -70,7 +70,7 @@ def test_validation_within_the_round():
     check = IsolationCheck(1)
     trainer = silent_trainer(fed.GossipStrategy(num_clients=2), max_epochs=1, val_check_interval=2, callbacks=[check])
     trainer.fit(Classifier(), *loaders(clients(2, smallest=16)))
-    assert check.compared == {1: 4}  # in the fifth step it is the only client
+    assert check.compared == {0: 2, 1: 2}  # in turn; in the fifth step client 1 trains by itself
 
 
 class Lines(IterableDataset):
@@ -89,7 +89,7 @@ def test_a_stream_keeps_its_file_offset(tmp_path):
     (tmp_path / "lines").write_text("".join(f"{index}\n" for index in range(CLIENTS * SAMPLES)))
     with open(tmp_path / "lines", "rb", buffering=0) as file:
         strategy = fed.FedAvgStrategy(num_clients=CLIENTS, local_steps=1)
-        assert checked(Net(), strategy, DataLoader(Lines(file), BATCH), max_epochs=3) == BOTH
+        assert checked(Net(), strategy, DataLoader(Lines(file), BATCH), max_epochs=3) == dict.fromkeys(range(3), 2)
 
 
 class Stream(IterableDataset):
@@ -113,14 +113,16 @@ WORKERS = {"num_workers": 1, "persistent_workers": True}
 )
 def test_seeded_augmentation(data, options):
     strategy = fed.FedAvgStrategy(num_clients=CLIENTS, local_steps=3)
-    assert checked(Net(), strategy, data(**options), max_epochs=2) == BOTH
+    assert checked(Net(), strategy, data(**options), max_epochs=2) == {0: 3, 1: 3, 2: 6}
 
 
-@pytest.mark.parametrize(("step", "compared"), [(3, 3), (4, 5)], ids=["between rounds", "within a round"])
+@pytest.mark.parametrize(
+    ("step", "compared"), [(3, {0: 3, 1: 3, 2: 6}), (4, {0: 2, 1: 3, 2: 5})], ids=["between rounds", "within a round"]
+)
 def test_a_resumed_fit(step, compared, tmp_path):
     saving = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=step, save_top_k=-1)
     checked(Teacher(), callbacks=[saving], enable_checkpointing=True, max_epochs=2)
-    assert checked(Teacher(), resume=tmp_path / f"step={step}.ckpt", max_epochs=3) == {0: compared, 2: compared}
+    assert checked(Teacher(), resume=tmp_path / f"step={step}.ckpt", max_epochs=3) == compared
 
 
 def test_thread_pools_work_after_the_fork():
@@ -165,7 +167,8 @@ def test_the_command_checks_a_config_and_writes_nothing(tmp_path, caplog):
     arguments = ["check", "--config", str(ROOT / "configs" / "quickstart.yaml")]
     with pytest.raises(SystemExit) as stopped:
         cli.main(arguments)
-    assert stopped.value.code == 0 and "IsolationCheck passed: clients [0, 10, 19]" in caplog.text
+    assert stopped.value.code == 0 and "IsolationCheck passed: clients 0" in caplog.text
+    assert "in rounds 0-2" in caplog.text and "epochs from 3 on" in caplog.text
     assert not any(tmp_path.iterdir())
     with pytest.raises(ValueError, match=r"the callback's attribute Rescaling\.steps"):
         cli.main([*arguments, "--trainer.callbacks+=leaking_programs.Rescaling"])

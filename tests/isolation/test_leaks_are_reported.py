@@ -24,6 +24,8 @@ from leaking_programs import (
     checked,
     closure,
     loader,
+    named,
+    report,
 )
 from module_zoo import Net
 
@@ -32,16 +34,6 @@ from lightning_fed.callbacks import IsolationCheck
 from lightning_fed.compression import TopK
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
-
-
-def report(*args, **kwargs):
-    with pytest.raises(ValueError, match="does not train as if it were alone") as error:
-        checked(*args, **kwargs)
-    return str(error.value)
-
-
-def named(message):
-    return [line.removeprefix("  - ") for line in message.splitlines() if line.startswith("  - ")]
 
 
 @pytest.mark.parametrize(
