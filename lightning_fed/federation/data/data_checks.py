@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
+from torch.utils.data import DataLoader
 
-from lightning_fed._lightning import rank_zero_warn, sized_len
+from lightning_fed._lightning import isolate_rng, sized_len
+from lightning_fed.data.sample_checksums import Columns, are_different, columns_of, fields_of, listed_files, spread
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.agreement import SAME_PROGRAM, find_difference, refuse, require_agreement
+from lightning_fed.federation.plan.loader import JointDataset, as_loaded, loading_of
 from lightning_fed.federation.plan.sources.loaders import members_of
 from lightning_fed.federation.plan.sources.state import digest
 
@@ -23,31 +29,62 @@ SAME_CLASSES = (
     "ImageFolderDataModule(classes=[...]) or a folder for each class."
 )
 CONTENT = ("tensors", "data", "targets", "labels", "indices")  # where common datasets keep their samples
+COMPARED_SAMPLES = 8
 
 
 def require_common_dataset(federation: Federation, dataset: Any) -> None:
-    """Raise a ValueError if the ranks would take their shards from different datasets; a collective call.
+    """Raise a ValueError if the ranks would take their shards from datasets of different sizes; a collective call."""
+    if is_compared(federation):
+        require_agreement(federation, "dataset size", {"training samples": sized_len(dataset)}, OWN_DATA)
 
-    No sample is read, since that may open files which a loader's workers then inherit.
-    """
-    if not is_compared(federation):
+
+def compare_samples(federation: Federation, loader: DataLoader[Any]) -> None:
+    """Warn if the ranks' samples differ, or raise a ValueError if arrays in memory prove it; a collective call."""
+    if not is_compared(federation) or federation.policy.data != "shared":
         return
-    require_agreement(federation, "dataset size", {"training samples": sized_len(dataset)}, OWN_DATA)
-    if getattr(dataset, "client_indices", None) is not None:  # a rank need hold only its own clients' samples
-        return
-    content = {"a training set with the checksum": digest([*content_of(dataset)])}
-    if difference := find_difference(federation, "dataset content", content):
-        if all(federation.ranks.gather_plain(federation.is_seeded_alike)):
+    ranks, difference = federation.ranks, ""
+    indices = spread(sized_len(loader.dataset) or 0, COMPARED_SAMPLES)
+    if (shards := getattr(loader.dataset, "client_indices", None)) is None:
+        content = {"a training set with the checksum": digest([*content_of(loader.dataset)])}
+        difference = find_difference(federation, "dataset content", content)
+        if difference and all(ranks.gather_plain(federation.is_seeded_alike)):
             refuse(federation, f"{difference} {OWN_DATA}")
-        rank_zero_warn(f"{difference} Each rank trains on only a part of its samples. {OWN_DATA}")
+    elif len(shards) == federation.num_clients:  # a rank may have placeholders for the samples of others' clients
+        clients = 0, federation.layout.clients_of(federation.layout.num_hosts - 1).start
+        indices = [int(index) for client in clients for index in shards[client][: COMPARED_SAMPLES // 2]]
+    mine = read_columns(loader, sorted({*indices}), may_have_placeholders=shards is not None)
+    everyone = [*ranks.first_entered("samples", mine).values(), *ranks.gather_plain(mine)]
+    if difference or any(are_different(everyone[0], theirs) for theirs in everyone):
+        difference = difference or "The ranks' training sets are equally large, but have different samples."
+        warnings.warn(f"{difference} Each rank trains on only a part of its samples. {OWN_DATA}", stacklevel=1)
+
+
+class SampleReader(JointDataset):
+    """Reads each sample twice with the same random numbers, and returns its checksums."""
+
+    def __getitem__(self, index: Any) -> Any:
+        with suppress(Exception):  # this rank may lack the sample; training reports other errors
+            return [fields_of(self.collated_with_seed(torch.tensor([index]), 0, 0)) for _ in range(2)]
+        return [{}, {}]
+
+
+def read_columns(loader: DataLoader[Any], indices: list[int], may_have_placeholders: bool) -> Columns:
+    """Checksums of some samples. If the loader has workers, one reads them, so that none inherits an open file."""
+    options = loading_of(loader) | {"num_workers": min(loader.num_workers, 1), "persistent_workers": False}
+    reader, readings = SampleReader(loader.dataset, as_loaded, 0, 0), []
+    with isolate_rng(include_cuda=False), suppress(Exception):  # the other ranks are waiting
+        readings = [*DataLoader(reader, None, sampler=indices, collate_fn=as_loaded, **options)]
+    files = {} if may_have_placeholders else listed_files(nested(loader.dataset), COMPARED_SAMPLES)
+    return columns_of(readings, may_have_placeholders) | files
 
 
 def require_same_classes(federation: Federation, loader: Any) -> None:
-    """Raise a ValueError if datasets that name their classes number them differently; a collective call."""
+    """Raise a ValueError if datasets number their named classes differently, then compare samples; collective."""
     datasets = (each for member in members_of(loader) for each in nested(getattr(member, "dataset", None)))
     names = next(filter(None, map(class_names, datasets)), None)
     if is_compared(federation):
         require_agreement(federation, "classes", {"classes": names}, SAME_CLASSES)
+    compare_samples(federation, loader)
 
 
 def require_same_plan(federation: Federation, settings: dict[str, Any]) -> None:

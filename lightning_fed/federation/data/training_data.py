@@ -15,7 +15,7 @@ from lightning_fed._lightning import CombinedLoader, Trainer, isolate_rng, rank_
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.federated_dataset import FederatedDataset
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
-from lightning_fed.federation.data.data_checks import require_common_dataset, require_same_classes
+from lightning_fed.federation.data.data_checks import compare_samples, require_common_dataset, require_same_classes
 from lightning_fed.federation.data.full_batch import share_full_batch
 from lightning_fed.federation.extensions.sites.data import sizes_of_sites
 from lightning_fed.federation.federation import Federation
@@ -147,7 +147,8 @@ class SourceSetup:
             elif self.federation.ranks.is_elastic:
                 rank_zero_warn(
                     "With on_peer_loss='drop', every client reads the whole training loader and keeps each N-th "
-                    "minibatch. If the loader shards itself by rank, that skips data: use ClientLoaders instead."
+                    "minibatch, so a sample can reach several clients. If the loader shards itself by rank, that skips "
+                    "data. Use ClientLoaders instead."
                 )
                 sources = self._own(partial(stride_of, data, self.federation.num_clients), shares_seed=True)
             else:
@@ -171,6 +172,7 @@ class SourceSetup:
         if is_partitioned(loader) or (is_alone and num_clients > 1 and can_split(loader)):
             if self.federation.policy.data == "shared":
                 require_common_dataset(self.federation, loader.dataset)
+                compare_samples(self.federation, loader)
             return SplitLoader(loader, num_clients, self.federation.seed)
         return None
 
