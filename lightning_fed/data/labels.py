@@ -31,7 +31,7 @@ def labels_of(dataset: Dataset[Any]) -> np.ndarray:
         labels: np.ndarray = labels_of(dataset.dataset)[np.asarray(dataset.indices)]
         return labels
     if isinstance(dataset, TensorDataset):
-        place = _class_position(dataset.tensors, name)
+        place = _class_position(_elements(dataset.tensors, 1), name)
         return as_labels(dataset.tensors[place], f"{'the last tensor' if place == -1 else 'a tensor'} of {name}")
     for attribute in ("targets", "labels"):
         if hasattr(dataset, attribute):
@@ -107,6 +107,10 @@ def _elements(sample: Any, ndim: int) -> Sequence[Any]:
     # After a scalar, which may be the label, it may be a weight or a group.
     if is_column and all(_if_flat(element, ndim) is None for element in elements[1:-1]):
         elements[-1] = elements[-1][..., 0]
+    elif len(elements) == 3 and getattr(elements[1], "shape", ())[ndim:] == (1,):  # (x, y, index) with a column y
+        pair = [_if_flat(element, ndim) for element in (elements[1][..., 0], elements[2])]
+        if all(each is not None and each.dtype.kind in "iu" for each in pair):
+            elements[1] = elements[1][..., 0]
     return elements
 
 

@@ -15,6 +15,7 @@ import lightning_fed as fed
 from lightning_fed.callbacks import NeuralCollapseMonitor
 from lightning_fed.class_labels import class_indices, labels_in
 from lightning_fed.data import ClientLoaders
+from lightning_fed.data.labels import labels_in_batches, labels_of
 from lightning_fed.strategies import layer_search
 
 pytestmark = pytest.mark.filterwarnings("error:.*cannot be tried on a minibatch")
@@ -302,3 +303,9 @@ def test_labels_among_other_entries():
         class_indices(labels_in((X, real), None))
     with pytest.raises(ValueError, match="Give a binary classifier two outputs"):
         fit(fed.FedETFStrategy, Net(outputs=1))
+
+
+def test_a_column_of_labels_before_shuffled_indices_is_found_in_a_dataset():
+    dataset = TensorDataset(X, Y[:, None], torch.arange(16).roll(3))
+    for labels in (labels_of(dataset), labels_of([*dataset]), labels_in_batches(DataLoader(dataset, 4), "loader")):
+        assert labels.tolist() == Y.tolist()
