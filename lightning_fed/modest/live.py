@@ -181,10 +181,10 @@ class LiveFederation(Environment):
                 counts[clients.start : clients.stop] = theirs
         return counts
 
-    def await_model(self, round: int, timeout: float) -> Tensor:
-        """The aggregated model of a round, or of the newest that this rank holds if that one does not come in time."""
+    def await_model(self, round: int, timeout: float) -> tuple[int, Tensor]:
+        """Wait for the aggregated model of a round; returns the newest that this rank then holds, and its round."""
         self.events.wait_for(lambda: self.newest[0] >= round, timeout)
-        return self.newest[1]
+        return self.newest
 
     # ------------------------------------------------------------------------------------ what nodes ask of the world
 

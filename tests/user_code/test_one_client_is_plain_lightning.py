@@ -241,3 +241,24 @@ def test_a_module_can_be_saved_without_training(strategy: str, tmp_path: Path) -
     trainer.save_checkpoint(tmp_path / "it.ckpt")
     loaded = Classifier.load_from_checkpoint(tmp_path / "it.ckpt")
     assert all(map(torch.equal, loaded.parameters(), module.parameters()))
+
+
+class NamesOfLoaders(Classifier):
+    def validation_step(self, batch: Any, batch_idx: int, dataloader_idx: int = 0) -> None:
+        self.log(["first", "first/other"][dataloader_idx], 1.0, on_step=True, on_epoch=True, add_dataloader_idx=False)
+
+    def on_validation_epoch_end(self) -> None:
+        self.log("first/of_hook", 2.0)
+
+
+@pytest.mark.parametrize("evaluate", ["consensus", "both"])
+def test_a_name_without_the_loaders_number_is_only_in_the_results_of_its_loader(evaluate: str) -> None:
+    def names(strategy: Any) -> list[set[str]]:
+        trainer, module = silent_trainer(strategy, max_epochs=1), NamesOfLoaders()
+        trainer.fit(module, DataLoader(samples(8), 4))
+        return [{*each} for each in trainer.validate(module, [DataLoader(samples(4), 4)] * 2, verbose=False)]
+
+    plain, federated = names("auto"), names(FedAvgStrategy(num_clients=2, evaluate=evaluate))
+    endings = [f"/clients_{each}" for each in ("mean", "min", "max")] * (evaluate == "both")
+    for name, of_plain, found in zip(["first", "first/other"], plain, federated, strict=True):
+        assert found == of_plain | {name + ending for ending in endings}

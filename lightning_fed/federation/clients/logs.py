@@ -122,6 +122,7 @@ class ClientLogs:
         of_wave: a step runs for several clients at once.
         batch_size: the last one that the current step has passed to ``self.log``.
         also_into: receives the epoch's numbers too.
+        loaders_of: the suffixes of the loaders for which a name was logged with ``add_dataloader_idx=False``.
     """
 
     module: LightningModule
@@ -141,6 +142,7 @@ class ClientLogs:
     _is_padding: bool = False
     batch_size: int | None = field(default=None, init=False)
     also_into: Logs | None = field(default=None, init=False)
+    loaders_of: dict[str, set[str]] = field(default_factory=dict, kw_only=True)
 
     def __post_init__(self) -> None:
         # Dynamo would trace into the bookkeeping, and compile the user's step anew whenever a sum has changed.
@@ -214,6 +216,8 @@ class ClientLogs:
         self.batch_size = batch_size or self.batch_size
         value = whole_of(value)  # such as the norm of a sharded gradient
         name += self._suffix if add_dataloader_idx else ""
+        if self._suffix and not add_dataloader_idx:
+            self.loaders_of.setdefault(name, set()).add(self._suffix)
         entry = self._entry_of(name, LogEntry(reduction, prog_bar, logger is not False, on_step and on_epoch))
         scalar = value._forward_cache if isinstance(value, Metric) else value
         if on_step and scalar is not None:

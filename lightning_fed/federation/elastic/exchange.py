@@ -10,6 +10,7 @@ A *step* is ``(round, number of the communication in the round)``, by which rank
 
 from __future__ import annotations
 
+import warnings
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from functools import reduce
@@ -376,6 +377,9 @@ class ElasticExchange(Exchange):
             lambda: sums.keys() >= set(self._others) - self.mail.suspects, max(deadline - self.network.clock(), 0)
         )
         with self.events.changed:
+            if late := set(self._others) - sums.keys() - self.mail.suspects:
+                problem = f"The consensus model lacks the clients of {self.peers.names(late)}, which sent none in time."
+                warnings.warn(f"{problem} Unless that rank or the leader has failed, raise ping_timeout.", stacklevel=1)
             return [*sums.values()]
 
     def _is_sum(self, message: Received, like: Tensor) -> bool:

@@ -31,6 +31,7 @@ class ClientSteps:
         self.federation, self.module = federation, module
         self.client: int | None = None
         self.metrics = MetricStates(module, pools=federation.policy.evaluate in ("personal", "clients"))
+        self.loaders_of: dict[str, set[str]] = {}  # see `ClientLogs`
         self._logs: dict[int, ClientLogs] = {}
         self._samples: Counter[int] = Counter()  # of the current loader, by client
         self._models: Tensor | None = None  # of clients, where an algorithm has others than the rows
@@ -68,7 +69,7 @@ class ClientSteps:
     def _logging(self, client: int, batch: Any, suffix: str) -> Iterator[None]:
         """Inside, ``self.log`` and the module's metrics count a batch for one client."""
         if client not in self._logs:
-            self._logs[client] = ClientLogs(self.module, on_step=False, on_epoch=True)
+            self._logs[client] = ClientLogs(self.module, on_step=False, on_epoch=True, loaders_of=self.loaders_of)
         logs = self._logs[client]
         with self.metrics.of_client(client, logs), logs.capture(batch, suffix):
             yield

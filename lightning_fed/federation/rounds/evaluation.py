@@ -63,7 +63,7 @@ class Evaluation:
         self.federation, self.module, self._to_device = federation, module, to_device
         self._steps = ClientSteps(federation, module)
         self._metrics = self._steps.metrics
-        self.logs = ClientLogs(module, on_step=False, on_epoch=True)
+        self.logs = ClientLogs(module, on_step=False, on_epoch=True, loaders_of=self._steps.loaders_of)
         self._global_values = GlobalModelValues(module, self.logs)
         is_private = federation.ranks.are_sites or federation.algorithm.hides_clients
         self._splits_global_values = federation.policy.evaluate == "consensus" and not is_private
@@ -75,6 +75,7 @@ class Evaluation:
         self._suffix = ""  # of the present loader's names
         self._lockstep = None if federation.sharding is None else Lockstep(federation.sharding, module)
         self._results: list[dict[str, Any]] = []  # of each loader, as Lightning is going to return them
+        self._loaders_of: dict[str, set[str]] = {}  # of the published names that have no loader's suffix
 
     @property
     def client(self) -> int | None:
@@ -151,6 +152,17 @@ class Evaluation:
         else:
             self.logs.publish_epoch(self.federation.ranks.gather_logs)
         self._results = self.module.trainer._evaluation_loop._logged_outputs
+        self._loaders_of = self._find_loaders() if len(self._loaders()) > 1 else {}
+
+    def _find_loaders(self) -> dict[str, set[str]]:
+        """The loaders of what steps have logged with ``add_dataloader_idx=False``; a collective call."""
+        mine = [(name, suffix) for name, suffixes in self.logs.loaders_of.items() for suffix in suffixes]
+        self.logs.loaders_of.clear()
+        pairs, found = sorted(chain(*self.federation.ranks.site.gather_plain(mine))), {}
+        for published in self.sites.logged():  # a name may have gained an ending, such as `/clients_min`
+            if names := [name for name, _ in pairs if re.match(f"{re.escape(name)}(_epoch)?(/|$)", published)]:
+                found[published] = {suffix for name, suffix in pairs if name == names[-1]}
+        return found
 
     def predict(self, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         """One prediction batch: with ``evaluate="personal"``, by the model of the client whose data it is."""
@@ -176,7 +188,8 @@ class Evaluation:
             self._results += [dict(self._results[-1]) for _ in range(len(self._results), max(numbers, default=0) + 1)]
         for number, results in enumerate(self._results):
             for name in list(results):
-                if suffix_of(name) not in ("", f"/dataloader_idx_{number}"):
+                suffixes = {suffix_of(name)} - {""} or self._loaders_of.get(name)
+                if suffixes and f"/dataloader_idx_{number}" not in suffixes:
                     del results[name]
 
     def _end_loader(self) -> None:

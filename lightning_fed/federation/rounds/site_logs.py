@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
@@ -49,11 +50,11 @@ class SiteLogs:
             has_missed_epoch: this site is catching up, and counts as absent.
         """
         self._has_missed_epoch = has_missed_epoch
-        earlier = self._logged().keys()
+        earlier = self.logged().keys()
         counts = self.ranks.site.gather_plain((samples, all_samples))
         of_loader, self._samples = map(sum, zip(*counts))
         logs.publish_epoch(partial(self._gather, samples=max(of_loader, 1)))
-        self.mark_combined(self._logged().keys() - earlier)
+        self.mark_combined(self.logged().keys() - earlier)
 
     def mark_combined(self, names: Iterable[str]) -> None:
         """Note that these names were logged from the reports gathered last, and must not be averaged again."""
@@ -61,7 +62,7 @@ class SiteLogs:
         self._published |= names
         self.reports.record_coverage(name for name in names if not re.search(r"/(site|client)_\d+$", name))
 
-    def _logged(self) -> dict[str, Any]:
+    def logged(self) -> dict[str, Any]:
         """Lightning's record of each value that has been logged for this epoch."""
         results: Any = self.module.trainer._results
         return {result.meta.name: result for _, result in results.valid_items() if result.meta.on_epoch}
@@ -79,10 +80,10 @@ class SiteLogs:
         everyone = self._of_sites("steps", mine)
         return [*everyone.values(), beside(everyone, self.reports.absent)]
 
-    def combine_hooks(self, contributes: bool = True) -> None:
-        """Replace what callbacks and epoch-end hooks have logged by its mean over the sites; a collective call."""
+    def combine_hooks(self, contributes: bool = True) -> list[str]:
+        """Replace what epoch-end hooks have logged by the sites' mean, and return the names that differ; collective."""
         results: Any = self.module.trainer._results
-        logged = {name: result for name, result in self._logged().items() if name not in self._published}
+        logged = {name: result for name, result in self.logged().items() if name not in self._published}
         mine: Logs = {}
         for name, result in sorted(logged.items()) if contributes and self._samples else ():
             value = results._get_cache(result, on_step=False)
@@ -106,6 +107,8 @@ class SiteLogs:
         for metric in self._computed:  # as Lightning does with metrics that it computes
             metric.reset()
         self._computed, self._published = [], set()
+        values = [(name, entry.result().float().item()) for logs in everyone.values() for name, entry in logs.items()]
+        return [name for name, count in Counter(name for name, _ in sorted({*values})).items() if count > 1]
 
     def _of_sites(self, source: str, logs: Logs) -> dict[int, Logs]:
         plain = {name: entry.to_plain() for name, entry in logs.items() if entry.value is not None}

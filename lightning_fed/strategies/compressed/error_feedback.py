@@ -22,6 +22,7 @@ from lightning_fed.federation.exchange.error_feedback import CompressedMean, Err
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.rounds.nonfinite import nonfinite_error
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.strategies.decoding import compare_decoding
 
 SETTINGS = (
     OptionConstraints("error_feedback='none'"),
@@ -115,6 +116,7 @@ class ErrorFeedbackStrategy(FederatedStrategy):
         self.estimate = CompressedMean(
             self.compressor, self.error_feedback, self.eta, self.h0, self.federation.layers, like, exchange, self.seed
         )
+        compare_decoding(self.federation, self.estimate.channel)
         self._uniform = np.full((self.num_clients, self.num_clients), 1 / self.num_clients)
 
     def estimate_mean(self, vectors: Tensor) -> Tensor | None:

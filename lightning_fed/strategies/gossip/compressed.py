@@ -18,6 +18,7 @@ from lightning_fed.federation.exchange.compressed_channel import CompressedChann
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.public_copies import PublicCopies
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.strategies.decoding import compare_decoding
 from lightning_fed.strategies.gossip.gossip import GossipStrategy
 from lightning_fed.strategies.gossip.tracking import TrackingStrategy
 from lightning_fed.topology import Topology, TopologyName
@@ -95,6 +96,7 @@ class CompressedGossipStrategy(GossipStrategy):
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         super().setup_algorithm(rows, exchange)
         self.x_hat = self.public_copies("x", rows if self.start == "model" else zeros_like(rows))
+        compare_decoding(self.federation, self.x_hat.channel)
 
     def public_copies(self, name: Literal["x", "y"], start: Tensor) -> PublicCopies:
         """Copies that are equal to ``start`` ``[C, P]`` at first; ``name`` is what they are of."""

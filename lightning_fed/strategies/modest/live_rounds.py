@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 
 import torch
 from torch import Tensor
@@ -81,7 +82,13 @@ def adopt_newest(strategy: FederatedStrategy, live: LiveFederation, models: Mode
     """End a round with its aggregated model, which the leader receives, or else the newest one on this rank."""
     awaits = strategy.is_global_zero or strategy.federation.ranks.are_sites or strategy.round + 2 == live.last_round
     patience = strategy.ping_timeout if awaits else 0.0
-    model = live.await_model(strategy.round + 2, patience)
+    held, model = live.await_model(strategy.round + 2, patience)
+    if awaits and held < strategy.round + 2 and not (strategy.peers is not None and strategy.peers.is_stopped):
+        warnings.warn(
+            f"The aggregated model of round {strategy.round} has not arrived within ping_timeout={patience:g} s, so "
+            "validation and checkpoints use an older one. Set ping_timeout above the transfer time of a model.",
+            stacklevel=1,
+        )
     exchange.sent_bytes[:] = live.count_bytes()
     device, newest = strategy.bank.rows_device, Model(strategy.round + 2, SEED_MODEL.client, False)
     models.replace(newest, {newest: [part.to(device) for part in model.split(_widths(strategy))]})

@@ -28,6 +28,7 @@ from lightning_fed.federation.extensions.fault_tolerance.leaders_results import 
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.consensus import refresh_consensus
 from lightning_fed.federation.rounds.nonfinite import settle_nonfinite_here
+from lightning_fed.watched_metrics import warn_of_leaders_metrics
 
 
 class FaultTolerance(Extension):
@@ -48,6 +49,8 @@ class FaultTolerance(Extension):
                 patches.wrap(callback, "_should_skip_check", partial(skip_unless, validates))
             if isinstance(callback, ModelCheckpoint):
                 patches.wrap(callback, "_should_skip_saving_checkpoint", partial(skip_unless, validates))
+        if ranks.world_size > 1 and not ranks.are_sites:
+            patches.enter_context(warn_of_leaders_metrics(trainer))
         # A rank that takes over must log beside what other leaders have logged: a CSVLogger would delete that.
         for logger in () if ranks.is_global_zero else trainer.loggers:
             if getattr(logger, "_experiment", None) is None and hasattr(logger, "_version"):

@@ -5,8 +5,10 @@ from __future__ import annotations
 import atexit
 import os
 import warnings
+import zlib
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any
 
@@ -32,9 +34,11 @@ from lightning_fed.federation.extensions.sites.fit_end import FitEnd
 from lightning_fed.federation.extensions.sites.metrics_file import MetricsFile
 from lightning_fed.federation.extensions.sites.monitors import Monitors
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.sources.state import digest
 from lightning_fed.federation.rounds.site_logs import SiteLogs
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.hub.membership import site_name
+from lightning_fed.watched_metrics import SiteMeanWarning, watch_compute
 
 HISTORY_KEY = "site_reports"
 
@@ -56,6 +60,8 @@ class Sites(Extension):
         atexit.unregister(abort_groups)  # the program has recovered from an earlier failure
         self._logs = SiteLogs(self.federation, module, "training")
         patches.enter_context(metrics_within(ranks.site))
+        self._means = SiteMeanWarning(applies=len({*ranks.site_of}) > 1)
+        patches.enter_context(watch_compute(self._means.check_metric))
         patches.wrap(module, "on_train_epoch_end", self._end_training_epoch)
         if not trainer.predicting:
             SiteEvaluationLoop(self.federation, trainer, patches).install()
@@ -116,7 +122,22 @@ class Sites(Extension):
 
     def _end_evaluation(self, hook: Callable[[], None]) -> None:
         hook()
-        self._evaluation_logs().combine_hooks()
+        self._means.check_names(self._evaluation_logs().combine_hooks())
+        if self._logs.module.trainer.state.fn != TrainerFn.FITTING and self.federation.policy.evaluate != "personal":
+            self._compare_models()
+
+    def _compare_models(self) -> None:
+        """Warn if the sites' calls of ``validate`` or ``test`` have evaluated different global models."""
+        own = self.federation.policy.own_parameters
+        trained = {name: each for name, each in self._logs.module.named_parameters() if each.requires_grad}
+        shared = [digest(each) for name, each in trained.items() if not any(fnmatchcase(name, p) for p in own)]
+        checksum = zlib.crc32("".join(shared).encode())
+        if len({*self.federation.ranks.gather_sites("model", checksum).values()}) > 1:
+            warnings.warn(
+                "The sites have evaluated different models, and the results are the mean over them. Make the same "
+                "calls in the same order at every site, with checkpoints of the same round.",
+                stacklevel=1,
+            )
 
 
 class FaultTolerantSites(Sites):

@@ -1,0 +1,105 @@
+"""Warnings for torchmetrics objects whose value does not cover the data of the whole federation."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+from torchmetrics import Metric, classification
+from torchmetrics.aggregation import BaseAggregator
+
+from lightning_fed._lightning import Trainer
+from lightning_fed._lightning.patches import Patch
+
+ALWAYS_MEANS = (
+    BaseAggregator,
+    classification.BinaryAccuracy,
+    classification.BinaryHammingDistance,
+    classification.MultilabelAccuracy,
+    classification.MultilabelHammingDistance,
+)
+NO_MEANS = re.compile(r"(?<![a-z])(auroc|auprc|auc|f1|mcc|rmse|r2)(?![a-z0-9])", re.IGNORECASE)
+
+
+def watch_compute(notice: Callable[[Metric], None]) -> Patch:
+    """Inside, ``notice`` is called before a metric computes the value of all its updates, and not that of one step."""
+    sync = Metric.sync
+
+    def watched(self: Metric, *args: Any, **kwargs: Any) -> None:
+        if kwargs.get("should_sync", True) and self.update_called and self._defaults:
+            notice(self)
+        sync(self, *args, **kwargs)
+
+    return Patch(Metric, "sync", watched)
+
+
+def warn_of_leaders_metrics(trainer: Trainer) -> Patch:
+    """Inside, warn once if a fault-tolerant leader computes a training metric, whose state no other rank sends."""
+    has_warned = False
+
+    def notice(metric: Metric) -> None:
+        nonlocal has_warned
+        if not has_warned and trainer.training and trainer.is_global_zero:
+            has_warned = True
+            warnings.warn(
+                f"With on_peer_loss='drop', the training metric {type(metric).__name__} covers only the leader's "
+                "clients. To cover all, log its value in each step: self.log(name, metric(...), on_epoch=True).",
+                stacklevel=1,
+            )
+
+    return watch_compute(notice)
+
+
+class SiteMeanWarning:
+    """Warns once if the mean of the sites' values of a metric is not its value on the pooled data."""
+
+    def __init__(self, applies: bool) -> None:
+        self._is_due = applies
+        self._checked: set[int] = set()
+
+    def check_metric(self, metric: Metric) -> None:
+        """A torchmetrics object is about to be computed."""
+        if self._is_due and id(metric) not in self._checked:
+            self._checked.add(id(metric))
+            if needs_pooling(metric):
+                self._warn(type(metric).__name__)
+
+    def check_names(self, names: Iterable[str]) -> None:
+        """Hooks have logged numbers, of which only the names tell what they are."""
+        if self._is_due and (name := next(filter(NO_MEANS.search, names), None)):
+            self._warn(repr(name))
+
+    def _warn(self, what: str) -> None:
+        self._is_due = False
+        warnings.warn(
+            f"Each site computes {what} on its own data, and the logged value is the mean over sites, which differs "
+            "from the value on the pooled data. Report each site's value (<name>/site_<k>), or log counts with "
+            "reduce_fx='sum' and compute the metric from their totals.",
+            stacklevel=1,
+        )
+
+
+def needs_pooling(metric: Metric) -> bool:
+    """Whether the metric is a score that is no mean over samples; curves and confusion matrices are not averaged."""
+    if isinstance(metric, ALWAYS_MEANS):
+        return False
+    if isinstance(metric, classification.MulticlassStatScores):
+        is_recall = isinstance(metric, (classification.MulticlassAccuracy, classification.MulticlassRecall))
+        if metric.average == "micro" or (metric.average == "weighted" and is_recall):
+            return False
+    value = None
+    with suppress(Exception), warnings.catch_warnings():  # the caller's own `compute` reports them
+        warnings.simplefilter("ignore")
+        value = type(metric).compute(metric)  # of this rank's state, without synchronizing or caching
+    if not isinstance(value, Tensor):
+        return isinstance(value, dict)
+    states = [getattr(metric, name) for name in metric._defaults]
+    if value.numel() == 1 and len(states) == 2 and all(isinstance(s, Tensor) and s.numel() == 1 for s in states):
+        one, other, result = (each.double().reshape(()) for each in (*states, value))
+        return not torch.isclose(torch.stack([one / other, other / one]), result, rtol=1e-2, equal_nan=True).any()
+    return value.is_floating_point() and value.dim() <= 1
