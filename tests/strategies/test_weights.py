@@ -189,3 +189,13 @@ def test_feddisco_gives_no_negative_weight() -> None:
     """The first client has all of the discrepancy, so its weight would be 0.25 - 0.5 + 0.1."""
     weights = FedDisco().weights(np.array([(2, 0), (3, 3)]), np.full(2, 0.5))
     np.testing.assert_allclose(weights, [0, 0.85])
+
+
+def test_fedce_leaves_a_client_out_of_the_mean_and_not_of_the_server_optimizers_model() -> None:
+    def losses(**options: Any) -> np.ndarray:
+        torch.manual_seed(0)
+        strategy = FedAvgStrategy(weighting=FedCE(), num_clients=3, seed=0, **options)
+        silent_trainer(strategy, max_epochs=1).fit(Classifier(), *loaders(clients(3)))
+        return strategy.client_weights.history[3]
+
+    np.testing.assert_allclose(losses(server_optimizer=lambda x: torch.optim.SGD(x, lr=3.0)), losses(), rtol=1e-5)

@@ -56,6 +56,8 @@ class DIMATStrategy(IndependentGossipStrategy):
             for i, own, others in models_of_neighbors(models, matrix, exchange):
                 view, (x, b) = LocalView(self, i, self.samples), (each[self.bank.slot(i)] for each in models)
                 merged = others[0][1] if stage else aligned_average(view, own, others)
+                if stage and self.optimizer_state_policy == "keep":
+                    view.reorder_optimizer_state(own, merged)
                 x.copy_(merged.parameters)
                 b.copy_(view.statistics(merged) if self.reset_statistics else merged.buffers)
 

@@ -61,7 +61,10 @@ class FedCE(ClientWeights):
     def look_back(self, federation: Federation) -> None:
         strategy: Any = federation.algorithm
         p = torch.from_numpy(self.history[0, federation.exchange.present]).to(strategy.x).unsqueeze(1)
-        others = (strategy.x - p * federation.rows) / (1 - p).clamp(min=1e-6)
+        mean = strategy.x
+        if strategy.server.has_optimizer or not strategy.declares("is_plain_average"):  # x is not the clients' mean
+            mean = federation.exchange.mean(federation.rows, self.history[0]).to(mean)
+        others = (mean - p * federation.rows) / (1 - p).clamp(min=1e-6)
         losses = strategy.each_client(training_loss, others)
         self.history[3] = federation.exchange.gather_rows(losses.cpu().numpy())
 
