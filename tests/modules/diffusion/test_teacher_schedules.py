@@ -8,6 +8,7 @@ from small_distillations import equal, fit, images, teacher, weights
 
 from lightning_fed.cli.sample import from_folder
 from lightning_fed.modules.diffusion import DiffusionTraining, FDistill, load_denoiser
+from lightning_fed.modules.diffusion.denoisers.denoiser import betas_of
 from lightning_fed.modules.diffusion.denoisers.sampling import flow_sigmas
 
 ZERO_SNR = {"rescale_betas_zero_snr": True, "prediction_type": "v_prediction"}
@@ -114,3 +115,10 @@ def test_flow_schedules(settings, tmp_path):
     assert torch.equal(exported.sigmas, scheduler.sigmas) and student.sigmas.tolist() == pytest.approx([1, 0])
     sigmas = torch.tensor(flow_sigmas(module.denoiser, 4, (1, 8, 8)))
     torch.testing.assert_close(sigmas / (1 + sigmas), scheduler.sigmas)
+
+
+def test_an_unknown_kind_of_betas_gives_a_warning():
+    network = torch.nn.Identity()
+    network.config = {"_betas": ["cosine", 0.001, 0.02]}
+    with pytest.warns(UserWarning, match="unknown kind 'cosine'.*'table'"):
+        betas_of(network)

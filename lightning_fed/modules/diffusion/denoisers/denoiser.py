@@ -6,6 +6,7 @@ Shapes: B = samples, C, H, W = channels, height and width of an image.
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -357,6 +358,12 @@ def remember_in(network: nn.Module, **training: Any) -> None:
 def betas_of(network: nn.Module) -> BetaSchedule:
     """DDPM's schedule of a network, as its configuration remembers it."""
     stored = network_config(network).get(BETAS_KEY, [])
+    if stored and stored[0] not in ("linear", "scaled_linear", "table"):
+        warnings.warn(
+            f"The network's {BETAS_KEY} has the unknown kind {stored[0]!r}, which is read as 'scaled_linear'. Use "
+            "'linear', 'scaled_linear', or ['table', [...]] with the beta of each step.",
+            stacklevel=1,
+        )
     return BetaTable("table", tuple(stored[1])) if stored and stored[0] == "table" else Betas(*stored)
 
 
