@@ -133,3 +133,13 @@ def test_the_bound_does_not_rest_on_the_trial(seed, name, monkeypatch):
 def test_a_non_finite_gradient_counts_as_zero_with_a_warning():
     with pytest.warns(UserWarning, match="non-finite gradients"):
         assert sensitivity(0, **INDEPENDENT["non-finite"]) < 1e-3
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("later", "expected"), [(cox, 1), (squared, 0)])
+def test_a_loss_that_begins_to_couple_samples_after_a_warm_up_warns_once(later, expected, recwarn):
+    module = RandomModule(0, lambda m, x, y: (later if m.current_epoch >= 2 else squared)(m, x, y), list)
+    privacy = SampleLevelPrivacy(clip=CLIP, noise_multiplier=1e-9, delta=1e-3, secret_seed=0)
+    trainer = silent_trainer(FedAvgStrategy(num_clients=1, sample_privacy=privacy), max_epochs=4)
+    trainer.fit(module, DataLoader([*zip(torch.randn(12, WIDTH), torch.randn(12))], 6))
+    assert sum("depends on the other samples" in str(each.message) for each in recwarn) == expected

@@ -32,7 +32,7 @@ from lightning_fed.federation.extensions.sample_privacy.checks import (
     reject,
 )
 from lightning_fed.federation.extensions.sample_privacy.gradients import SampleGradients, Step, run_for_side_effects
-from lightning_fed.federation.extensions.sample_privacy.independence import Trial, without_dropout
+from lightning_fed.federation.extensions.sample_privacy.independence import Trial, coupling_error, without_dropout
 from lightning_fed.federation.extensions.sample_privacy.ledger import Ledger
 from lightning_fed.federation.extensions.sample_privacy.mechanism import ClippedSum, LossWithGradients
 from lightning_fed.federation.extensions.sample_privacy.poisson import (
@@ -57,6 +57,7 @@ from lightning_fed.second_pass import unlogged, untraced
 
 CHECKPOINT = "budget-exhausted.ckpt"
 TRIED_CLIENTS = 3  # of a rank, on whose samples the step is tried; one alone may have a single class
+MAX_TRIAL_GAP = 64  # local steps of a rank between later trials, which are more frequent at first
 
 
 class DPSGD(Extension):
@@ -86,6 +87,7 @@ class DPSGD(Extension):
         self._has_nonfinite: Tensor | bool = False
         self._usage = Usage()
         self._tried: set[int] = set()
+        self._steps, self._next_trial = 0, float(TRIED_CLIENTS)
         self._stepped: set[int] = set()  # in the present joint step
 
     def setup(self, trainer: Trainer, patches: Patches) -> None:
@@ -214,6 +216,9 @@ class DPSGD(Extension):
         with gradients.guarded():
             if is_tried := self._needs_trial(part):
                 self._try_step(part, new_step)
+            elif self._steps >= self._next_trial:
+                self._try_again(part, new_step)
+            self._steps += 1
             private = self._private_gradient(part, own := new_step())
             self._has_side_effects |= own.state.was_changed
             seed_generators(local.seed_of(part), local.device)
@@ -281,6 +286,14 @@ class DPSGD(Extension):
         with without_dropout(self._local.module):
             Trial(self._gradients, step := new_step(), self._data[part.client]).run(start_hooks)
         self._has_side_effects |= step.state.was_changed
+
+    def _try_again(self, part: ClientBatch, new_step: Callable[[], Step]) -> None:
+        """A loss may begin to couple samples later, as after a warm-up."""
+        self._next_trial = self._steps + min(self._steps / 2, MAX_TRIAL_GAP)
+        with without_dropout(self._local.module):
+            if Trial(self._gradients, new_step(), self._data[part.client]).is_coupled(self._steps):
+                self._next_trial = math.inf
+                warnings.warn(f"{coupling_error()} The fit goes on with each sample's loss alone.", stacklevel=1)
 
     def end_step(self) -> None:
         """Raise a ValueError if the step has changed a part of the model that gets no noise."""

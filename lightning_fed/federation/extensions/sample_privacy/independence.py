@@ -87,6 +87,21 @@ class Trial:
         if self._is_detached and not compared:
             raise ValueError("The loss does not require grad, so only noise would be trained. Do not detach it.")
 
+    def is_coupled(self, seed: int) -> bool:
+        """Compare the gradients of one minibatch only; for a step that has passed :meth:`run` earlier."""
+        size = min(max(self._data.batch_size, MIN_BATCH), MAX_BATCH)
+        indices = np.random.default_rng(seed).permutation(self._data.indices)[:size].tolist()
+        with self._step.state.undone(seed):
+            self._loaded = dict(zip(indices, self._data.dataset.samples_at(indices)))
+        try:
+            self._observe(indices[:MIN_BATCH])
+            self._compare(indices, seed)
+        except ValueError as error:
+            if not str(error).startswith(COUPLED):
+                raise
+            return True
+        return False
+
     def _collate(self, indices: Sequence[int]) -> Any:
         return self._data.dataset.collate_of_user([copied(self._loaded[index]) for index in indices])
 
