@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy, FedBuffStrategy, GossipStrategy, VirtualClock
 from lightning_fed.callbacks import SharpnessAware
 from lightning_fed.comparison import budget as budgets
+from lightning_fed.comparison.comparison import warn_of_schedules
 from lightning_fed.comparison.earlier_runs import history_with_rounds, missed_budget
 from lightning_fed.comparison.record import Record
 from lightning_fed.comparison.results import History
@@ -176,3 +177,13 @@ def test_results_of_earlier_releases_are_kept_if_they_met_the_budget(
     config = {"trainer": {"max_epochs": 2, "max_steps": -1}}
     run = Run("A", 0, tmp_path, config, strategy=FedAvgStrategy(num_clients=2, **arguments))
     assert (history_with_rounds(run).end("rounds"), missed_budget(run, budget)) == (rounds, is_wrong)
+
+
+@pytest.mark.parametrize(
+    ("limits", "expected"), [({"max_bytes": 96}, "at 20%"), ({"max_bytes": 480}, None), ({"max_rounds": 2}, None)]
+)
+def test_a_schedule_that_the_budget_cuts_short_gives_a_warning(limits, expected, tmp_path: Path, recwarn) -> None:
+    fit(tmp_path, FedAvgStrategy(num_clients=2), limits, Regression(cosine=True), max_epochs=10)
+    warn_of_schedules([Run("FedAvg", 0, tmp_path, {})])
+    heard = [str(each.message) for each in recwarn if "learning rate schedule" in str(each.message)]
+    assert [f"CosineAnnealingLR {expected}" in each for each in heard] == [True] * bool(expected)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -212,3 +213,20 @@ def test_the_direction_follows_from_the_name() -> None:
         assert direction_of("val/quality", None) == "max"
     with pytest.warns(UserWarning, match="highest val/loss first"):
         assert direction_of("val/loss", "max") == "max"
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:LightningCLI's args parameter")
+def test_runs_of_edited_code_are_reused_with_a_warning(started: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("edited_model.py").write_text("WIDTH = 1")
+    monkeypatch.syspath_prepend(".")
+    import_module("edited_model")
+    settings: dict[str, Any] = {"variants": {"FedAvg": {}}, "seeds": 1, "budget": {"local_steps": 1}}
+    compare(BASE, **settings)
+    assert inputs.changed_inputs(Path("comparison/FedAvg/seed=0"), "code") == []
+    Path("edited_model.py").write_text("WIDTH = 2")
+    with pytest.warns(UserWarning, match=r"reused, although .*edited_model\.py' has changed.*overwrite=true"):
+        compare(BASE, **settings)
+    assert len(started) == 1
+    compare(BASE, **settings, overwrite=True)
+    assert len(started) == 2

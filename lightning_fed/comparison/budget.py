@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, CyclicLR, ExponentialLR, ReduceLROnPlateau, StepLR
+
 from lightning_fed._lightning import Trainer
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.callbacks.gradients.sharpness_aware import SharpnessAware
@@ -18,6 +20,8 @@ BUDGETS = {"rounds": "rounds", "local_steps": "steps", "bytes": "bytes", "virtua
 COUNTS = ("rounds", "local_steps")
 # A run that has spent nothing of its budget after so many rounds never will.
 MAX_IDLE_ROUNDS = 100
+MAX_MISFIT = 0.1  # the share by which a run may be shorter or longer than its schedule without a warning
+ENDLESS = (CosineAnnealingWarmRestarts, CyclicLR, ExponentialLR, ReduceLROnPlateau, StepLR)
 
 
 def check_budget(budget: Mapping[str, float]) -> None:
@@ -138,12 +142,29 @@ class Budget:
             )
         return any(spent[BUDGETS[name]] >= limit for name, limit in self.limits.items())
 
+    def misfit_schedule(self) -> str:
+        """After the last step: words for a schedule that was sized for a longer or shorter run, if there is one."""
+        trainer = self.trainer
+        lengths = (trainer.current_epoch, self._planned_epochs), (trainer.global_step, self._planned_steps)
+        of_run = max((done / planned for done, planned in lengths if planned > 0), default=1.0)
+        for config in trainer.lr_scheduler_configs if self.limits else ():
+            length = length_of(config.scheduler)
+            share = config.scheduler.last_epoch / length if length else of_run
+            if not isinstance(config.scheduler, ENDLESS) and min(abs(share - 1), abs(of_run - 1)) > MAX_MISFIT:
+                return f"{type(config.scheduler).__name__} at {share:.0%} of its planned length"
+        return ""
+
     def _check_schedules(self) -> None:
         """Raise a ValueError if training would continue after the end of a learning-rate schedule."""
         for config in self.trainer.lr_scheduler_configs:
-            length = getattr(config.scheduler, "total_steps", getattr(config.scheduler, "T_max", None))
+            length = length_of(config.scheduler)
             if length is not None and config.scheduler.last_epoch >= length:
                 raise ValueError(
                     f"{type(config.scheduler).__name__} ends after {length} {config.interval}s, before "
                     f"budget={self.limits} is spent. Lengthen the schedule, or use a budget of rounds."
                 )
+
+
+def length_of(scheduler: object) -> int | None:
+    """The steps of a cosine or one-cycle schedule."""
+    return getattr(scheduler, "total_steps", getattr(scheduler, "T_max", None))

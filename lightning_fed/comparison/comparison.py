@@ -20,6 +20,7 @@ from lightning_fed.comparison.grids import at_point, grid_points, variant_grid
 from lightning_fed.comparison.inputs import INPUTS, changed_inputs, record_inputs
 from lightning_fed.comparison.metric import check_metric, direction_of
 from lightning_fed.comparison.names import variant_folders
+from lightning_fed.comparison.record import MISFIT
 from lightning_fed.comparison.results import SETTINGS, History, Results, as_markdown
 from lightning_fed.comparison.runs import DONE, Run, failure_of, run_all
 from lightning_fed.comparison.variants import Variant, read_variant, warn_of_mixed_evaluation
@@ -65,7 +66,7 @@ def compare(
         target: report the rounds and bytes needed to reach this value of the metric.
         out: folder of the results: ``table.md``, ``table.tex``, ``curves.png``, ``results.csv``, a folder a run, and
             ``sweep.yaml``, with which agents of Weights & Biases share the runs.
-        overwrite: repeat runs whose results in ``out`` have other settings or input files, instead of raising an error.
+        overwrite: repeat runs whose results in ``out`` have other settings, input files or Python code.
         jobs: number of parallel runs. They share the cores, and take different GPUs if ``trainer.devices`` is a number.
 
     Raises:
@@ -141,6 +142,7 @@ def compare(
     results = Results({name: [*map(history_with_rounds, runs)] for name, runs in final.items()}, metric, mode, target)
     results.write(folder)
     warn_of_unspent_budget(runs, budget)
+    warn_of_schedules(runs)
     print(as_markdown(results.table(), escape=False))
     print(f"{'results:':<13}{folder}")
     return results
@@ -174,6 +176,16 @@ def warn_of_unspent_budget(runs: Sequence[Run], budget: Mapping[str, float]) -> 
         )
 
 
+def warn_of_schedules(runs: Sequence[Run]) -> None:
+    """Warn of runs whose learning rate schedule was sized for another length than their budget gave them."""
+    if misfits := [run for run in runs if run.folder.joinpath(MISFIT).exists()]:
+        rank_zero_warn(
+            f"{len(misfits)} runs did not end with their learning rate schedule (the first: {misfits[0].name}, with "
+            f"{misfits[0].folder.joinpath(MISFIT).read_text()}). Set each variant's trainer.max_epochs to the epochs "
+            "that it takes, or use a budget of rounds."
+        )
+
+
 def finish(
     runs: Sequence[Run],
     folder: Path,
@@ -200,6 +212,14 @@ def finish(
             "or run these again with overwrite=true."
         )
     for run, _ in outdated:
+        shutil.rmtree(run.folder)
+    edited = [(run, files) for run in runs if run.has_result and (files := changed_inputs(run.folder, "code"))]
+    if edited and not overwrite:
+        rank_zero_warn(
+            f"{len(edited)} stored runs are reused, although {edited[0][1][0]!r} has changed since they ran. If that "
+            "affects their results, run them again with overwrite=true."
+        )
+    for run, _ in edited if overwrite else ():
         shutil.rmtree(run.folder)
     for run in runs:
         if run.is_done and not run.folder.joinpath(INPUTS).exists():  # of an earlier release

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
+import sys
+import sysconfig
 from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import Any, Literal
 
 from lightning_fed.compat.storage.records import read_record, write_record
 
@@ -16,18 +20,29 @@ INPUTS = "inputs.json"
 MAX_HASHED_BYTES = 256 << 20
 # An argument with one of these words in its name is an output.
 OUTPUT_WORDS = {"out", "output", "save", "log", "logs", "cache", "dirpath"}
+INSTALLED = re.compile("(site|dist)-packages")
 
 
-def record_inputs(folder: Path) -> None:
-    """Store the fingerprints of the inputs of the run in a folder, if it has a config."""
+def record_inputs(folder: Path, *, with_code: bool = False) -> None:
+    """Store the fingerprints of a run's inputs, if its folder has a config, and of this process's Python files."""
     if folder.joinpath("config.yaml").is_file():
         paths = input_paths(read_record(folder / "config.yaml"), folder)
-        write_record(folder / INPUTS, {"files": {str(path): fingerprint(path) for path in paths}})
+        kinds = {"files": paths, "code": imported_files() if with_code else ()}
+        write_record(folder / INPUTS, {kind: {str(path): fingerprint(path) for path in kinds[kind]} for kind in kinds})
 
 
-def changed_inputs(folder: Path) -> list[str]:
+def imported_files() -> Iterator[Path]:
+    """The Python files that this process has imported, except installed packages and the standard library."""
+    library = sysconfig.get_path("stdlib")
+    for module in [*sys.modules.values()]:
+        file = vars(module).get("__file__") if isinstance(module, ModuleType) else None
+        if isinstance(file, str) and not (file.startswith(library) or INSTALLED.search(file)) and os.path.isfile(file):
+            yield Path(file).absolute()
+
+
+def changed_inputs(folder: Path, kind: Literal["files", "code"] = "files") -> list[str]:
     """The inputs that have changed since the run in a folder began."""
-    stored = read_record(folder / INPUTS).get("files", {}) if folder.joinpath(INPUTS).exists() else {}
+    stored = read_record(folder / INPUTS).get(kind, {}) if folder.joinpath(INPUTS).exists() else {}
     return [path for path, known in stored.items() if os.path.exists(path) and fingerprint(Path(path)) != known]
 
 

@@ -19,6 +19,8 @@ from lightning_fed.compat.storage.records import check_folder, mark_folder
 
 # The name of a column, and of an empty file, of a run that was stopped because its weights were not finite.
 DIVERGED = "diverged"
+# The name of a file that describes a learning rate schedule which did not end with the run.
+MISFIT = "schedule.txt"
 # Columns of history.csv and results.csv that are not metrics.
 RESERVED = ("variant", "run", "epoch", *BUDGETS.values(), "gradients", "seconds", DIVERGED)
 
@@ -75,8 +77,9 @@ class Record(Callback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         check_folder(self.folder)
         if trainer.is_global_zero:
-            self.folder.joinpath(DIVERGED).unlink(missing_ok=True)
-            record_inputs(self.folder)  # only now are downloads complete
+            for name in (DIVERGED, MISFIT):
+                self.folder.joinpath(name).unlink(missing_ok=True)
+            record_inputs(self.folder, with_code=True)  # only now are downloads complete
         self._budget = Budget(self.limits, Meter(trainer))
         self._begin = time.monotonic()
 
@@ -100,6 +103,8 @@ class Record(Callback):
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.on_train_epoch_end(trainer, pl_module)  # for what the module logs at the end of the last epoch
+        if self._budget is not None and trainer.is_global_zero and (misfit := self._budget.misfit_schedule()):
+            self.folder.joinpath(MISFIT).write_text(misfit)
         self._close()
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
