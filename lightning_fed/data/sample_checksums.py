@@ -19,6 +19,7 @@ from PIL.Image import Image
 MAX_FIELDS, MAX_DEPTH = 32, 4  # of a sample
 MAX_ELEMENTS, MAX_BYTES = 256, 2**16  # that are read of an array, and of a file
 MANTISSA_BITS = 12
+CONTENT = ("tensors", "data", "targets", "labels", "indices")  # where common datasets keep their samples
 SCALAR = "scalar "  # before the checksum of a number or a text
 
 Fields = dict[str, str]  # checksums, by their place in the sample
@@ -70,6 +71,26 @@ def _without_location(text: str) -> bytes:
 
 def _checksum(content: bytes) -> str:
     return hashlib.blake2b(content, digest_size=6).hexdigest()
+
+
+def nested(dataset: Any) -> Iterator[Any]:
+    """A dataset, and those inside of it, as of a ``Subset`` or a ``ConcatDataset``."""
+    yield dataset
+    attributes = getattr(dataset, "__dict__", {})
+    inner = attributes.get("datasets", [attributes["dataset"]] if "dataset" in attributes else [])
+    for each in inner if isinstance(inner, (list, tuple)) else ():
+        yield from nested(each)
+
+
+def content_of(dataset: Any) -> Iterator[Any]:
+    """The arrays of numbers that a dataset holds in memory."""
+    for each in nested(dataset):
+        for value in [each, *(getattr(each, "__dict__", {}).get(name) for name in CONTENT)]:
+            first = value
+            while isinstance(first, (list, tuple)) and first:
+                first = first[0]
+            if isinstance(first, (torch.Tensor, np.ndarray, int)):
+                yield value
 
 
 def listed_files(datasets: Iterable[Any], count: int) -> Columns:

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
 from torch.utils.data import DataLoader
 
 from lightning_fed._lightning import isolate_rng, sized_len
-from lightning_fed.data.sample_checksums import Columns, are_different, columns_of, fields_of, listed_files, spread
+from lightning_fed.data.sample_checksums import (
+    Columns,
+    are_different,
+    columns_of,
+    content_of,
+    fields_of,
+    listed_files,
+    nested,
+    spread,
+)
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.agreement import SAME_PROGRAM, find_difference, refuse, require_agreement
 from lightning_fed.federation.plan.loader import JointDataset, as_loaded, loading_of
@@ -28,7 +35,6 @@ SAME_CLASSES = (
     "A label must mean the same everywhere: give every dataset the same list of classes, for example with "
     "ImageFolderDataModule(classes=[...]) or a folder for each class."
 )
-CONTENT = ("tensors", "data", "targets", "labels", "indices")  # where common datasets keep their samples
 COMPARED_SAMPLES = 8
 
 
@@ -96,26 +102,6 @@ def require_same_plan(federation: Federation, settings: dict[str, Any]) -> None:
 def is_compared(federation: Federation) -> bool:
     """Fault-tolerant ranks compare only their first loaders, since they reload them at different times."""
     return federation.ranks.world_size > 1 and not (federation.ranks.is_elastic and federation.has_met_peers)
-
-
-def nested(dataset: Any) -> Iterator[Any]:
-    """A dataset, and those inside of it, as of a ``Subset`` or a ``ConcatDataset``."""
-    yield dataset
-    attributes = getattr(dataset, "__dict__", {})
-    inner = attributes.get("datasets", [attributes["dataset"]] if "dataset" in attributes else [])
-    for each in inner if isinstance(inner, (list, tuple)) else ():
-        yield from nested(each)
-
-
-def content_of(dataset: Any) -> Iterator[Any]:
-    """The arrays of numbers that a dataset holds in memory."""
-    for each in nested(dataset):
-        for value in [each, *(getattr(each, "__dict__", {}).get(name) for name in CONTENT)]:
-            first = value
-            while isinstance(first, (list, tuple)) and first:
-                first = first[0]
-            if isinstance(first, (Tensor, np.ndarray, int)):
-                yield value
 
 
 def class_names(dataset: Any) -> list[str] | None:
