@@ -63,7 +63,7 @@ def has_epoch_hooks(trainer: Trainer) -> bool:
     """Whether code of the user runs between two epochs."""
     callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
     owners = [(each, Callback) for each in callbacks if not isinstance(each, (EngineCallback, *SILENCED))]
-    return trainer.reload_dataloaders_every_n_epochs > 0 or any(
+    return trainer.reload_dataloaders_every_n_epochs > 0 or any(  # type: ignore[attr-defined]
         is_in_use(hook, *owner) for hook in EPOCH_HOOKS for owner in [(trainer.lightning_module, None), *owners]
     )
 

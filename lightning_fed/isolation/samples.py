@@ -212,7 +212,7 @@ def moved(table: Table, rows: np.ndarray, sources: np.ndarray) -> Iterator[None]
     try:
         yield
     finally:
-        table[slice(None) if isinstance(table, list) else rows] = before  # type: ignore[index]
+        table[slice(None) if isinstance(table, list) else rows] = before
 
 
 def redirected(table: Method, sources: dict[int, int]) -> Callable[..., Any]:

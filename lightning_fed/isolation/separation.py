@@ -93,12 +93,11 @@ def separate(trainer: Trainer, client: int, names: Sequence[Name]) -> None:
             places.update({name: found[name] for name in names if name in found and name not in places})
 
     def switch() -> None:
-        nonlocal hidden
         find_missing()
         shown = {name: place.save() for name, place in places.items()}
         for name, place in places.items():
             place.restore(hidden.get(name, (ABSENT, ABSENT)))
-        hidden = shown
+        hidden.update(shown)
 
     find_missing()
     hidden = {name: place.split() for name, place in places.items()}

@@ -50,6 +50,7 @@ def is_unfinished(rates: dict[int, float], first: float, last: float) -> bool:
         return False
     curve = np.polynomial.Polynomial.fit(steps, values[-5:], 2)
     is_smooth = np.abs(curve(steps) - values[-5:]).max() < 0.01 * np.ptp(values[-5:])
-    ends = [root.real for root in curve.roots() if abs(root.imag) < 0.1 * root.real and root.real > steps[0]]
+    roots: list[complex] = curve.roots().tolist()
+    ends = [root.real for root in roots if abs(root.imag) < 0.1 * root.real and root.real > steps[0]]
     is_falling = values[-1] < values[-2] and first < min(ends, default=0) < last
     return bool(is_smooth and (is_falling or (np.diff(values[1:]) > 0).all()))

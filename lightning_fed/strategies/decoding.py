@@ -15,7 +15,7 @@ from lightning_fed.federation.launch.agreement import find_difference
 from lightning_fed.federation.module.initial_model import digest_of
 
 # The compressors whose receivers compute a part of the vector themselves.
-PROBLEMS = {
+PROBLEMS: dict[type[Compressor], str] = {
     RandK: "Ranks draw different indices for one RandK message, so training is wrong. Install the same NumPy version "
     "on all ranks, or use TopK.",
     LowRank: "Ranks round the product of LowRank's factors differently, so their copies of a model drift apart. Use "

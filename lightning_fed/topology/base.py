@@ -172,12 +172,6 @@ class Topology(ABC):
         """All edges of a period; those of round 0 if there is no period."""
         return nx.compose_all([self.graph(num_clients, round) for round in range(self.period(num_clients) or 1)])
 
-    def _is_large(self, num_clients: int) -> bool:
-        """Whether the edges may depend on ``_is_always_pairwise``: a custom graph may contain a large random one."""
-        from lightning_fed.topology.random_graphs import PAIRWISE_CLIENTS  # which imports this file
-
-        return num_clients > PAIRWISE_CLIENTS and not type(self).__module__.startswith("lightning_fed.")
-
     def _check_connected(self, union: csr_array) -> None:
         # Under doubly stochastic weights a weakly connected graph is strongly connected: one test serves both.
         parts = connected_components(union, directed=False, return_labels=False)

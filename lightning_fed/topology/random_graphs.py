@@ -75,11 +75,8 @@ class ErdosRenyi(Topology):
         self.probability = probability
         self.seed = seed
 
-    def _is_large(self, num_clients: int) -> bool:
-        return num_clients > PAIRWISE_CLIENTS
-
     def graph(self, num_clients: int, round: int = 0) -> nx.Graph:
-        is_fast = self._is_large(num_clients) and not (self._is_always_pairwise or DRAWS_PAIRWISE.get())
+        is_fast = num_clients > PAIRWISE_CLIENTS and not (self._is_always_pairwise or DRAWS_PAIRWISE.get())
         draw = nx.fast_gnp_random_graph if is_fast else nx.gnp_random_graph
         graph = draw(num_clients, self.probability, seed=self.seed)
         if not nx.is_connected(graph):

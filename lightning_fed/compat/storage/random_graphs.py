@@ -6,6 +6,8 @@ import copy
 from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar
 
+from lightning_fed.topology import random_graphs
+
 PAIRWISE = "pairwise_random_graph"  # among a checkpoint's settings; false if absent
 AnyTopology = TypeVar("AnyTopology")
 
@@ -27,8 +29,11 @@ def topologies_in(value: Any, seen: set[int]) -> Iterator[Any]:
 
 
 def depends_on_release(topology: Any, num_clients: int) -> bool:
-    """Whether a checkpoint decides which edges a topology has."""
-    return any(hasattr(each, "_is_large") and each._is_large(num_clients) for each in topologies_in(topology, set()))
+    """Whether a checkpoint decides which edges a topology has. A custom one may create a random graph."""
+    return num_clients > random_graphs.PAIRWISE_CLIENTS and any(
+        isinstance(each, random_graphs.ErdosRenyi) or not type(each).__module__.startswith("lightning_fed.")
+        for each in topologies_in(topology, set())
+    )
 
 
 def redrawn(topology: AnyTopology, num_clients: int, *, pairwise: bool) -> AnyTopology:

@@ -76,7 +76,7 @@ class SampleReader(JointDataset):
 
 def read_columns(loader: DataLoader[Any], indices: list[int], may_have_placeholders: bool) -> Columns:
     """Checksums of some samples. If the loader has workers, one reads them, so that none inherits an open file."""
-    options = loading_of(loader) | {"num_workers": min(loader.num_workers, 1), "persistent_workers": False}
+    options: Any = loading_of(loader) | {"num_workers": min(loader.num_workers, 1), "persistent_workers": False}
     reader, readings = SampleReader(loader.dataset, as_loaded, 0, 0), []
     with isolate_rng(include_cuda=False), suppress(Exception):  # the other ranks are waiting
         readings = [*DataLoader(reader, None, sampler=indices, collate_fn=as_loaded, **options)]

@@ -30,7 +30,7 @@ class ValidationTimes:
 
     def _setup_data(self, setup_data: Callable[[], None]) -> None:
         trainer, loader = self._trainer, self._trainer.fit_loop._combined_loader
-        interval = getattr(trainer, "val_check_interval", None)  # Lightning does not set it for a time interval
+        interval: Any = getattr(trainer, "val_check_interval", None)  # Lightning does not set it for a time interval
         is_counted = isinstance(interval, int) and trainer.check_val_every_n_epoch is not None
         if not (is_counted or (isinstance(interval, float) and 0 < interval < 1)):
             self._interval = self._interval if loader is not None else None

@@ -59,7 +59,7 @@ class PureFunctions(StackedFunctions):
 
     def _call(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         name, first = getattr(func, "__name__", ""), args[0] if args else kwargs.get("tensor")
-        if not self._stacked.isdisjoint(map(id, (*args, *first) if type(first) in (list, tuple) else args)):
+        if not self._stacked.isdisjoint(map(id, (*args, *first) if isinstance(first, list | tuple) else args)):
             self.refuse("keeps its own reference to a parameter or a buffer")
         if name in CHECKED or name[-1:] == "_" != name[-2:-1] or kwargs.get("inplace"):
             if name == "__get__" and func == cast(Any, Tensor.data).__get__ and _functorch.is_batchedtensor(first):
