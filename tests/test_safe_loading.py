@@ -272,7 +272,9 @@ def test_no_source_file_unpickles(path: Path) -> None:
         "strategy_hooks.py": ["super().load_checkpoint"],
         "resuming.py": ["io.load_checkpoint"],
     }
-    assert sorted(unsafe_parts(path.read_text())) == forwarded.get(path.name, [])
+    # This one loads only what the process's own forks have sent through an anonymous pipe.
+    between_forks = ["import pickle"] * (path.parts[-2:] == ("isolation", "places.py"))
+    assert sorted(unsafe_parts(path.read_text())) == forwarded.get(path.name, between_forks)
 
 
 @pytest.mark.parametrize(
