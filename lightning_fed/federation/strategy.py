@@ -327,9 +327,8 @@ class FederatedStrategy(Algorithm, StrategyHooks):
             )
         parts = self, getattr(self, "client_weights", None)
         uses_rate = self.gathers_gradients or any(getattr(part, "needs_plain_steps", False) for part in parts)
-        if options.changes_rates and (uses_rate or self.clients_per_step not in (1, "auto", "heuristic")):
-            cause = f"{name} or its weighting" if uses_rate else f"clients_per_step={self.clients_per_step}"
-            raise ValueError(f"per_client sets lr_scale, but {cause} needs a common learning rate. Remove lr_scale.")
+        if options.changes_rates and uses_rate:
+            raise ValueError(f"{name} or its weighting needs a common learning rate. Remove lr_scale from per_client.")
 
     def client_epsilons(self) -> np.ndarray:
         """The sample-level epsilon that each client has spent, ``[N]``; infinite without ``sample_privacy``."""

@@ -75,6 +75,11 @@ def test_resume(tmp_path):
     check_epochs({"resume": tmp_path / "run.ckpt"})
 
 
+def test_clients_with_their_own_rates_run_sequentially():
+    with pytest.warns(UserWarning, match="one by one"):
+        assert fit(local(clients_per_step=2)).strategy.client_metrics()["distance"] == {"a": 3, "b": 6, "c": 2.25}
+
+
 def test_a_step_that_reads_the_clients_id_is_not_vectorized():
     with pytest.warns(UserWarning, match=r"one by one.*reads strategy\.client_id"):
         fit(FedAvgStrategy(num_clients=3, clients_per_step=2))
@@ -98,7 +103,6 @@ strategy:
         (FedAvgStrategy, {"per_client": {"d": {}}}, "names the client 'd', but the ids are 'a', 'b', 'c'"),
         (FedAvgStrategy, {"per_client": {"a": {"lr": 0.1}}}, "has the option 'lr'. Use 'lr_scale'"),
         (FedAvgStrategy, {"per_client": {"a": {"local_epochs": 0}}}, r"\['local_epochs'\]=0"),
-        (FedAvgStrategy, {"per_client": OPTIONS, "clients_per_step": 2}, "clients_per_step=2 needs a common"),
         (ScaffoldStrategy, {"per_client": OPTIONS}, "needs a common learning rate"),
         (FedBuffStrategy, {"per_client": OPTIONS, "buffer_size": 2, "clock": VirtualClock()}, "plans the local work"),
     ],
