@@ -47,6 +47,12 @@ class FedFTGStrategy(TeacherStrategy):
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         return zeros.new_zeros(0) if name == "theta" else super().initial_state(name, zeros)
 
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        if len(self.exchange.clients):
+            with server_network(self, self.input_range):  # rejects unsuitable inputs before the first step
+                pass
+
     def after_averaging(self) -> None:
         n, teachers = self.upload_label_counts(), self.collect_models()
         x, theta = self.federation.ranks.of_first(lambda: self.distill(teachers, n.to(self.root_device)))
