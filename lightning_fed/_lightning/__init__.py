@@ -230,12 +230,15 @@ PRIVATE_ATTRIBUTES = {
     "loops._EvaluationLoop": (
         "_combined_loader _data_source _logged_outputs _max_batches _verify_dataloader_idx_requirement"
     ),
-    "loops._FitLoop": "_can_stop_early _combined_loader _data_fetcher _data_source _restarting",
+    "loops._FitLoop": (
+        "_can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _restarting"
+    ),
     "loops._TrainingEpochLoop": (
         "_batches_that_stepped _broadcast_sigterm_tensor _build_kwargs _is_training_done _should_check_val_fx"
         " _should_accumulate"
     ),
     "loops.optimization.automatic.Closure": "_result",
+    "plugins.Precision": "_after_closure",
     "strategies.DDPStrategy": (
         "_checkpoint_io _configure_launcher _forward_redirection _launcher _layer_sync _lightning_optimizers "
         "_accelerator _start_method _timeout"

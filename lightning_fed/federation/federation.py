@@ -9,7 +9,7 @@ Shapes: N = clients, C = clients on this rank that have rows at present, P = num
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -72,6 +72,7 @@ class Federation:
     has_met_peers: bool = False  # a fault-tolerant fit has started
     is_set_aside: bool = False  # the module has other weights than the clients left in it, and is only evaluated
     shares_full_batch: bool = False  # the training data is one batch, which every client gets
+    agree_on_rows: Callable[[bool], object] = bool  # see `GrowingRows.agree`; this default does nothing
     single_step_required_by: str | None = None  # what needs one optimizer step per minibatch, such as SCAFFOLD
 
     # Created with the clients, or from the training data; they outlast a fit.

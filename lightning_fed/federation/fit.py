@@ -10,13 +10,16 @@ import torch
 from lightning_fed._lightning import LightningModule, Trainer, move_data_to_device
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.callbacks.between_steps import BetweenSteps
+from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.checkpoints.folders import OwnFolders
 from lightning_fed.federation.checkpoints.running_values import RunningValues
+from lightning_fed.federation.checks.runtime_checks import check_accumulation, check_no_new_parameters
 from lightning_fed.federation.checks.settings import check_training
 from lightning_fed.federation.data.client_evaluation import ClientEvaluationData
 from lightning_fed.federation.data.epoch_limit import EpochLimit
 from lightning_fed.federation.data.full_batch import client_copy
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.module.growing_rows import GrowingRows
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.required import Required
 from lightning_fed.federation.rounds.ends import start_phase, start_round
@@ -44,6 +47,7 @@ class Fit:
     joint_step = Required[JointStep]("Local steps are taken during a fit.")
     running = Required[RunningValues]("Training is logged during a fit.")
     between_steps = Required[BetweenSteps]("Local steps are taken during a fit.")
+    growing_rows = Required[GrowingRows]("Local steps are taken during a fit.")
     evaluation_data = Required[ClientEvaluationData]("Evaluation data is read after the Trainer's setup.")
     evaluation = Required[Evaluation]("Models are evaluated after the Trainer's setup.")
 
@@ -72,6 +76,24 @@ class Fit:
         self.running = RunningValues(module, self.joint_step.local.logs)
         self.between_steps = BetweenSteps(federation, module)
         self.joint_step.hooks.install(self.begin_joint_step, self.patches)
+        of_probes = probe_tensors(federation, module)
+        self.growing_rows = GrowingRows(federation, module, of_probes, self.begin_algorithm, self._rows_changed)
+        local, is_private = self.joint_step.local, federation.algorithm.hides_clients or federation.local_privacy
+        local.follow_changes, local.postpone_changes = self._follow_changes, self.growing_rows.postpone
+        federation.bank.reshapes_buffers = not is_private  # no noise would protect a client's own
+        federation.bank.own.hooks.follow(self.patches)
+        self.patches.set(federation, "agree_on_rows", self.growing_rows.agree)
+        self.patches.hide_from_copies(trainer.precision_plugin)
+        self.patches.wrap(trainer.precision_plugin, "_after_closure", local.after_closure)
+
+    def _follow_changes(self) -> None:
+        """User code has run, and a step is about to use what it has changed."""
+        check_accumulation(self.federation, self.joint_step.module.trainer)
+        self.growing_rows.follow()
+
+    def _rows_changed(self) -> None:
+        self.joint_step.rows_changed()
+        self.joint_step.local.rows_changed()
 
     def receive(self, batch: JointBatch, device: torch.device) -> Any:
         """Load and move the minibatches of the next joint step; returns what Lightning sees of them."""
@@ -96,6 +118,10 @@ class Fit:
         hooks.callbacks.check_unchanged(batch)
         take_over_written(federation, self.begin_algorithm)
         self._take_new_optimizers()
+        self.joint_step.follow_callbacks()
+        self._follow_changes()
+        if batch_idx == 0:
+            check_no_new_parameters(federation, self.joint_step.module, self.growing_rows.frozen)
         federation.bank.clear_probe_gradients()
         self.joint_step.local.begin(batch, batch_idx)
         self.running.next_batch()

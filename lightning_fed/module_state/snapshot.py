@@ -20,6 +20,7 @@ from lightning_fed.module_state.references import References, is_unchanged
 
 IMMUTABLE = {bool, int, float, complex, str, bytes, type(None), torch.dtype, torch.device, type(lambda: None)}
 INTERNAL = {*vars(nn.Module()), "_trainer", "_defaults", "_persistent", "_reductions", "_metric_attributes"}
+HOOKS = [name for name in vars(nn.Module()) if name.startswith(("_forward_", "_backward_"))]
 LARGE_BYTES = 2**20
 MAX_ENTRIES = 2048  # of a container whose entries are saved too
 
@@ -153,6 +154,9 @@ class Snapshot:
                     if id(value) not in self._seen:
                         self.add(value, None, depth)
         attributes, is_layer = vars(module), type(module).__module__.startswith("torch.nn.")
+        for hooks in map(attributes.get, HOOKS):  # a first step may install some, and note that in an attribute
+            if hooks is not None:
+                self._references.add_plain(hooks, {**hooks})
         known = self._usage.layers.get(module) if is_layer else None
         if known and is_unchanged(attributes, known):
             self._references.add_plain(attributes, known)

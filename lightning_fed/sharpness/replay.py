@@ -133,7 +133,10 @@ class Replay:
                 self._found.add_attributes(callback)
         snapshot = self._found.again()
         snapshot.add(batch)
+        for wrapper in self._trainer.strategy._lightning_optimizers:
+            snapshot.add_dict(vars(wrapper))
         for optimizer in self._trainer.optimizers:
+            snapshot.add_dict(vars(optimizer))
             for group in optimizer.param_groups:
                 snapshot.add_dict(group)
         for config in self._trainer.lr_scheduler_configs:

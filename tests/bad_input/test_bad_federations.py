@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy, GossipStrategy
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.privacy import UserLevelPrivacy
 from lightning_fed.topology import GraphFile
 
 
@@ -130,10 +131,12 @@ class Thaw(pl.Callback):
 
 
 def test_parameters_that_become_trainable_during_the_fit() -> None:
-    module = Classifier()
+    module = Classifier(norm=False)
     module.net[0].requires_grad_(False)
-    with pytest.raises(ValueError, match=r"\['net.0.weight', 'net.0.bias'\] became trainable during the fit"):
-        silent_trainer(GossipStrategy(num_clients=4), callbacks=[Thaw()]).fit(module, *loaders(clients(4)))
+    privacy = UserLevelPrivacy(clip=1.0, noise_multiplier=1.0, delta=1e-2)
+    strategy = FedAvgStrategy(num_clients=4, weighting="uniform", privacy=privacy)
+    with pytest.raises(ValueError, match=r"\['net.0.weight', 'net.0.bias'\] became trainable.*differential privacy"):
+        silent_trainer(strategy, callbacks=[Thaw()]).fit(module, *loaders(clients(4)))
 
 
 def test_evaluating_clients_that_do_not_exist() -> None:

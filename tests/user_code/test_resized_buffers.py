@@ -1,4 +1,4 @@
-"""An epoch hook may give a persistent buffer another shape, as memory banks do; a training step may not."""
+"""An epoch hook may give a persistent buffer another shape, as memory banks do, and steps may not change it then."""
 
 import pytest
 import torch
@@ -52,7 +52,7 @@ def test_an_epoch_hook_builds_a_memory_bank_of_all_clients(strategy, size):
 def test_a_step_that_changes_a_resized_buffer_is_rejected(change):
     class Changes(MemoryBank):
         def on_train_batch_end(self, *_):
-            self.bank = change(self.bank)
+            self.bank = change(self.bank) if self.current_epoch else self.bank
 
     with pytest.raises(ValueError, match=r"buffer 'bank' of Changes.*persistent=False"):
         fit(Changes, FedAvgStrategy)

@@ -35,6 +35,7 @@ from lightning_fed.callbacks.federation.federation_summary import FederationSumm
 from lightning_fed.callbacks.figures import figure_directory, save_figure
 from lightning_fed.checks import check_counts, check_flags, check_paths, given
 from lightning_fed.federation.algorithm import Arrival, RoundFacts
+from lightning_fed.federation.clients.columns import Columns
 from lightning_fed.federation.strategy import FederatedStrategy
 
 if TYPE_CHECKING:
@@ -115,6 +116,12 @@ class FederationMonitor(Callback):
         model = strategy.consensus(strategy.bank.rows.matrix, strategy.exchange)
         self._is_sharded = strategy.federation.sharding is not None
         self._model = self._model.to(model) if len(self._model) and not self._is_sharded else model.clone()
+
+        def widen(columns: Columns) -> None:
+            width = len(columns.widened(self._model, None))  # a server's model has no personalized parameters
+            self._model = columns.widened(self._model, strategy.bank.consensus[0][:width])
+
+        strategy.fit.growing_rows.observers.append(widen)
         self._forget_after(strategy.round)
         if not self.plots or trainer.fast_dev_run:  # type: ignore[attr-defined]
             return

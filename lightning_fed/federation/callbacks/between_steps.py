@@ -167,6 +167,12 @@ class BetweenSteps:
         self._check_client()
         self._sealed = None
 
+    def before_validation(self) -> None:
+        """Evaluation may bind the last client again, which is no write of a callback."""
+        if self._sealed is not None and self._sealed[0] is not None:
+            self._check_client()
+            self._sealed = None
+
     @contextmanager
     def engine_at_work(self) -> Iterator[None]:
         """Inside, the engine may write into the client that came last, or put another model in its place.

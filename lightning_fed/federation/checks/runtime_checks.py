@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer
 from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.federation import Federation
@@ -13,18 +15,17 @@ def new_parameters(federation: Federation, module: LightningModule) -> list[str]
     return [name for name, value in module.named_parameters() if value.requires_grad and id(value) not in known]
 
 
-def check_unchanged(federation: Federation, trainer: Trainer, pl_module: LightningModule) -> None:
-    """Before an epoch's first step, when all hooks have done what they do at its start.
-
-    Raises:
-        ValueError: if parameters or a setting have changed that a federation was made for.
-    """
-    if thawed := new_parameters(federation, pl_module):
+def check_no_new_parameters(federation: Federation, module: LightningModule, frozen: Container[str]) -> None:
+    """Raise a ValueError for trainable parameters other than those of the rows and the initially frozen ones."""
+    if created := [name for name in new_parameters(federation, module) if name not in frozen]:
         raise ValueError(
-            f"the parameters {thawed[:5]} became trainable during the fit, but clients have separate copies only "
-            "of those that were trainable at its start: set requires_grad before the fit, or unfreeze them in a "
-            "BaseFinetuning callback."
+            f"The parameters {created[:5]} were created during the fit, so all clients would share them. Create them "
+            "before the fit with requires_grad=False, and unfreeze them when they should train."
         )
+
+
+def check_accumulation(federation: Federation, trainer: Trainer) -> None:
+    """Raise a ValueError if ``accumulate_grad_batches`` is no longer the value that the rounds were planned with."""
     work = federation.sampler.work
     if trainer.accumulate_grad_batches != work.accumulate:
         raise ValueError(

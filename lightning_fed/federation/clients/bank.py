@@ -6,7 +6,7 @@ integers in buffers.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from itertools import accumulate
@@ -16,7 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed.compression import Layer
+from lightning_fed.federation.clients.columns import Columns
 from lightning_fed.federation.clients.mixed_rows import rows_for
+from lightning_fed.federation.clients.optimizer_attributes import OptimizerAttributes
 from lightning_fed.federation.clients.own_values import OwnValues
 from lightning_fed.federation.clients.placement import Placement, moved
 from lightning_fed.federation.clients.rows import ModuleBuffers, Rows, names_like, trainable_parameters
@@ -54,6 +56,8 @@ class ClientBank:
         present: the clients that have rows, sorted: the row numbered ``slot(client)`` of each of the three matrices.
         stored_consensus: :attr:`consensus` without recent writes into misaligned parameters, for other threads.
         unit_vectors: in float buffers, whose mean over clients is to be made one again.
+        unfrozen: the parameters that were added to the rows during the run.
+        reshapes_buffers: a step may give a buffer another shape, which makes it the client's own.
         bound: the client that the module's tensors are views of, or None for the consensus model.
         training: what clients need beside their rows to go on training: optimizer states, gradients, loss scales.
     """
@@ -80,43 +84,83 @@ class ClientBank:
         self.present: Sequence[int] = clients if keeps_rows else []
         self._slots: dict[int, int] = {}
         shared = [part for probe in probes for part in probe.modules()]
-        kinds = [ModuleBuffers(module, floating, left_out=shared, shapes=buffer_shapes) for floating in (True, False)]
-        self._module_buffers = [kind for kind in kinds if kind.tensors]
-        num_rows = len(self.present)
+        self._kinds = [ModuleBuffers(module, kind, left_out=shared, shapes=buffer_shapes) for kind in (True, False)]
+        self._module_buffers = [kind for kind in self._kinds if kind.tensors]
+        self.unfrozen: list[str] = []
+        self.reshapes_buffers = False
         self._of_probes = {id(parameter) for probe in probes for parameter in probe.parameters()}
         trainable = trainable_parameters(module, with_frozen)
         parameters = {name: parameter for name, parameter in trainable.items() if id(parameter) not in self._of_probes}
-        own = names_like(own_parameters, list(parameters), "own_parameters")
+        device = next(iter(parameters.values())).device
+        self.placement = Placement(device, in_host_memory)
+        self._is_accelerated = device != HOST  # also after a fit, when the module is back on the host
+        self._own_parameters, self._in_host_memory = own_parameters, in_host_memory
+        self._allocate(parameters, rows_for if sharding is None else partial(ShardedRows, sharding))
+        # Of clients without rows: a few numbers each, of those that have trained.
+        self._idle_counters: dict[int, Tensor] = {}
+        self._initial_counters = self.counters.gather().to(self.placement.storage)
+        self._checksum = Checksum([])
+        self.own = OwnValues(module, self._tensors(), self.rows.width, shared=shared, num_clients=len(clients))
+        self.optimizer_attributes = OptimizerAttributes()
+        self.bound: int | None = None
+        self.training = TrainingStates(self.parameters, clients, self.placement, one_model, sharding=sharding)
+        self.bind_consensus()
+
+    def _allocate(self, parameters: Mapping[str, nn.Parameter], make_rows: Callable[..., Rows]) -> None:
+        """Create the matrices and the consensus model from the module's present values."""
+        own = names_like(self._own_parameters, list(parameters), "own_parameters")
         names = sorted(parameters, key=lambda name: name in own)  # a stable sort: own ones last
         self.whole_layers = [Layer(name, parameters[name].shape) for name in names]
         self.layers = [Layer(name, local_part(parameters[name]).shape) for name in names]
         self.shared_layers = self.layers[: len(names) - len(own)]
         self.num_shared = sum(layer.size for layer in self.shared_layers)
-        device = parameters[names[0]].device
-        self.placement = Placement(device, in_host_memory)
-        self._is_accelerated = device != HOST  # also after a fit, when the module is back on the host
-        make_rows = rows_for if sharding is None else partial(ShardedRows, sharding)
-        self.rows = make_rows([parameters[name] for name in names], num_rows, one_model, in_host_memory, names=names)
+        num_rows, on_host, device = len(self.present), self._in_host_memory, self.placement.compute
+        self.rows = make_rows([parameters[name] for name in names], num_rows, self.one_model, on_host, names=names)
         self.buffer_layers, self.counter_layers = (
-            [Layer(path, buffer.shape) for path, buffer in zip(kind.paths, kind.tensors)] for kind in kinds
+            [Layer(path, buffer.shape) for path, buffer in zip(kind.paths, kind.tensors)] for kind in self._kinds
         )
         self.buffers, self.counters = (
-            rows_for(kind.tensors, num_rows, in_host_memory=in_host_memory, names=kind.names, device=device)
-            for kind in kinds
+            rows_for(kind.tensors, num_rows, in_host_memory=on_host, names=kind.names, device=device)
+            for kind in self._kinds
         )
-        # Of clients without rows: a few numbers each, of those that have trained.
-        self._idle_counters: dict[int, Tensor] = {}
-        self._initial_counters = self.counters.gather().to(self.placement.storage)
         self.stored_consensus = [rows.gather() for rows in self.matrices]
         self.unit_vectors = UnitVectors(self.buffer_layers, self.consensus[1])
-        self._checksum = Checksum([])
-        in_rows = [tensor for rows in self.matrices for tensor in rows.tensors]
-        self.own = OwnValues(module, in_rows, self.rows.width, shared=shared, num_clients=len(clients))
-        self.bound: int | None = None
         self._rates: tuple[list[float], Tensor] | None = None
         self._bindable = [rows for rows in self.matrices if rows.width]
-        self.training = TrainingStates(self.parameters, clients, self.placement, one_model, sharding=sharding)
+
+    def _tensors(self) -> list[Tensor]:
+        return [tensor for rows in self.matrices for tensor in rows.tensors]
+
+    def reshaped_buffers(self) -> dict[str, list[int]]:
+        """The float buffers to which all clients with rows have given the same new shape."""
+        names = [layer.name for layer in self.buffer_layers if layer.name in self.own.places]
+        shapes = {name: {self.own.value_of(client, name).shape for client in self.present} for name in names}
+        return {name: [*found.pop()] for name, found in shapes.items() if len(found) == 1}
+
+    def grow(self, unfrozen: Mapping[str, nn.Parameter], shapes: Mapping[str, Sequence[int]]) -> Columns:
+        """Add parameters and :meth:`reshaped_buffers` to the rows. Clients keep all that they have."""
         self.bind_consensus()
+        before, layers = [rows.matrix for rows in self.matrices], [self.shared_layers, self.layers, self.buffer_layers]
+        values = {name: [self.own.value_of(client, name) for client in self.present] for name in shapes}
+        for rows in self.matrices:
+            rows.release()
+        for name, shape in shapes.items():
+            self.own.remove(name)
+            self._kinds[0].take_back(name, shape, values[name][:1])
+        wanted = {*map(id, (*self.parameters, *unfrozen.values()))}
+        self._allocate({name: each for name, each in self.module.named_parameters() if id(each) in wanted}, rows_for)
+        columns = Columns(*zip(layers, (self.shared_layers, self.layers, self.buffer_layers)))
+        for rows, old in zip(self.matrices, before):
+            matrix = rows.matrix[: 1 if rows.one_for_all else None]
+            matrix.copy_(columns.widened(old[: len(matrix)], matrix))
+        for layer, end in zip(self.buffer_layers, accumulate(layer.size for layer in self.buffer_layers)):
+            for row, value in zip(self.buffers.matrix, values.get(layer.name, ())):
+                row[end - layer.size : end] = value.flatten()
+        self.unfrozen += unfrozen
+        self.training.follow(self.parameters)
+        self.own.follow(self._tensors())
+        self.bind_consensus()
+        return columns
 
     @property
     def matrices(self) -> tuple[Rows, Rows, Rows]:
@@ -254,6 +298,8 @@ class ClientBank:
                 rows.bind_row(slot)
         self.bound = client
         self.own.bind(client)
+        for buffers in self._module_buffers if self.own.has_turn else ():
+            buffers.protect_first_turn()
         self.training.bind(client)
         self.rows.align()
 
@@ -350,7 +396,7 @@ class ClientBank:
     def put_away(self) -> None:
         """Unbind the client and store its state, so that its row can be changed."""
         if self.bound is not None:
-            self.own.detector.adopt_copies()
+            self._end_turn(self.bound)
         self.absorb()
         self.store_rows()
         client, self.bound = self.bound, None
@@ -362,14 +408,21 @@ class ClientBank:
     def end_step(self) -> None:
         """A joint step is over. Its last client stays bound, but what callbacks change next is not that client's."""
         if self.bound is not None:
-            self.own.detector.adopt_copies()
+            self._end_turn(self.bound)
             self.absorb()
         self.own.end_step()
+
+    def _end_turn(self, client: int) -> None:
+        self.own.detector.adopt_copies()
+        for place, old in self.optimizer_attributes.changes(self.training.entries) if self.own.has_turn else ():
+            self.own.add_place(place, old, {client: place.get()})
 
     def absorb(self) -> None:
         """Take over what has been put in the place of the module's tensors: new buffers, other ``.data``."""
         for buffers in self._module_buffers:
-            buffers.absorb(may_resize=self.bound is None and self.buffers.bound.dim() == 1)
+            may_resize = self.bound is None and self.buffers.bound.dim() == 1
+            for place, old in buffers.absorb(self.own.places, may_resize, self.reshapes_buffers and self.own.has_turn):
+                self.own.add_place(place, old, {self.bound or 0: place.get()})
         if self.bound is None:
             self._absorb_into_consensus()
         for rows in self._bindable:

@@ -1,4 +1,4 @@
-"""The places of the numbers and flags in a Trainer's callbacks, under names that checkpoints can refer to."""
+"""The places of the numbers and flags in a Trainer's callbacks and optimizers, with names for checkpoints."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from lightning_fed.federation.clients.values import ABSENT, SHORT, is_constant, 
 from lightning_fed.module_state.objects import attributes_of, is_ours
 
 PREFIX = "callback "  # of a place's name; no attribute of a module begins like this
+OUTSIDE = PREFIX, "optimizer "
 INITIAL = "initial value of "  # begins the checkpoint entry for the clients that have not trained yet
 DEPTH = 4  # of the collections and objects that are searched in a callback
 
@@ -28,6 +29,12 @@ def named_callbacks(trainer: Any) -> Iterator[tuple[str, Any]]:
         if not is_ours(kind := type(callback)):
             counts[kind.__name__] += 1
             yield PREFIX + kind.__name__ + (f"#{n}" if (n := counts[kind.__name__]) > 1 else ""), callback
+
+
+def named_optimizers(trainer: Any) -> Iterator[tuple[str, Any]]:
+    """The optimizers, and the wrappers that ``self.optimizers()`` returns."""
+    for number, wrapper in enumerate(trainer.strategy._lightning_optimizers if trainer else ()):
+        yield from ((f"optimizer {number}", wrapper.optimizer), (f"optimizer wrapper {number}", wrapper))
 
 
 class Items(MutableMapping[str, Any]):
@@ -85,7 +92,8 @@ def default_of(place: Place) -> Any:
 
 def locate(name: str, trainer: Any) -> Place | None:
     """The place with a name from a checkpoint, if its callback and the object that holds it exist."""
-    for pattern in (pattern for named in named_callbacks(trainer) for pattern in stores_in(*named)):
+    of_optimizers = [Place(prefix, vars(owner), "", owner, None) for prefix, owner in named_optimizers(trainer)]
+    for pattern in (*of_optimizers, *(pattern for named in named_callbacks(trainer) for pattern in stores_in(*named))):
         key = name.removeprefix(f"{pattern.name}.")
         if key != name and ("." not in key or key in pattern.store):
             return place_in(pattern, key)

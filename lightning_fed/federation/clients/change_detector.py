@@ -41,9 +41,9 @@ class ChangeDetector:
         before_scan: Callable[[], None],
     ) -> None:
         self._module, self._known, self._before_scan = module, known, before_scan
-        self._in_rows, shared_ids = [*in_rows], {*map(id, shared)}
+        self.in_rows, shared_ids = [*in_rows], {*map(id, shared)}
         self._parts = [part for part in module.modules() if id(part) not in shared_ids]
-        self._frozen_children, row_ids = [*frozen_children(module)], {*map(id, self._in_rows)}
+        self._frozen_children, row_ids = [*frozen_children(module)], {*map(id, self.in_rows)}
         self.leaves = LeafWatcher([each for each in module.parameters() if id(each) not in row_ids], width)
         self.common: dict[int, str] = {}
         self.scan()
@@ -55,7 +55,7 @@ class ChangeDetector:
     @cached_property
     def graph(self) -> ObjectGraph:
         known = {place.id for place in self._known.values()}
-        return ObjectGraph(self._module, {*map(id, self._parts)}, {*map(id, self._in_rows)}, known)
+        return ObjectGraph(self._module, {*map(id, self._parts)}, {*map(id, self.in_rows)}, known)
 
     def scan(self) -> None:
         """Search the module, which must hold the values that all clients start with."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -87,6 +88,10 @@ def places_of(optimizer: Optimizer) -> dict[int, dict[str, Any]]:
     return {ATTRIBUTES: vars(optimizer), **dict(enumerate(optimizer.param_groups))}
 
 
+def copy_of(optimizer: Optimizer) -> Entries:
+    return {index: {**place} for index, place in places_of(optimizer).items()}
+
+
 def is_entry(place: int, value: Any) -> bool:
     """Whether a value can be a client's. Of attributes numbers can, such as a count of steps; others are torch's."""
     return place != ATTRIBUTES or type(value) in (int, float) or isinstance(value, Tensor)
@@ -109,6 +114,7 @@ class GroupEntries:
         self._begin: list[Entries] = [{} for _ in optimizers]
         # Each group, as it was when the joint step began, with its number and the entries of its optimizer.
         self._of_step: list[tuple[dict[str, Any], dict[str, Any], int, Entries]] = []
+        self._watched: tuple[Optimizer, Entries] | None = None  # the one that is stepping, and what it had before
 
     def begin_step(self) -> None:
         """A joint step begins, in which modules may change rates by hand (``group["lr"] *= 0.9``)."""
@@ -134,8 +140,12 @@ class GroupEntries:
         """
         wrapper, optimizer = optimizer, (with_inner([optimizer]) or [optimizer])[0]  # whose state is kept
         owners = {wrapper, optimizer}
-        before, hidden = {index: {**place} for index, place in places_of(optimizer).items()}, hidden_state(*owners)
-        yield
+        before, hidden, outer = copy_of(optimizer), hidden_state(*owners), self._watched
+        self._watched = optimizer, before
+        try:
+            yield
+        finally:
+            self._watched = outer
         replaced = set()
         for index, place in places_of(optimizer).items():
             old = before.get(index, {})
@@ -153,6 +163,23 @@ class GroupEntries:
                 f"The optimizer {type(optimizer).__name__} keeps tensors in `{min(written)}`, outside of its `state`, "
                 "so the clients of a rank would share them. Use another optimizer, or one client per rank."
             )
+
+    def as_user(self, code: Callable[..., Any], /, *args: Any) -> Any:
+        """Run a closure or a hook inside :meth:`watch`. The numbers that it writes are not the optimizer's state."""
+        if self._watched is None:
+            return code(*args)
+        (optimizer, before), start = self._watched, copy_of(self._watched[0])
+        result = code(*args)
+        for index, place in places_of(optimizer).items():
+            if not has_same_entries(place, old := start.get(index, {})):
+                written = {key: value for key, value in place.items() if old.get(key, ABSENT) is not value}
+                is_kept = index == ATTRIBUTES and any(map(torch.is_tensor, written.values()))
+                before.setdefault(index, {}).update({} if is_kept else written)
+        return result
+
+    def has_attribute(self, optimizer: Any, name: str) -> bool:
+        """Whether an optimizer's step was seen to write one of its attributes."""
+        return any(each is optimizer and name in b.get(ATTRIBUTES, ()) for each, b in zip(self.optimizers, self._begin))
 
     def expect(self, number: int, own: Entries) -> None:
         """Know what an optimizer writes from what clients have of it in a checkpoint, before it writes there again."""

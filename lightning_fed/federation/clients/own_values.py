@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.federation.clients.callback_numbers import INITIAL, PREFIX, locate
+from lightning_fed.federation.clients.callback_numbers import INITIAL, OUTSIDE, locate
 from lightning_fed.federation.clients.change_detector import ChangeDetector
 from lightning_fed.federation.clients.placement import host_mask, moved
 from lightning_fed.federation.clients.places import CONTENTS, Place, detached_places
@@ -34,6 +34,7 @@ from lightning_fed.federation.clients.values import (
     is_buffer,
     is_leaf,
 )
+from lightning_fed.module_state.installed_hooks import InstalledHooks
 
 
 class OwnValues:
@@ -52,6 +53,8 @@ class OwnValues:
         may_change: whether the module had tensors in no row, or room for them in a plain object, from the start.
         looks: in this joint step, also compare large tensors to which no write was recorded.
         keeps: whether clients keep what their turns change.
+        has_turn: the bound client is taking a turn whose changes it keeps.
+        hooks: those that steps have installed, which all clients share.
     """
 
     def __init__(
@@ -73,8 +76,9 @@ class OwnValues:
         self._counters: set[str] = set()  # paths of dictionary entries that steps have created and counted in
         self._pending: dict[int, tuple[dict[str, Any], dict[str, Any], torch.device]] = {}  # restored, without a place
         self._client: int | None = None
-        self._is_training = self._is_in_step = self._has_turn = self._is_due = self.looks = False
-        self.keeps = True
+        self._is_training = self._is_in_step = self.has_turn = self._is_due = self.looks = False
+        self.keeps, self.hooks = True, InstalledHooks()
+        self._hook_flags: set[str] = set()  # not saved, so that a resumed fit installs the hooks again
         self.detector = ChangeDetector(module, in_rows, width, shared, self.places, self._drop_replaced)
         self._shared_writes = SharedWrites(module, num_clients)
         self._results = Results(self.detector.common)
@@ -103,13 +107,14 @@ class OwnValues:
             self._is_due = False
             self.detector.refresh(self.looks)
             self._shared_writes.begin_step()
-        self._client, self._has_turn = client, self._is_in_step and self.keeps
+        self._client, self.has_turn = client, self._is_in_step and self.keeps
+        self.hooks.begin_pass(client, is_repeated=not self.has_turn)
         own, common = self._of.get(client, {}), self.detector.common
         memo: dict[int, Any] = {}
         for name, place in self.places.items():
             is_usable = name in own and (self.keeps or (place.key is None and name in self._results))
             place.put(own[name] if is_usable else copied(own.get(name, self._begin[name]), memo, common))
-            if self._has_turn and not place.is_registered:
+            if self.has_turn and not place.is_registered:
                 self._results.begin_turn(name, place.stored)
 
     def begin_group(self) -> None:
@@ -118,30 +123,24 @@ class OwnValues:
         if self.detector.is_stale or not self.detector.graph.baseline.is_unchanged():
             self.detector.refresh(False)
 
-    def visit(self, clients: Iterable[int]) -> Iterator[int]:
-        """Give the module the values of each client in turn, only to be read. No client may be bound."""
-        for client in clients:
-            self._put(self._begin | self._of.get(client, {}))
-            yield client
-        self._put(self._begin)
-
     def put_away(self) -> None:
         """Store the bound client's values, including those that its turn has changed for the first time."""
         self._hide()
-        client, had_turn = self._client, self._has_turn
+        client, had_turn = self._client, self.has_turn
         if self.places:
             self._keep()
             self._put(self._begin)
-        self._client, self._has_turn = None, False
+        self._client, self.has_turn = None, False
         self._is_due |= not self.keeps
         if self.keeps and self._is_training and client is not None:
             self._find(client, had_turn)
+        self.hooks.begin_pass(None)
 
     def end_step(self) -> None:
         """From now until the next turn, callbacks see the gathered results, and what they change is everybody's."""
         self._is_in_step = False
         self._shared_writes.end_step()
-        if (client := self._client) is not None and self._has_turn:
+        if (client := self._client) is not None and self.has_turn:
             self.put_away()
             self._client = client
             self._put(self._of.get(client, {}))
@@ -155,7 +154,7 @@ class OwnValues:
         if self.keeps and self._client is not None:
             own = self._of.setdefault(self._client, {})
             for name, place in self.places.items():
-                own[name] = self._take(place, own.get(name), self._has_turn)
+                own[name] = self._take(place, own.get(name), self.has_turn)
 
     def _take(self, place: Place, earlier: Any, had_turn: bool) -> Any:
         """The bound client's value, whose new results are gathered."""
@@ -186,6 +185,8 @@ class OwnValues:
     def _find(self, client: int, had_turn: bool) -> None:
         for place, old, begin in self.detector.new_state(self.looks, had_turn):
             self._add(place, begin)
+            if type(place.stored) is bool and self.hooks.are_new_in(place.owner):
+                self._hook_flags.add(place.name)
             self._results.begin_turn(place.name, old, place.stored if place.key is None else old)
             self._of.setdefault(client, {})[place.name] = self._take(place, None, had_turn)
             place.put(begin)
@@ -194,7 +195,11 @@ class OwnValues:
         self.places[place.name], self._begin[place.name], self.detector.is_stale = place, begin, True
 
     def add_place(self, place: Place, begin: Any, of_clients: dict[int, Any]) -> None:
-        """Make a place outside the module per client, with the values of the clients that have changed it."""
+        """Make a place per client that the detector does not see, with the values of clients that have changed it."""
+        if place.name in self.places:
+            if self.places[place.name].id == place.id:
+                return
+            self.remove(place.name)  # of an earlier fit's optimizer
         self._add(place, begin)
         for client, value in of_clients.items():
             self._of.setdefault(client, {})[place.name] = value
@@ -205,15 +210,29 @@ class OwnValues:
         begin = {place.id: self._begin[name] for name, place in self.places.items()}
         for name in detached_places(self.places.values(), begin):
             self._note_resets(name, {})
-            self._results.take(name, None)
-            for values in (self.places, self._begin, self._of_all, self._shown, *self._of.values()):
-                values.pop(name, None)
-            self.detector.is_stale = True
+            self.remove(name)
         self._resets.warn()
+
+    def remove(self, name: str) -> None:
+        """Let a place be common to all clients again."""
+        self._results.take(name, None)
+        for values in (self.places, self._begin, self._of_all, self._shown, *self._of.values()):
+            values.pop(name, None)
+        self.detector.is_stale = True
+
+    def follow(self, in_rows: Iterable[Tensor]) -> None:
+        """The rows have other tensors. No client is bound."""
+        self._hide()
+        self.detector.in_rows, self._is_due = [*in_rows], True
+        self.detector.scan()
+
+    def value_of(self, client: int, name: str) -> Any:
+        """What a client that is not bound has in a place."""
+        return self._of.get(client, {}).get(name, self._begin[name])
 
     def _note_resets(self, name: str, after: dict[str, Any]) -> None:
         """A hook has changed a place, whose numbers are now ``after``."""
-        if self._client is None and name in self._shown and not name.startswith(PREFIX):
+        if self._client is None and name in self._shown and not name.startswith(OUTSIDE):
             self._resets.note(self.places[name], self._numbers_in(name, self._shown[name]), self._numbers, after)
 
     def verify_tracking(self) -> None:
@@ -334,7 +353,7 @@ class OwnValues:
                 begin = 0 if begin is ABSENT and path in self._counters else begin
                 if path not in totals and {type(begin), *map(type, numbers[path])} == {int}:
                     total = begin + sum(number - begin for number in numbers[path])
-                    totals[path] = [round(fmean(numbers[path])) if name.startswith(PREFIX) else total]
+                    totals[path] = [round(fmean(numbers[path])) if name.startswith(OUTSIDE) else total]
             if totals:
                 self._of_all[name] = self._union.of(name, [self._of_all.get(name, self._all_of(name)[0])], totals)
                 self.places[name].put(self._with_results(name, self._of_all[name]))
@@ -351,14 +370,14 @@ class OwnValues:
     # --------------------------------------------------------------------------------------------------- checkpoints
 
     def state_of(self, client: int) -> dict[str, Any]:
-        """A client's values, by name, as plain values. Long lists of results are left out."""
+        """A client's values, by name, as plain values. Long lists of results and flags of hooks are left out."""
         self.take_written()
         state = dict(self._pending[client][0]) if client in self._pending else {}
         for name, value in self._values_of(client).items():
             place, is_results = self.places[name], name in self._results
             if is_results and type(value) is not deque and not place.in_plain_object and not is_short_data(value):
                 continue
-            if name.startswith(PREFIX) and self._begin[name] is not ABSENT:  # a callback's state_dict has the mean
+            if name.startswith(OUTSIDE) and self._begin[name] is not ABSENT:  # a callback's state_dict has the mean
                 state[INITIAL + name] = to_plain(self._begin[name], {})
             try:
                 state[name] = to_plain(value, self.detector.graph.references)
@@ -375,7 +394,7 @@ class OwnValues:
         own = self._of.get(client, {})
         if client == self._client and self.keeps:
             own = own | {name: place.get() for name, place in self.places.items() if name not in self._shown}
-        return {name: value for name, value in own.items() if value is not ABSENT}
+        return {name: value for name, value in own.items() if value is not ABSENT and name not in self._hook_flags}
 
     def host_masks(self, client: int) -> dict[str, Any]:
         """Which parts of a client's attributes are on the host. Buffers and parameters always follow the module."""
@@ -417,7 +436,7 @@ class OwnValues:
         memo: dict[int, Any] = {}
         for name in (name for name in names if name not in self.places and not name.startswith(INITIAL)):
             trainer = getattr(self._module, "_trainer", None)
-            if place := locate(name, trainer) if name.startswith(PREFIX) else self.detector.graph.locate(name):
+            if place := locate(name, trainer) if name.startswith(OUTSIDE) else self.detector.graph.locate(name):
                 is_temporary = place.is_frozen or place.key is None  # so its id must not get into the memo
                 self._add(place, copied(place.get(), None if is_temporary else memo, self.detector.common))
         if was_shown:

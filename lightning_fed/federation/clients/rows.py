@@ -8,7 +8,7 @@ from __future__ import annotations
 import difflib
 import fnmatch
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 
@@ -20,6 +20,7 @@ from torch.nn.parameter import is_lazy
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT, AlignedCopies
 from lightning_fed.federation.clients.host_memory import host_memory
+from lightning_fed.federation.clients.places import Place
 from lightning_fed.federation.clients.shared_memory import check_apart
 from lightning_fed.federation.clients.values import HOST, mark
 
@@ -381,7 +382,8 @@ def names_like(patterns: Sequence[str], names: Sequence[str], setting: str) -> s
 class ModuleBuffers:
     """The persistent buffers of one kind, which stay the same tensor objects even if the module replaces them.
 
-    A buffer that a hook has resized is common to all clients. Its columns stay in the rows, unused.
+    A buffer that a hook has resized is common to all clients, and one that a step has resized is per client. Its
+    columns stay in the rows, unused.
 
     Args:
         module: the user's.
@@ -413,6 +415,8 @@ class ModuleBuffers:
                     self._slots.append((owner, name, buffer))
         uses = Counter(id(buffer) for owner in module.modules() for buffer in owner._buffers.values())
         self._tied = {number for number, buffer in enumerate(self.tensors) if uses[id(buffer)] > 1}
+        self._views: dict[int, Tensor] = {}  # by slot: the part of the row, while a buffer has storage of its own
+        self._may_resize_in_place = any(not buffer.numel() for buffer in self.tensors)
 
     @property
     def names(self) -> list[str]:
@@ -422,18 +426,43 @@ class ModuleBuffers:
     def tensors(self) -> list[Tensor]:
         return [buffer for _, _, buffer in self._slots]
 
-    def absorb(self, may_resize: bool = False) -> None:
+    def protect_first_turn(self) -> None:
+        """Give buffers their own storage if some are empty: quantization calls ``resize_``, also on others."""
+        for number, buffer in enumerate(self.tensors) if self._may_resize_in_place else ():
+            self._views[number], buffer.data = buffer.data, buffer.data.clone()
+        self._may_resize_in_place = False
+
+    def take_back(self, path: str, shape: Sequence[int], values: Sequence[Tensor]) -> None:
+        """Let a buffer that was resized be in the rows again, with the first of some values if there is any."""
+        owner, name, buffer = self._slots[number := self.paths.index(path)]
+        owner._buffers[name] = buffer = values[0].clone() if values else buffer.new_zeros(shape)
+        self._slots[number] = owner, name, buffer
+        self._resized.pop(number, None)
+
+    def absorb(self, per_client: Container[str], may_resize: bool, may_keep: bool) -> list[tuple[Place, Tensor]]:
         """Copy values of buffers that the module re-assigned (``self.center = ...``) into the bound row.
 
         Args:
+            per_client: the paths of those that have left the rows.
             may_resize: the change is a hook's, for all clients.
+            may_keep: a client may keep a buffer of another shape.
+
+        Returns:
+            The place and the earlier value of each buffer that the client keeps.
 
         Raises:
-            ValueError: if a client has changed a buffer's shape, or a buffer whose shape a hook has changed.
+            ValueError: for another change of shape, or a client's change of a buffer that a hook has resized.
         """
+        kept = []
+        while self._views:
+            number, view = self._views.popitem()
+            owner, name, buffer = self._slots[number]
+            if owner._buffers[name] is buffer and buffer.shape != view.shape:
+                owner._buffers[name] = buffer.detach()
+            buffer.data = view.copy_(buffer) if buffer.shape == view.shape else view
         for number, (owner, name, buffer) in enumerate(self._slots):
             current = owner._buffers[name]
-            if current is buffer or current is None:
+            if current is buffer or current is None or self.paths[number] in per_client:
                 continue
             if current.shape == buffer.shape and number not in self._resized:
                 if number in self._tied:
@@ -445,6 +474,8 @@ class ModuleBuffers:
                 owner._buffers[name] = buffer
             elif may_resize:
                 self._resized[number] = mark(current)
+            elif may_keep and number not in self._resized:
+                kept.append((Place(self.paths[number], owner._buffers, name, owner, None, False, True), buffer.clone()))
             elif self._resized.get(number) != mark(current):
                 raise ValueError(
                     f"A training step has changed the buffer {name!r} of {type(owner).__name__}, whose shape was "
@@ -452,3 +483,4 @@ class ModuleBuffers:
                     "a fixed shape can be averaged. Allocate the final shape, change the buffer only in epoch hooks, "
                     "or register it with persistent=False to give each client its own."
                 )
+        return kept

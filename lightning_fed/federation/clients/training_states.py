@@ -88,6 +88,12 @@ class TrainingStates:
         self._gradients: dict[int, list[Tensor | None]] = {}
         self._scales: dict[int, tuple[Tensor, Tensor]] = {}
 
+    def follow(self, parameters: list[nn.Parameter]) -> None:
+        """The rows have further parameters. No client is bound."""
+        for client, gradients in self._gradients.items():
+            self._gradients[client] = [*map(dict(zip(self.parameters, gradients)).get, parameters)]
+        self.parameters, self._scalars = parameters, {id(each) for each in parameters if not each.dim()}
+
     def switch_to(self, model: str) -> None:
         """Put the optimizer states of one model of all clients aside, and take those of another. None is bound."""
         for client in self._clients:
@@ -122,7 +128,7 @@ class TrainingStates:
         """Keep what the bound client has now."""
         if self.keep_gradients:
             self._gradients[client] = self.offloaded([parameter.grad for parameter in self.parameters])
-            self.clear_gradients()
+        self.clear_gradients()
         self.keep(client)
         if self._placement.offloads:
             self.move(self.of(client), self._placement.storage)

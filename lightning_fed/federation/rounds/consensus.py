@@ -34,6 +34,8 @@ def refresh_consensus(federation: Federation) -> None:
         federation.local_privacy.before_release()
     is_new = federation.consensus_is_stale
     if is_new:
+        if federation.joint_index:
+            federation.agree_on_rows(False)
         with torch.inference_mode(False), torch.no_grad():
             vectors = *consensus_of_rows(federation), counters_of_first(federation)
             # Copies: what hooks write into the module is found by comparing it with the algorithm's model.

@@ -135,6 +135,7 @@ def communicate(federation: Federation) -> None:
     """Check the clients' main models, and aggregate them."""
     algorithm, exchange = federation.algorithm, federation.exchange
     federation.state.models.activate(MAIN)
+    federation.agree_on_rows(True)
     for extension in federation.extensions:
         extension.end_local_training()
     if federation.clock is not None:

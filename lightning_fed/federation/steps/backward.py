@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
@@ -46,9 +47,9 @@ class Backward:
         was_called: the module backpropagates through Lightning.
     """
 
-    def __init__(self, federation: Federation, module: LightningModule, uses_hooks: bool) -> None:
+    def __init__(self, federation: Federation, module: LightningModule) -> None:
         self._federation, self._module, self._bank = federation, module, federation.bank
-        self._uses_hooks = uses_hooks
+        self.uses_hooks = False  # somebody overrides a hook inside the step
         self.has_replicas = federation.ranks.replicas is not None and federation.sharding is None
         self.rule: LocalRule | None = None
         self.is_plain, self.was_called = True, module.automatic_optimization
@@ -67,6 +68,13 @@ class Backward:
         is_local = federation.ranks.replicas is None and not federation.algorithm.gathers_gradients
         self.is_plain = is_local and self.rule is None
 
+    def forget(self) -> None:
+        """The rows have changed, so what was recorded refers to other tensors."""
+        if self.manual is not None:
+            raise ValueError("a second pass cannot repeat the step with manual optimization that has unfrozen them.")
+        self._replay = None
+        self._windows.clear()
+
     def is_repeating(self) -> bool:
         """Whether a step with manual optimization is running for the second time."""
         return self.manual is not None and self.manual.is_repeating
@@ -74,14 +82,17 @@ class Backward:
     def record(self, step: Callable[[], Any], batch: Any) -> Any:
         """Run a ``training_step`` so that the rule can repeat it."""
         is_manual = not self._module.automatic_optimization
-        self._replay = self._replay or Replay(self._module, self._bank.parameters)
-        recording = self._replay.record(batch, with_random=is_manual or self._uses_hooks)
+        replay = self._replay = self._replay or Replay(self._module, self._bank.parameters)
+        recording = replay.record(batch, with_random=is_manual or self.uses_hooks)
         self._first = FirstPass(step, recording, self.seed, self.part.weight)
         self.manual = ManualReplay(self._replay, step, recording) if is_manual else None
         try:
             output = with_copied_tensors(step())
         finally:
             self.manual = None
+        if self._replay is not replay:  # the step has unfrozen parameters
+            self._replay = Replay(self._module, self._bank.parameters)
+            self._first = self._first._replace(recording=replace(self._replay.record(batch), random=recording.random))
         ends_window = self.part.steps_optimizer and self.part.client in self._windows and not self.has_replicas
         if ends_window and loss_and_extra(output, 1)[0] is None:  # no backward pass follows
             self._first = None
@@ -141,8 +152,8 @@ class Backward:
             return False
         if is_resumed := any(gradient is not None for gradient in accumulated):
             rank_zero_warn(
-                "The checkpoint was saved within an accumulation window, whose minibatches SAM cannot repeat, so this "
-                "one step differs from an uninterrupted fit. Save after a multiple of accumulate_grad_batches."
+                "The fit has resumed or unfrozen layers within an accumulation window, whose earlier minibatches SAM "
+                "cannot repeat, so this one step is inexact. Do so after a multiple of accumulate_grad_batches."
             )
         return not (is_resumed or self.part.steps_optimizer)
 
@@ -153,7 +164,7 @@ class Backward:
         if loss is None:
             if not self.has_replicas:
                 return
-        elif self._uses_hooks or self._bank.training.scaler is not None:
+        elif self.uses_hooks or self._bank.training.scaler is not None:
             backward_with_hooks(self._module, loss)
         else:
             backpropagate(loss)
@@ -161,16 +172,18 @@ class Backward:
 
     def _recompute(self, window: list[FirstPass]) -> None:
         """Repeat steps and their backward passes at the present row, leaving no other trace."""
-        self._bank.training.clear_gradients()
+        bank = self._bank
+        bank.training.clear_gradients()
+        bank.own.hooks.begin_pass(bank.bound, is_repeated=True)
         if self.manual is not None:
             self.manual.repeat(type(self.rule).__name__)
-            return
-        assert self._replay is not None
-        for step, recording, seed, weight in window:
+        for step, recording, seed, weight in window if self.manual is None else ():
+            assert self._replay is not None
             with self._replay.rewound(recording):
                 if recording.random is None:
                     seed_generators(seed, self._federation.ranks.device)
                 self.evaluate(step, weight)
+        bank.own.hooks.begin_pass(bank.bound)
 
     def _finish(self, weight: float | None = None) -> None:
         """Make the gradients dense, and those of the client's whole minibatch."""

@@ -90,11 +90,13 @@ class FlatStep:
             yield span
 
     def is_current(self) -> bool:
-        """Whether the optimizer still has the same parameters."""
-        return self._members == members_of(self.optimizer)
+        """Whether the optimizer still has the same parameters, and they are in the same rows."""
+        return self._members == members_of(self.optimizer) and not self._rows.is_released
 
     def __call__(self, closure: Closure) -> Any:
         loss = closure()
+        if self._rows.is_released:  # the step has unfrozen parameters
+            return type(self.optimizer).step.__wrapped__(self.optimizer, lambda: loss)  # type: ignore[attr-defined]
         self._rows.take_over()
         optimizer, copy = self.optimizer, self._copy
         copy.param_groups, copy.state = [], defaultdict(dict)

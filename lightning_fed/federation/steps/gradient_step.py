@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch._utils import _unflatten_dense_tensors
 
+from lightning_fed.federation.clients.columns import Columns
 from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.ends import restore_buffers
@@ -29,8 +30,16 @@ class GradientStep:
     def __init__(self, federation: Federation) -> None:
         self.federation = federation
         self.bank = federation.bank
+        self._layers, self.gradients = self.bank.layers, self._zeros()
+
+    def _zeros(self) -> Tensor:
         rows = self.bank.rows.matrix
-        self.gradients = torch.zeros(rows.shape, dtype=state_dtype(rows), device=rows.device)
+        return torch.zeros(rows.shape, dtype=state_dtype(rows), device=rows.device)
+
+    def follow(self) -> None:
+        """The rows may have further parameters."""
+        self.gradients = Columns((self._layers, self.bank.layers)).widened(self.gradients, self._zeros())
+        self._layers = self.bank.layers
 
     @torch.no_grad()
     def gather(self, clients: Sequence[int]) -> None:

@@ -49,21 +49,29 @@ class JointStep:
         self._result = ClosureResult(closure_loss=None)
         self._action = f"[Strategy]{type(self._trainer.strategy).__name__}.training_step"  # as Lightning calls it
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
-        is_profiled = type(self._profiler) is not PassThroughProfiler
-        self._is_plain = not self.local.hooks_in_use and self.bank.training.scaler is None and not is_profiled
         self._manual, self._manual_steps = manual(self.local), [1] * 4  # see `run_manual`
         self.runs_clients = False
         self._outcome: Outcome | None = None
         self.hooks = ModuleHooks(self.local)
-        setting = federation.policy.clients_per_step
         self.clients_per_step = clients_per_step_for(self.local)
         self._hint = VectorizationHint(self.local)
-        self._vectorized = None if setting == 1 else VectorizedStep(self.local, self.hooks)
+        self._vectorized = None if federation.policy.clients_per_step == 1 else VectorizedStep(self.local, self.hooks)
+        self._callbacks: list[Any] | None = None
+        self.follow_callbacks()
+
+    def follow_callbacks(self) -> None:
+        """Choose how steps run for the Trainer's present callbacks, to which a hook may have added one."""
+        if self._callbacks == (callbacks := self._trainer.callbacks):  # type: ignore[attr-defined]
+            return
+        self._callbacks = [*callbacks]
+        self.local.find_hooks(callbacks)
+        is_profiled = type(self._profiler) is not PassThroughProfiler
+        self._is_plain = not self.local.hooks_in_use and self.bank.training.scaler is None and not is_profiled
         if self._vectorized is not None:
             try:
                 check_vectorized(self.local)
             except CannotVectorize as error:
-                self._stop_vectorizing(str(error), warns=setting != "heuristic")
+                self._stop_vectorizing(str(error), warns=self.federation.policy.clients_per_step != "heuristic")
 
     @property
     def is_going_on(self) -> bool:

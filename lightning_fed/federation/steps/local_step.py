@@ -45,6 +45,7 @@ class LocalStep:
         stepped: the optimizers that this turn has stepped in manual optimization; else None.
         is_in_lightning: Lightning is stepping an optimizer.
         flat: the flat step of the last optimizer, if it has one.
+        follow_changes: to call between user code and a step; ``postpone_changes`` after a client's step.
     """
 
     def __init__(self, federation: Federation, module: LightningModule) -> None:
@@ -53,8 +54,8 @@ class LocalStep:
         ranks, layout = federation.ranks, federation.layout
         per_client, is_alone = federation.policy.log_clients, ranks.world_size == 1
         self.logs = ClientLogs(module, on_step=True, on_epoch=False, per_client=per_client, is_alone=is_alone)
-        self.hooks_in_use = hooks_of_a_step(module, self.precision)
-        self.passes = Backward(federation, module, uses_hooks=bool(self.hooks_in_use))
+        self.passes = Backward(federation, module)
+        self.find_hooks(module.trainer.callbacks)  # type: ignore[attr-defined]
         self.schedulers = SchedulerSteps(module, is_paused=self.passes.is_repeating)
         self.joint: JointBatch | None = None
         self.batch_idx = 0
@@ -69,8 +70,6 @@ class LocalStep:
         self.context_is_empty = precision_context_is_empty(self.precision)
         self.takes_batch_idx = is_param_in_hook_signature(module.training_step, "batch_idx", min_args=2)
         self.gradient_step = GradientStep(federation) if federation.algorithm.gathers_gradients else None
-        callbacks = module.trainer.callbacks  # type: ignore[attr-defined]
-        self._entrywise = [callback for callback in callbacks if isinstance(callback, EntrywiseCallback)]
         self.has_context = type(federation.algorithm).context is not Algorithm.context
         self._changes_step = federation.algorithm.changes_loss
         self.stepped: list[Optimizer] | None = None
@@ -79,6 +78,13 @@ class LocalStep:
         self._norms = unsynchronized_norms(module, ranks.replicas is not None)
         self._tried: Optimizer | None = None
         self.flat: FlatStep | None = None
+        self.follow_changes: Callable[[], object] = int  # does nothing, and can be pickled
+        self.postpone_changes: Callable[[], object] = int
+
+    def find_hooks(self, callbacks: list[Any]) -> None:
+        self.hooks_in_use = hooks_of_a_step(self.module, self.precision)
+        self.passes.uses_hooks = bool(self.hooks_in_use)
+        self._entrywise = [callback for callback in callbacks if isinstance(callback, EntrywiseCallback)]
 
     def begin(self, joint: JointBatch, batch_idx: int) -> None:
         """Lightning has come to the next batch."""
@@ -86,6 +92,7 @@ class LocalStep:
         self.step_arguments = (batch_idx,) if self.takes_batch_idx else ()
         self.schedulers.begin_step(self.federation, joint)
         self.settle()
+        self.bank.optimizer_attributes.begin_step(self.module.trainer)
         self.bank.sync()  # a client that stays bound must round like one that is bound again
         # All steps of the rounds 0, 1, 2, 4, 8, ..., and the first one of every round.
         self.bank.own.begin_step(looks=joint.index == 0 or joint.round & (joint.round - 1) == 0)
@@ -94,6 +101,12 @@ class LocalStep:
         self.passes.begin_step(begins_window=joint.index % self.federation.sampler.work.accumulate == 0)
         correctors = *self.federation.rules, self.federation.algorithm  # callbacks may have added rules
         self._corrections = [each.correct for each in correctors if each.corrects]
+
+    def rows_changed(self) -> None:
+        """Drop what depends on the layout of the rows."""
+        self.passes.forget()
+        if self.gradient_step is not None:
+            self.gradient_step.follow()
 
     def settle(self) -> None:
         """Rates that were changed by hand, or by schedulers, are everybody's; each client's code goes on from there."""
@@ -131,7 +144,7 @@ class LocalStep:
     def _for_minibatch(self, part: ClientBatch, context: AbstractContextManager[Any]) -> AbstractContextManager[Any]:
         """A batch size of 1 stays BatchNorm's error, since its statistics would never be estimated."""
         is_single = self._norms and part.batch is not None and batch_size_of(part.batch) == 1
-        is_last = is_single and self.federation.sampler.work.batch_size > 1
+        is_last = is_single and (self.federation.sampler.work.batch_size > 1 or self.federation.sources is not None)
         return with_running_statistics(self._norms, context) if is_last else context
 
     def lean(self, step: Callable[..., Any]) -> Callable[..., Any]:
@@ -175,7 +188,9 @@ class LocalStep:
 
     def _aligned_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self.bank.rows.align()  # an algorithm or DP-SGD may have read the row
-        return step(*args, **kwargs)
+        output = step(*args, **kwargs)
+        self.follow_changes()
+        return output
 
     def _sharded_step(self, sharding: Sharding, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         output = sharding.run(partial(step, *args, **kwargs))
@@ -200,6 +215,7 @@ class LocalStep:
             self._record_rates(optimizer)
         if self.stepped is not None:
             self.stepped.append(optimizer)
+            self.follow_changes()
         has_missed_backward = self.passes.rule is not None and not self.passes.was_called
         if has_missed_backward and any(parameter.grad is not None for parameter in parameters_of(optimizer)):
             raise ValueError(
@@ -275,6 +291,11 @@ class LocalStep:
         if self.passes.manual is not None:
             self.passes.manual.record_step()
 
+    def after_closure(self, hooks: Callable[..., None], module: LightningModule, optimizer: Optimizer) -> None:
+        """Run the ``on_before_optimizer_step`` hooks, which may set the rates of this step."""
+        self.bank.training.entries.as_user(hooks, module, optimizer)
+        self._record_rates(optimizer)
+
     def direct_step(self, optimizer: Optimizer, *, may_flatten: bool = True) -> Callable[..., Any]:
         """The fastest function that steps with a ``closure`` if no hook needs Lightning; valid for one joint step."""
         step = direct_step(optimizer)
@@ -287,6 +308,6 @@ class LocalStep:
 
         def watched(closure: Callable[[], Any]) -> Any:
             with self.bank.training.entries.watch(optimizer):
-                return step(closure=closure)
+                return step(closure=partial(self.bank.training.entries.as_user, closure))
 
         return watched

@@ -58,7 +58,7 @@ class ManualSteps:
             return self.take_step(optimizer, partial(step, **kwargs), closure)
 
         def corrected() -> Any:
-            loss = None if closure is None else closure()
+            loss = None if closure is None else self.bank.training.entries.as_user(closure)
             local.before_optimizer_step(optimizer)
             return loss
 

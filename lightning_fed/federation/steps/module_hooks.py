@@ -73,8 +73,7 @@ class ModuleHooks:
         """Lightning's ``on_train_batch_start``.
 
         A hook may keep values or change weights until the end of the step, so a client's hooks directly precede its
-        step. The first client's run now in any case: their result may end the epoch. If vectorization was requested,
-        so do all others, unless a hook changes weights that another may restore after the step.
+        step. The first client's run now: their result may end the epoch, and then the others' run now as well.
         """
         local = self._local
         self._pending = set()
@@ -82,13 +81,10 @@ class ModuleHooks:
             return None
         joint.separate()
         answers = []
-        rows, in_turn = local.bank.rows, local.federation.policy.clients_per_step in (1, "heuristic")
         for number, part in enumerate(joint.parts):
             with local.turn(part):
-                before = rows.gather() if self.see_ends and not in_turn else None
                 answers.append(self.call_start(part))
-                in_turn |= before is not None and not before.equal(rows.gather())
-            if not any(answers) and in_turn:
+            if not any(answers):
                 self._pending = {later.client for later in joint.parts[number + 1 :]}
                 local._record_rates()
                 return None
@@ -109,7 +105,9 @@ class ModuleHooks:
         with self.named(START):
             seed_generators(derive_seed(Stream.BATCH_START, local.passes.seed), local.device)
             self.callbacks.call(START, part)
-            return START in self._own and self._own[START](part.batch, local.batch_idx) == -1
+            ends_epoch = START in self._own and self._own[START](part.batch, local.batch_idx) == -1
+        local.follow_changes()
+        return ends_epoch
 
     def _check_answers(self, ends_epoch: list[bool]) -> None:
         if any(ends_epoch) and not all(ends_epoch):
@@ -126,6 +124,7 @@ class ModuleHooks:
                 self.callbacks.call(END, part, outputs if isinstance(outputs, Mapping) else as_mapping)
                 if END in self._own:
                     self._own[END](outputs, part.batch, self._local.batch_idx)
+            self._local.postpone_changes()
 
     @contextmanager
     def named(self, hook: str) -> Iterator[None]:

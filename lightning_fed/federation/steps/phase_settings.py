@@ -19,7 +19,10 @@ class PhaseSettings:
 
     def __init__(self, federation: Federation, module: LightningModule) -> None:
         self._federation, self._module, self._phases = federation, module, federation.phases
-        named = dict(federation.bank.named_parameters())
+        self._select()
+
+    def _select(self) -> None:
+        self._rows, named = self._federation.bank.rows, dict(self._federation.bank.named_parameters())
         self._frozen = []
         for phase in self._phases:
             trained = named.keys() if phase.trains is None else names_like(phase.trains, [*named], "trains")
@@ -28,6 +31,8 @@ class PhaseSettings:
     @contextmanager
     def applied(self, phase: int) -> Iterator[None]:
         """Frozen parameters get no gradient, so optimizers skip them. Callbacks and checkpoints see no change."""
+        if self._rows is not self._federation.bank.rows:
+            self._select()
         with ExitStack() as undo:
             for parameter in (each for each in self._frozen[phase] if each.requires_grad):
                 parameter.requires_grad_(False)

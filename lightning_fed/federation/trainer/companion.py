@@ -12,7 +12,7 @@ from lightning_fed.federation.callbacks.lightning_callbacks import adapt_callbac
 from lightning_fed.federation.callbacks.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.checkpoints.saving import KEY, LAST_STEP
-from lightning_fed.federation.checks.runtime_checks import check_monitors, check_unchanged
+from lightning_fed.federation.checks.runtime_checks import check_monitors
 from lightning_fed.federation.data.training_data import request_whole
 from lightning_fed.federation.data.visible_loader import show_minibatches
 from lightning_fed.federation.fit import Fit
@@ -24,6 +24,8 @@ from lightning_fed.federation.trainer.checkpoint_folders import claim_folders, l
 from lightning_fed.federation.trainer.schedules import adapt_schedules
 from lightning_fed.federation.trainer.validation_times import ValidationTimes
 from lightning_fed.federation.wandb_logging.adapter import WandbLogging
+
+UNFROZEN = "unfrozen_parameters"  # of a checkpoint: those that were added to the rows during the run
 
 
 class Companion(EngineCallback):
@@ -38,6 +40,7 @@ class Companion(EngineCallback):
         self._wandb = WandbLogging(fit)
         self._preemption: Preemption | None = None
         self._validation: ValidationTimes | None = None
+        self._unfrozen: list[str] = []
 
     @classmethod
     def accompany(cls, trainer: Trainer, fit: Fit) -> None:
@@ -71,6 +74,7 @@ class Companion(EngineCallback):
             self._preemption = Preemption(self.federation, trainer, patches)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self.federation.bank.unfrozen += self._unfrozen
         if not trainer.fast_dev_run:  # type: ignore[attr-defined]  # which saves nothing
             claim_folders(self.fit, trainer)
         if trainer.world_size == 1:
@@ -79,11 +83,17 @@ class Companion(EngineCallback):
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         self._wandb.on_save_checkpoint(checkpoint)
+        if self.federation.has_bank and self.federation.bank.unfrozen:
+            checkpoint[UNFROZEN] = [*self.federation.bank.unfrozen]
         for extension in self.federation.extensions:
             extension.on_save_checkpoint(checkpoint)
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         self._wandb.on_load_checkpoint(checkpoint)
+        if self._validation is not None or self.federation.policy.evaluate != "consensus":  # clients are restored
+            self._unfrozen = checkpoint.get(UNFROZEN, [])
+            for name, parameter in pl_module.named_parameters() if self._unfrozen else ():
+                parameter.requires_grad_(parameter.requires_grad or name in self._unfrozen)
         if self._validation is not None:
             self._validation.was_stopped = LAST_STEP in checkpoint.get(KEY, ())
         for extension in self.federation.extensions:
@@ -130,10 +140,6 @@ class Companion(EngineCallback):
         show_minibatches(trainer)  # the loader may have been reloaded
         self.federation.bank.own.begin_epoch()
 
-    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
-        if batch_idx == 0:
-            check_unchanged(self.federation, trainer, pl_module)
-
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer) -> None:
         self.fit.joint_step.local.before_optimizer_step(optimizer)
 
@@ -142,12 +148,17 @@ class Companion(EngineCallback):
     ) -> None:
         with self.fit.joint_step.hooks.named("training_step"):  # callbacks may log the same names in this hook
             self.fit.joint_step.local.logs.publish_step()
+        self.fit.growing_rows.end_step()
         self.fit.between_steps.seal()
         for extension in self.federation.extensions:
             extension.end_batch()
         if self._preemption is not None:
             self._preemption.look(self.federation.joint_batch.is_last_of_round)
         self.federation.align_parameters()
+
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self._validation is not None and self.fit.has_joint_step:
+            self.fit.between_steps.before_validation()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         for extension in reversed(self.federation.extensions):

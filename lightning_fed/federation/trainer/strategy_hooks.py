@@ -84,9 +84,9 @@ class StrategyHooks(FederationFacts):
         """A joint step: the closure and the optimizer's step for each client that has work."""
         plain_step = super().optimizer_step
 
-        def step(optimizer: Optimizer, *arguments: Any, **kwargs: Any) -> Any:
-            with self.bank.training.entries.watch(optimizer), self.fit.joint_step.local.by_lightning():
-                return plain_step(optimizer, *arguments, **kwargs)
+        def step(optimizer: Optimizer, closure: Callable[[], Any], *arguments: Any, **kwargs: Any) -> Any:
+            with (entries := self.bank.training.entries).watch(optimizer), self.fit.joint_step.local.by_lightning():
+                return plain_step(optimizer, partial(entries.as_user, closure), *arguments, **kwargs)
 
         if not self._connected_module.automatic_optimization or self.fit.joint_step.hooks.is_stepping:
             return step(optimizer, closure, model, **kwargs)

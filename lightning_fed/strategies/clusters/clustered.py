@@ -123,6 +123,8 @@ class ClusteredStrategy(PersonalizedStrategy):
         self.cluster_rows = self.x.repeat(self.num_clusters, 1)
         self.cluster_buffers = self.server_buffers.repeat(self.num_clusters, 1)
         names = names_like(self.reinitialize, [layer.name for layer in self.bank.layers], "reinitialize")
+        trained = {name for name, each in self.bank.named_parameters() if each.requires_grad} - {*self.bank.unfrozen}
+        names = names & trained or names  # layers that are unfrozen later keep their pretrained weights
         for k in range(1, self.num_clusters):
             for index, (name, tensor) in enumerate(self.parameters_in(self.cluster_rows[k]).items()):
                 if name in names:

@@ -74,6 +74,11 @@ class Blocks:
                 optional[is_linear] += range(first + 1, len(self.sizes))
         self._groups = [group for group in optional.values() if group and self.density < 1]
 
+    def check(self, layers: Sequence[Layer]) -> None:
+        """Raise a ValueError for a layer that was frozen when the blocks were cut."""
+        if late := [layer.name for layer in layers if layer.name not in self._places]:
+            raise ValueError(f"The gate has no blocks for {late[:5]}, which were frozen. Unfreeze them before the fit.")
+
     def kept(self, gate: Tensor) -> Tensor:
         """1 for the blocks that a gate ``[L]`` selects, and 0 for the others."""
         return select(gate.detach().clamp(min=self._floor), self.sizes, self._groups, self.density - self._floor)

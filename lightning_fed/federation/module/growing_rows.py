@@ -1,0 +1,140 @@
+"""Widens the rows during a fit: for parameters that are unfrozen, and buffers that the first round gives a shape.
+
+The algorithm is set up anew for the wider rows, and then gets its state back, as when a fit resumes.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_fed._lightning import LightningModule, rank_zero_warn
+from lightning_fed.federation.clients.columns import Columns
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.steps.optimizer_trials import parameters_of
+
+
+class GrowingRows:
+    """Watches the frozen parameters of a module in one fit.
+
+    Args:
+        federation: whose rows.
+        module: the user's, with its optimizers.
+        of_probes: the ids of parameters that callbacks train.
+        begin_algorithm: sets up the algorithm from the bank's consensus model.
+        rows_changed: drops what the local steps know of the rows.
+
+    Attributes:
+        observers: called after each change, for callbacks that keep a row.
+    """
+
+    def __init__(
+        self,
+        federation: Federation,
+        module: LightningModule,
+        of_probes: set[int],
+        begin_algorithm: Callable[[], None],
+        rows_changed: Callable[[], None],
+    ) -> None:
+        self._federation, self._module = federation, module
+        self._begin_algorithm, self._rows_changed = begin_algorithm, rows_changed
+        known = {*map(id, federation.bank.parameters)} | of_probes
+        self.frozen = {name: each for name, each in module.named_parameters() if id(each) not in known}
+        self.observers: list[Callable[[Columns], None]] = []
+        self._postponed: list[Tensor] = []
+        self._ranks_may_differ = bool(self._held(self.frozen))
+
+    def _held(self, names: Collection[str]) -> list[str]:
+        """Those of some initially frozen parameters that an optimizer holds."""
+        held = {id(each) for optimizer in self._module.trainer.optimizers if names for each in parameters_of(optimizer)}
+        return [name for name in names if id(self.frozen[name]) in held]
+
+    def _unfrozen(self) -> list[str]:
+        return self._held([name for name, parameter in self.frozen.items() if parameter.requires_grad])
+
+    def follow(self) -> None:
+        """User code has run, and an optimizer may step next."""
+        if self.frozen and (names := self._unfrozen()):
+            self._grow(names, {})
+
+    def postpone(self) -> None:
+        """A client's step is over: what its hooks have unfrozen stays frozen for the others in this joint step."""
+        for name in self._unfrozen() if self.frozen else ():
+            self._postponed.append(self.frozen[name].requires_grad_(False))
+
+    def end_step(self) -> None:
+        while self._postponed:
+            self._postponed.pop().requires_grad_(True)
+
+    def agree(self, ends_round: bool) -> None:
+        """Give all ranks the same rows, also those whose clients were idle; a collective call."""
+        federation, bank = self._federation, self._federation.bank
+        mixes_buffers = ends_round and federation.policy.float_buffers == "mix" and bool(bank.buffer_layers)
+        may_shape = mixes_buffers and federation.round == 0 and not self._unsupported()
+        shapes: dict[str, list[int]] = {}
+        if may_shape or (self._ranks_may_differ and not self._unsupported()):
+            mine = bank.reshaped_buffers() if may_shape else {}
+            answers = federation.ranks.gather_plain([bank.rows.names, mine, len(bank.present)])
+            unfrozen = [name for name in self.frozen if any(name in names for names, _, _ in answers)]
+            first, *others = [theirs for _, theirs, clients in answers if clients] or [{}]
+            shapes = {name: shape for name, shape in first.items() if all(shape == each.get(name) for each in others)}
+            if unfrozen or shapes:
+                self._grow(unfrozen, shapes)
+            self._ranks_may_differ = bool(self._held(self.frozen))
+        if mixes_buffers and (names := [each.name for each in bank.buffer_layers if each.name in bank.own.places]):
+            rank_zero_warn(
+                f"A training step has changed the shape of the buffer {names[0]!r}, so each client keeps its own "
+                "instead of an average. Allocate its final shape in __init__, or register it with persistent=False."
+            )
+
+    def _unsupported(self) -> str | None:
+        federation = self._federation
+        if federation.algorithm.hides_clients or federation.local_privacy is not None:
+            return "differential privacy"
+        return "fault tolerance" if federation.ranks.is_elastic else "shard_client" if federation.sharding else None
+
+    @torch.inference_mode(False)
+    @torch.no_grad()
+    def _grow(self, unfrozen: Collection[str], shapes: Mapping[str, list[int]]) -> None:
+        federation, bank, algorithm = self._federation, self._federation.bank, self._federation.algorithm
+        try:
+            if option := self._unsupported():
+                raise ValueError(f"{option} needs a fixed set of trainable parameters.")
+            self._rows_changed()
+            client = bank.bound
+            bank.put_away()
+            shared, own = copy.deepcopy(federation.state.of_all()), federation.state.of_clients()
+            for name in unfrozen:
+                self.frozen[name].requires_grad_(True)
+            columns = bank.grow({name: self.frozen.pop(name) for name in unfrozen}, shapes)
+            federation.exchange.riders = None if federation.exchange.riders is None else bank.buffers
+            federation.buffers_before = columns.widened(federation.buffers_before, bank.buffers.matrix.clone(), False)
+            self._begin_algorithm()
+            self._restore_algorithm(shared, own, columns)
+        except ValueError as error:
+            raise ValueError(
+                f"{[*unfrozen, *shapes][:5]} became trainable, or got their shape, during the fit, which "
+                f"{type(algorithm).__name__} does not support here: {error} Unfreeze and shape them before the fit, or "
+                "unfreeze them in a BaseFinetuning callback."
+            ) from error
+        self._rows_changed()
+        for observer in self.observers:
+            observer(columns)
+        federation.consensus_is_stale |= bool(shapes)
+        if client is not None:
+            bank.bind_client(client)
+
+    def _restore_algorithm(self, shared: dict[str, Any], own: dict[str, Tensor], columns: Columns) -> None:
+        state, bank, algorithm = self._federation.state, self._federation.bank, self._federation.algorithm
+        state.load_of_all(columns.widened(shared, state.of_all()))
+        for name, matrix in state.of_clients().items():
+            matrix.copy_(columns.widened(own[name], matrix))
+        state.hold(stores=False)
+        if columns.has_padded:  # state that began after the setup, and may be a model
+            is_new = columns.new_in(bank.shared_layers).to(bank.rows_device)
+            if is_new.any():
+                algorithm.overwrite(is_new, bank.consensus[0][: bank.num_shared].to(bank.rows_device))

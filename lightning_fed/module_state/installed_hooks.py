@@ -1,0 +1,94 @@
+"""Keeps one copy of each hook that training steps install, although every client's first step installs it again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial, wraps
+from itertools import chain
+from typing import Any
+
+from torch import nn
+from torch.utils.hooks import RemovableHandle
+
+from lightning_fed._lightning.patches import Patches
+
+OF_LAYERS = "forward_hook", "forward_pre_hook", "full_backward_hook", "full_backward_pre_hook"
+OF_PARAMETERS = "hook", "post_accumulate_grad_hook"
+
+
+@dataclass
+class Installed:
+    """A hook on a layer or parameter, the clients that have registered it, and the last pass that has."""
+
+    target: Any
+    handle: RemovableHandle
+    code: Any
+    last_pass: int
+    clients: set[int] = field(default_factory=set)
+
+    @property
+    def store(self) -> dict[int, Any]:
+        return self.handle.hooks_dict_ref() or {}
+
+
+class InstalledHooks:
+    """A hook replaces one with the same code that another client, or an earlier pass of this step, has installed."""
+
+    def __init__(self) -> None:
+        self._installed: list[Installed] = []
+        self._client: int | None = None
+        self._pass, self._is_repeated = 0, False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy has none, since code objects cannot be pickled."""
+        return InstalledHooks, ()
+
+    def follow(self, patches: Patches) -> None:
+        """See what is registered until the patches end."""
+        for kind, names in ((nn.Module, OF_LAYERS), (nn.Parameter, OF_PARAMETERS)):
+            for name in (f"register_{name}" for name in names):
+                patches.set(kind, name, self._replacing(getattr(kind, name)))
+
+    def begin_pass(self, client: int | None, is_repeated: bool = False) -> None:
+        """A client's code runs next, or nobody's. A pass is repeated if the module's attributes are restored later."""
+        self._client, self._pass, self._is_repeated = client, self._pass + 1, is_repeated
+
+    def are_new_in(self, owner: Any) -> bool:
+        """Whether the client has left hooks in a module; anywhere, if the owner is a plain object."""
+        targets = {id(each.target) for each in self._in_place() if each.clients == {self._client}}
+        if not (targets and isinstance(owner, nn.Module)):
+            return bool(targets)
+        return not targets.isdisjoint(map(id, chain(owner.modules(), owner.parameters())))
+
+    def _in_place(self) -> list[Installed]:
+        return [each for each in self._installed if each.handle.id in each.store]
+
+    def _replacing(self, original: Callable[..., RemovableHandle]) -> Callable[..., RemovableHandle]:
+        @wraps(original)
+        def register(target: Any, hook: Callable[..., Any], *args: Any, **kwargs: Any) -> RemovableHandle:
+            handle = original(target, hook, *args, **kwargs)
+            if self._client is not None:
+                self._add(Installed(target, handle, code_of(hook), self._pass), self._client)
+            return handle
+
+        return register
+
+    def _add(self, new: Installed, client: int) -> None:
+        if not self._is_repeated:  # a repeated pass may have hidden hooks that return afterwards
+            self._installed = self._in_place()
+        same = (each for each in self._in_place() if each.store is new.store and each.code is new.code)
+        earlier = (each for each in same if each.last_pass != self._pass)
+        if known := next((each for each in earlier if self._is_repeated or client not in each.clients), None):
+            new.store[known.handle.id] = new.store[new.handle.id]
+            new.handle.remove()
+            new.handle.id, known.last_pass = known.handle.id, self._pass  # each client's handle can remove it
+        else:
+            self._installed.append(known := new)
+        known.clients |= set() if self._is_repeated else {client}
+
+
+def code_of(hook: Any) -> Any:
+    while isinstance(hook, partial):
+        hook = hook.func
+    return getattr(hook, "__code__", type(hook))

@@ -1,0 +1,311 @@
+"""A module may set itself up while it trains: hooks, shapes of buffers, unfrozen layers, counters in its optimizer."""
+
+import pytest
+import torch
+from federations import CLASSES, FEATURES, clients, samples, silent_trainer
+from gpu.training import BY_FAMILY, Net, SaveAfter, strategy
+from lightning.pytorch.callbacks import BaseFinetuning, LambdaCallback
+from ranks import run_ranks
+from torch import nn
+from torch.utils.data import DataLoader
+
+from lightning_fed import DFedSAMStrategy, FedAvgStrategy, GossipStrategy
+from lightning_fed.callbacks import SharpnessAware
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*within a round uses the previous round's model")
+
+
+def fit(make, chosen, data=None, resume=None, **settings):
+    torch.manual_seed(0)
+    module = make().double()
+    trainer = silent_trainer(chosen, **{"precision": "64-true", "max_epochs": 3, **settings})
+    trainer.fit(module, DataLoader(samples(32), 4) if data is None else data, ckpt_path=resume)
+    return module
+
+
+def assert_same(one, other, tolerance=1e-12):
+    torch.testing.assert_close(one.state_dict(), other.state_dict(), rtol=0, atol=tolerance)
+
+
+# ---------------------------------------------------------------------------------------------------------------- hooks
+
+
+class Hooked(Net):
+    """Has two hooks with the same code on a layer, and one on a parameter."""
+
+    def __init__(self, guard=None):
+        super().__init__(norm=False)
+        self.guard, self.is_installed = guard, False
+        if guard is None:
+            self.install()
+
+    def install(self):
+        self.handles = [self.net[0].register_forward_hook(lambda _, __, y, by=by: by * y) for by in (0.5, 1.5)]
+        self.net[4].weight.register_hook(lambda gradient: 0.5 * gradient)
+
+    def training_step(self, batch, batch_idx):
+        if (self.guard == "flag" and not self.is_installed) or (self.guard == "step" and self.global_step == 0):
+            self.is_installed = True
+            self.install()
+        return super().training_step(batch, batch_idx)
+
+
+@pytest.mark.parametrize("guard", ["flag", "step"])
+@pytest.mark.parametrize(
+    "make", [lambda: FedAvgStrategy(num_clients=4, cohort_size=2), lambda: DFedSAMStrategy(num_clients=4)]
+)
+def test_hooks_that_the_first_step_installs_exist_once(guard, make):
+    module = fit(lambda: Hooked(guard), make())
+    assert_same(module, fit(Hooked, make()))
+    assert len(module.net[0]._forward_hooks) == 2
+    for handle in module.handles:
+        handle.remove()
+    assert not module.net[0]._forward_hooks
+
+
+def test_a_resumed_fit_installs_the_hooks_again(tmp_path):
+    def run(**settings):
+        return fit(lambda: Hooked("flag"), GossipStrategy(num_clients=2), **settings)
+
+    whole = run(callbacks=[SaveAfter(tmp_path / "a.ckpt")])
+    assert_same(run(resume=tmp_path / "a.ckpt"), whole, 0)
+
+
+def test_the_second_pass_of_sam_alone_installs_no_further_hook():
+    module = fit(lambda: Hooked("flag"), "auto", callbacks=[SharpnessAware()], max_epochs=1)
+    assert len(module.net[0]._forward_hooks) == 2
+
+
+# -------------------------------------------------------------------------------------------------------------- buffers
+
+
+class Centered(Net):
+    def __init__(self, size=0, in_place=False):
+        super().__init__()
+        self.in_place = in_place
+        self.register_buffer("center", torch.zeros(size))
+
+    def forward(self, features):
+        if not self.center.numel() and self.in_place:
+            self.center.resize_(FEATURES).zero_()
+        elif not self.center.numel():
+            self.center = features.new_zeros(FEATURES)
+        self.center.lerp_(features.mean(dim=0), 0.3)
+        return self.net(features - self.center)
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize("name", ["fedavg", "dfedsam", "econtrol"])
+def test_a_buffer_that_the_first_step_shapes_is_averaged(name, in_place):
+    assert_same(fit(lambda: Centered(0, in_place), strategy(name)), fit(lambda: Centered(FEATURES), strategy(name)))
+
+
+def test_a_buffer_that_only_some_clients_have_shaped_is_per_client_with_a_warning():
+    with pytest.warns(UserWarning, match="shape of the buffer 'center', so each client keeps its own"):
+        fit(Centered, strategy("modest"))
+
+
+def test_a_buffer_that_keeps_growing_is_per_client_with_a_warning():
+    class Remembers(Net):
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("seen", torch.zeros(0))
+
+        def training_step(self, batch, batch_idx):
+            self.seen = torch.cat([self.seen, batch[0][:, 0]])
+            return super().training_step(batch, batch_idx)
+
+    with pytest.warns(UserWarning, match="shape of the buffer 'seen', so each client keeps its own"):
+        module = fit(Remembers, GossipStrategy(num_clients=2), DataLoader(clients(2), 4))
+    assert len(module.seen) == 3 * 10
+
+
+# ----------------------------------------------------------------------------------------------------------- unfreezing
+
+
+class Thaws(Net):
+    """Unfreezes its first layer in a hook, for the step with a given number."""
+
+    def __init__(self, hook="on_train_epoch_start", step=2, optimizer=torch.optim.SGD):
+        super().__init__(optimizer=optimizer)
+        self.hook, self.step = hook, step
+        self.net[0].requires_grad_(False)
+
+    def thaw(self, hook):
+        if hook == self.hook and self.global_step >= self.step:
+            self.net[0].requires_grad_(True)
+
+    def on_train_epoch_start(self):
+        self.thaw("on_train_epoch_start")
+
+    def on_train_batch_start(self, *_):
+        self.thaw("on_train_batch_start")
+
+    def training_step(self, batch, batch_idx):
+        self.thaw("training_step")
+        return super().training_step(batch, batch_idx)
+
+    def on_train_batch_end(self, *_):
+        self.thaw("on_train_batch_end")
+
+
+class KeepsFrozenColumns(BaseFinetuning):
+    """With such a callback, rows hold the frozen parameters from the start."""
+
+    def freeze_before_training(self, module):
+        pass
+
+    def finetune_function(self, *_):
+        pass
+
+
+HOOKS = ["on_train_epoch_start", "on_train_batch_start", "training_step", "on_train_batch_end"]
+
+
+@pytest.mark.parametrize("hook", HOOKS)
+@pytest.mark.parametrize("settings", [{}, {"accumulate_grad_batches": 2}, {"callbacks": [SharpnessAware()]}])
+def test_one_client_that_unfreezes_equals_plain_lightning(hook, settings):
+    def make():
+        return Thaws(hook, 3, torch.optim.Adam)
+
+    ours = fit(make, FedAvgStrategy(num_clients=1, optimizer_state="keep"), **settings)
+    if not (hook == "training_step" and "callbacks" in settings):  # the callback alone leaves it out for that step
+        assert_same(ours, fit(make, "auto", **settings), 1e-9)
+    assert not torch.equal(ours.net[0].weight, fit(lambda: Thaws(step=99), "auto", max_epochs=1).net[0].weight)
+
+
+def test_clients_unfreeze_after_the_same_step_in_any_hook():
+    first, *others = (fit(lambda hook=hook: Thaws(hook, 3), GossipStrategy(num_clients=4)) for hook in HOOKS[1:])
+    for other in others:
+        assert_same(other, first)
+
+
+def test_a_frozen_layer_costs_no_memory_or_bytes_until_it_is_unfrozen():
+    widths, chosen = [], GossipStrategy(num_clients=4)
+    fit(Thaws, chosen, callbacks=[LambdaCallback(on_train_epoch_end=lambda *_: widths.append(chosen.bank.rows.width))])
+    head = 2 * 16 + 17 * CLASSES
+    assert widths == [head, head + 16 * FEATURES, head + 16 * FEATURES]
+
+
+# These compress, perturb, count or number all columns of a row, also frozen ones.
+DEPEND_ON_WIDTH = ["beer", "cdproxsgt", "choco", "econtrol", "fedecontrol", "ferret"]
+DEPEND_ON_WIDTH += ["dadao", "dynamic-reduction", "fa-ld", "fedem", "fedftg", "fedgmm", "fedrc", "ifca"]
+NEED_FIXED_LAYERS = ["dimat", "fedex-lora", "fedlama", "flexlora", "pfedgate"]
+
+
+@pytest.mark.parametrize("name", BY_FAMILY)
+def test_strategies_train_an_unfrozen_layer_as_if_their_rows_had_held_it(name):
+    if name in NEED_FIXED_LAYERS:
+        with pytest.raises(ValueError, match=r"became trainable|two trainable layers"):
+            fit(Thaws, strategy(name))
+        return
+    module = fit(Thaws, strategy(name))
+    if name not in DEPEND_ON_WIDTH:
+        assert_same(module, fit(Thaws, strategy(name), callbacks=[KeepsFrozenColumns()]), 1e-9)
+    elif name != "fa-ld":  # whose noise is larger
+        frozen = fit(lambda: Thaws(step=99), "auto", max_epochs=1).net[0].weight
+        assert 0 < (module.net[0].weight - frozen).abs().max() < 0.1
+
+
+@pytest.mark.parametrize("batches", [1, 2, 4])
+def test_resuming_before_and_after_unfreezing(batches, tmp_path):
+    def run(**settings):
+        return fit(lambda: Thaws("training_step", 3, torch.optim.Adam), GossipStrategy(num_clients=2), **settings)
+
+    whole = run(callbacks=[SaveAfter(tmp_path / "a.ckpt", batches + 1)])
+    assert_same(run(resume=tmp_path / "a.ckpt"), whole, 0)
+
+
+def set_up_on_ranks(devices):
+    class Both(Centered):
+        def training_step(self, batch, batch_idx):
+            if self.global_step == 4:  # the smaller client is done by then
+                self.net[0].requires_grad_(True)
+            return super().training_step(batch, batch_idx)
+
+    def make():
+        module = Both()
+        module.net[0].requires_grad_(False)
+        return module
+
+    module = fit(make, FedAvgStrategy(num_clients=2), DataLoader(clients(2, 8, 12), 4), devices=devices)
+    return {name: value.numpy() for name, value in module.state_dict().items()}
+
+
+@pytest.mark.integration
+def test_an_idle_rank_follows_the_others():
+    alone = set_up_on_ranks(1)
+    for of_rank in run_ranks(2, set_up_on_ranks, 2):
+        torch.testing.assert_close(of_rank, alone, rtol=0, atol=1e-12)
+
+
+# ----------------------------------------------------------------------------------------------- optimizers and Trainer
+
+
+class WarmsUp(Net):
+    """Counts its steps in the module, in the optimizer or in Lightning's wrapper of it."""
+
+    def __init__(self, place, optimizer):
+        super().__init__(norm=False, optimizer=optimizer)
+        self.place = place
+
+    def counter(self):
+        return {"module": self, "optimizer": self.trainer.optimizers[0], "wrapper": self.optimizers()}[self.place]
+
+    def on_train_epoch_start(self):
+        if self.current_epoch % 2 == 0:
+            self.counter().calls = 0
+
+    def training_step(self, batch, batch_idx):
+        self.counter().calls += 1
+        self.trainer.optimizers[0].param_groups[0]["lr"] = 0.002 * self.counter().calls
+        return super().training_step(batch, batch_idx)
+
+
+@pytest.mark.parametrize("place", ["optimizer", "wrapper"])
+@pytest.mark.parametrize(
+    ("kind", "optimizer"), [(FedAvgStrategy, torch.optim.SGD), (DFedSAMStrategy, torch.optim.Adam)]
+)
+def test_a_counter_in_the_optimizer_is_the_clients_own(place, kind, optimizer, tmp_path):
+    def run(place, **settings):
+        return fit(lambda: WarmsUp(place, optimizer), kind(num_clients=3), DataLoader(clients(3), 4), **settings)
+
+    whole = run(place, callbacks=[SaveAfter(tmp_path / "a.ckpt", 5)])
+    assert_same(whole, run("module"), 0)
+    assert_same(run(place, resume=tmp_path / "a.ckpt"), whole, 0)
+
+
+@pytest.mark.parametrize("hook", ["on_before_optimizer_step", "on_after_backward"])
+def test_a_rate_that_a_hook_sets_inside_the_step_outlasts_the_round(hook):
+    def decay(trainer, *_):
+        trainer.optimizers[0].param_groups[0]["lr"] *= 0.9
+
+    module = fit(Net, FedAvgStrategy(num_clients=2), callbacks=[LambdaCallback(**{hook: decay})])
+    assert module.trainer.optimizers[0].param_groups[0]["lr"] == pytest.approx(0.05 * 0.9**12)
+
+
+def test_accumulation_that_a_hook_changes_is_refused_before_the_step():
+    class Changes(Net):
+        def on_train_batch_start(self, batch, batch_idx):
+            self.trainer.accumulate_grad_batches = 1 + batch_idx
+
+    trainer = silent_trainer(FedAvgStrategy(num_clients=2))
+    with pytest.raises(ValueError, match="accumulate_grad_batches changed from 1 to 2"):
+        trainer.fit(Changes(), DataLoader(samples(32), 4))
+    assert trainer.global_step == 1
+
+
+@pytest.mark.filterwarnings("ignore:.*one by one")
+@pytest.mark.parametrize("clients_per_step", [1, 2])
+def test_a_callback_that_a_hook_adds_sees_each_later_step(clients_per_step):
+    epochs = []
+    added = LambdaCallback(on_after_backward=lambda trainer, _: epochs.append(trainer.current_epoch))
+    add = LambdaCallback(on_train_epoch_end=lambda t, _: t.current_epoch == 1 and t.callbacks.append(added))
+    fit(Net, FedAvgStrategy(num_clients=2, clients_per_step=clients_per_step), callbacks=[add])
+    assert epochs == [2] * 8
+
+
+def test_a_layer_that_a_hook_creates_is_refused():
+    add = LambdaCallback(on_train_epoch_end=lambda _, module: module.add_module("late", nn.Linear(1, 1)))
+    with pytest.raises(ValueError, match=r"'late\.weight', 'late\.bias'\] were created during the fit"):
+        fit(Net, FedAvgStrategy(num_clients=2), callbacks=[add])
