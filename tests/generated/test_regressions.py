@@ -8,6 +8,24 @@ PROGRAMS = {
     "asynchronous clients that keep their models, on two ranks": ("ranks", {"strategy": "fedbuff", "evaluate": "both"}),
     "EControl with personalized parameters": ("reference", {"strategy": "econtrol", "own_parameters": "*head.bias"}),
     "weight averaging with an auxiliary module": ("runs", {"strategy": "pfedgate", "batchnorm": 1, "averaging": "ema"}),
+    "reloading after resuming": (
+        "resume",
+        {"strategy": "dpsgd", "clients": 5, "data": "loaders", "unequal": 28, "drop_last": True}
+        | {"reload_dataloaders_every_n_epochs": 2},
+    ),
+    "a monitor of rows that grow": (
+        "runs",
+        {"strategy": "gossip", "encoder": "unfrozen_later", "federation_monitor": True},
+    ),
+    "evaluation of clients within an epoch": (
+        "runs",
+        {"strategy": "modest", "unequal": 28, "local_steps": 1, "rounds_per_epoch": "pass", "optimizer": "adam"}
+        | {"optimizer_state": "keep", "evaluate": "clients", "val_check_interval": 3, "federation_monitor": True},
+    ),
+    "one sample in a client's own loader": (
+        "runs",
+        {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},
+    ),
 }
 
 

@@ -30,4 +30,12 @@ def correct_resumed_epoch(trainer: Trainer, federation: Federation, header: dict
     def start_epoch(on_run_start: Callable[[Any], None], fetcher: Any) -> None:
         on_run_start(iter(fetcher) if trainer.fit_loop.is_resuming else fetcher)
 
+    def setup_data(setup: Callable[[], None]) -> None:
+        """Reload in the same epochs as an uninterrupted fit; Lightning would count from the resumed one."""
+        setup()
+        loop, period = trainer.fit_loop, trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
+        if period and loop._last_train_dl_reload_epoch >= 0:
+            loop._last_train_dl_reload_epoch -= loop._last_train_dl_reload_epoch % period
+
     patches.wrap(trainer.fit_loop, "on_run_start", start_fit)
+    patches.wrap(trainer.fit_loop, "setup_data", setup_data)
