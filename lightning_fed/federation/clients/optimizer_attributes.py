@@ -20,6 +20,9 @@ class OptimizerAttributes:
     def __init__(self) -> None:
         self._before: list[tuple[Place, int, dict[str, Any]]] = []
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return OptimizerAttributes, ()  # Lightning's wrappers cannot be pickled
+
     def begin_step(self, trainer: Any) -> None:
         patterns = [Place(name, vars(owner), "", owner, None) for name, owner in named_optimizers(trainer)]
         self._before = [(pattern, len(pattern.store), copied(numbers_of(pattern))) for pattern in patterns]

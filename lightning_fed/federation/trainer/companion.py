@@ -156,10 +156,6 @@ class Companion(EngineCallback):
             self._preemption.look(self.federation.joint_batch.is_last_of_round)
         self.federation.align_parameters()
 
-    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if self._validation is not None and self.fit.has_joint_step:
-            self.fit.between_steps.before_validation()
-
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         for extension in reversed(self.federation.extensions):
             extension.end_training(trainer)
@@ -198,6 +194,7 @@ class Companion(EngineCallback):
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.state.fn != "fit" or trainer.sanity_checking:
             return
+        self.fit.between_steps.before_validation()
         fit_loop = trainer.fit_loop
         if fit_loop.epoch_loop._is_training_done or (trainer.should_stop and fit_loop._can_stop_early):
             self._end_round(trainer)
