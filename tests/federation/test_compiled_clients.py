@@ -71,7 +71,9 @@ class Small(pl.LightningModule):
     [name if name in ("dfedsam", "fedprox") else pytest.param(name, marks=pytest.mark.slow) for name in STRATEGIES],
 )
 def test_twenty_rounds_with_buffers_dropout_and_logs_need_one_graph(name):
-    assert compare(partial(Logging, norm=name == "dfedsam"), name, rounds=20) == 1
+    graphs = checked_step(partial(Logging, norm=name == "dfedsam"), name, rounds=20).graphs
+    sizes = sorted(shape[0] for shape, *_ in graphs)
+    assert sizes == ([2, 3] if "cohort" in name else [3])  # a cohort of five is a group of each size
 
 
 @pytest.mark.slow
