@@ -168,8 +168,8 @@ class BetweenSteps:
         self._sealed = None
 
     def before_validation(self) -> None:
-        """Evaluation may bind the last client again, which is no write of a callback."""
-        if self._sealed is not None and self._sealed[0] is not None:
+        """Evaluation binds other models, which is no write of a callback. A private model keeps its checksum."""
+        if not self.federation.algorithm.hides_clients:
             self._check_client()
             self._sealed = None
 
