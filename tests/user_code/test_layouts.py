@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import lightning.pytorch as pl
@@ -120,6 +121,12 @@ def test_sparse_gradients_are_as_good_as_others_or_refused(name: str) -> None:
     sparse, dense = trained(Texts, **settings()), trained(lambda: Texts(sparse=False), **settings())
     torch.testing.assert_close(sparse, dense, rtol=0, atol=1e-6)
     assert not torch.equal(sparse, trained(Texts))
+    if name == "DFedSAM":  # whose gradients stay sparse
+        with_adam = partial(Texts, optimizer=torch.optim.SparseAdam)
+        plain = trained(with_adam, strategy=DFedSAMStrategy(num_clients=3, rho=0))
+        torch.testing.assert_close(trained(with_adam, strategy=DFedSAMStrategy(num_clients=3, rho=1e-7)), plain)
+        assert not torch.equal(trained(with_adam, **settings()), plain)
+        return
     with pytest.raises(ValueError, match=r"SparseAdam (requires sparse gradients|makes wrong)|diverge with SparseAdam"):
         trained(lambda: Texts(optimizer=torch.optim.SparseAdam), **settings())
 

@@ -15,7 +15,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.plan.randomness import seed_generators
-from lightning_fed.federation.steps.dense_gradients import make_dense
+from lightning_fed.federation.steps.dense_gradients import make_dense, make_sparse
 from lightning_fed.federation.steps.direct_calls import backpropagate, call_closure, loss_and_extra
 from lightning_fed.federation.steps.replicas import average_over_replicas
 from lightning_fed.federation.steps.rules import LocalGradient, LocalRule
@@ -144,6 +144,7 @@ class Backward:
         for parameter, earlier in zip(bank.parameters, accumulated):
             if earlier is not None:
                 parameter.grad = earlier if parameter.grad is None else parameter.grad + earlier
+        make_sparse(bank.training.optimizers)
         return loss
 
     def _awaits_window(self, rule: LocalRule, accumulated: list[Tensor | None]) -> bool:
@@ -188,7 +189,7 @@ class Backward:
     def _finish(self, weight: float | None = None) -> None:
         """Make the gradients dense, and those of the client's whole minibatch."""
         federation, bank = self._federation, self._bank
-        make_dense(bank.parameters, bank.training.optimizers)
+        make_dense(bank.parameters, bank.training.optimizers if self.rule is None else ())
         if federation.shard_checks is not None:  # FSDP has averaged them
             federation.shard_checks.after_backward()
         elif federation.ranks.replicas is not None:

@@ -22,7 +22,14 @@ def make_dense(parameters: Iterable[nn.Parameter], optimizers: Iterable[Optimize
         if parameter.grad is not None and parameter.grad.is_sparse:
             if any(isinstance(optimizer, SparseAdam) for optimizer in optimizers):
                 raise ValueError(
-                    "SparseAdam requires sparse gradients, but the strategy or a callback makes them dense: use SGD "
-                    "or Adam, or remove that option."
+                    "SparseAdam requires sparse gradients, but the strategy or a callback makes them dense. Use SGD or "
+                    "Adam."
                 )
             parameter.grad = parameter.grad.to_dense()
+
+
+def make_sparse(optimizers: Iterable[Optimizer]) -> None:
+    """Give ``SparseAdam`` the nonzero rows of dense gradients."""
+    for group in (group for each in optimizers if isinstance(each, SparseAdam) for group in each.param_groups):
+        for parameter in (each for each in group["params"] if each.grad is not None):
+            parameter.grad = parameter.grad.to_dense().to_sparse(1)
