@@ -105,3 +105,27 @@ def test_a_rate_formula_for_the_steps_of_all_clients(name):
 @pytest.mark.parametrize("factor", [lambda step: 0.95**step, lambda step: (1 + step) ** -0.5])
 def test_a_rate_formula_without_a_length(factor):
     assert count_warnings("warm-up or early decay", Formula(factor, 1)) == 0
+
+
+class Viewing(Net):
+    def __init__(self, hook, keep):
+        super().__init__()
+        self.hook, self.keep = hook, keep
+        self.look("__init__")
+
+    def look(self, hook):
+        if hook == self.hook and not hasattr(self, "kept"):
+            self.kept = [self.keep(next(self.parameters()))]
+
+    def on_train_start(self):
+        self.look("on_train_start")
+
+    def training_step(self, batch, batch_idx):
+        self.look("training_step")
+        return super().training_step(batch, batch_idx)
+
+
+@pytest.mark.parametrize("hook", ["__init__", "on_train_start", "training_step"])
+def test_an_attribute_that_is_a_view_of_a_weight(hook):
+    assert count_warnings("'kept' keeps a view", Viewing(hook, torch.detach)) == 1
+    assert count_warnings("keeps a view", Viewing(hook, lambda weight: weight.detach().clone())) == 0

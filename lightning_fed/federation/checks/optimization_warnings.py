@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
+from lightning_fed.module_state.weight_views import warn_of_weight_views
 from lightning_fed.step_watchers.metric_reads import MetricReads
 from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
 from lightning_fed.step_watchers.two_step_optimizers import watch_two_step_optimizer
@@ -36,6 +37,7 @@ def warn_of_discarded_state(federation: Federation, trainer: Trainer) -> None:
 def watch_steps(federation: Federation, trainer: Trainer, patches: Patches, on_run_start: Callable[[], None]) -> None:
     """After the start hooks of a fit, install the checks that watch its steps."""
     on_run_start()
+    warn_of_weight_views(trainer.lightning_module)
     watch_two_step_optimizer(trainer, patches)
     if federation.num_clients > 1:
         MetricReads(trainer.lightning_module, lambda: federation.bank.bound is not None, patches)

@@ -35,6 +35,7 @@ from lightning_fed.federation.clients.values import (
     is_leaf,
 )
 from lightning_fed.module_state.installed_hooks import InstalledHooks
+from lightning_fed.module_state.weight_views import warn_of_weight_views
 
 
 class OwnValues:
@@ -185,6 +186,7 @@ class OwnValues:
     def _find(self, client: int, had_turn: bool) -> None:
         for place, old, begin in self.detector.new_state(self.looks, had_turn):
             self._add(place, begin)
+            warn_of_weight_views(self._module, [(place.name.removesuffix(CONTENTS), place.stored)])
             if type(place.stored) is bool and self.hooks.are_new_in(place.owner):
                 self._hook_flags.add(place.name)
             self._results.begin_turn(place.name, old, place.stored if place.key is None else old)

@@ -37,6 +37,7 @@ from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.trainer.checkpointing import Checkpointing
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.sync_batchnorm import batch_norm_within_clients
+from lightning_fed.module_state.weight_views import warn_of_weight_views
 
 
 class ClientSetup:
@@ -182,6 +183,7 @@ class ClientSetup:
         """Everything as it is before the first round."""
         federation = self.federation
         algorithm, exchange, policy = federation.algorithm, federation.exchange, federation.policy
+        warn_of_weight_views(module)
         bank = ClientBank(
             module,
             exchange.clients,

@@ -1,0 +1,45 @@
+"""Warns about attributes that are views of a weight. They stay behind when the weight moves to a client's row."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any
+
+from torch import Tensor, nn
+
+from lightning_fed._lightning import rank_zero_warn
+
+ENTRIES = 16  # of a collection that are examined
+
+
+def warn_of_weight_views(module: nn.Module, values: Iterable[tuple[str, Any]] | None = None) -> None:
+    """Examine some named values, by default the attributes of the module's own layers."""
+    found = [(name, each) for name, value in values or attributes(module) for each in detached_tensors(value)]
+    weights = {storage_of(weight) for weight in (module.parameters() if found else ()) if weight.requires_grad} - {0}
+    if names := [name for name, tensor in found if storage_of(tensor) in weights]:
+        rank_zero_warn(
+            f"{names[0]!r} keeps a view of a weight, as from detach(), .data or state_dict(). It does not follow "
+            "training, because each client has its own storage. Keep the parameter itself, or a clone."
+        )
+
+
+def attributes(module: nn.Module) -> Iterator[tuple[str, Any]]:
+    """Without layers whose hooks recompute their weights, as spectral normalization does."""
+    for path, layer in module.named_modules():
+        for name, value in () if layer._forward_pre_hooks else vars(layer).items():
+            if name not in ("_parameters", "_buffers", "_modules"):
+                yield f"{path}.{name}".lstrip("."), value
+
+
+def detached_tensors(value: Any) -> list[Tensor]:
+    entries = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
+    return [each for each in islice(entries, ENTRIES) if type(each) is Tensor and not each.requires_grad]
+
+
+def storage_of(tensor: Tensor) -> int:
+    """The address of its memory; 0 if it has none of its own, like sparse, lazy and sharded tensors."""
+    try:
+        return tensor.untyped_storage().data_ptr() if type(tensor) in (Tensor, nn.Parameter) else 0
+    except (RuntimeError, NotImplementedError):
+        return 0
