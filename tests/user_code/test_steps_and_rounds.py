@@ -1,11 +1,13 @@
 """What Lightning counts in steps means the same in a federation, also with unequal rounds and after resuming."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
 from federations import FastClassifier, samples, silent_trainer
 from gpu.training import SaveAfter
-from lightning.pytorch import Callback
+from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch.callbacks import EMAWeightAveraging, LambdaCallback, ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader
@@ -211,3 +213,43 @@ def test_batchnorm_uses_its_running_statistics_for_a_single_sample(sam):
         ours = run(FedAvgStrategy(num_clients=1), FastClassifier)
     torch.testing.assert_close(ours.state_dict(), run("auto", ByHand).state_dict(), rtol=0, atol=1e-12)
     assert ours.net[1].training and "forward" not in vars(ours.net[1])
+
+
+class Accumulates(LightningModule):
+    """Steps after every second minibatch, counted across epochs of three."""
+
+    def __init__(self, clears):
+        super().__init__()
+        self.weight, self.automatic_optimization, self.clears = torch.nn.Parameter(torch.zeros(())), False, clears
+
+    def on_train_epoch_start(self):
+        if self.clears in ("optimizer", "module"):
+            (self.optimizers() if self.clears == "optimizer" else self).zero_grad()
+
+    def training_step(self, batch, batch_idx):
+        self.manual_backward(self.weight * batch.mean())
+        if (3 * self.current_epoch + batch_idx) % 2:
+            self.optimizers().step()
+            self.optimizers().zero_grad()
+
+    def validation_step(self, batch):
+        pass
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=1.0)
+
+
+@pytest.mark.parametrize("clears", ["nothing", "optimizer", "module", "validation"])
+@pytest.mark.parametrize("kind", [FedAvgStrategy, GossipStrategy])
+def test_gradients_that_a_module_accumulates_across_rounds(kind, clears, tmp_path):
+    def weight(strategy, clients, epochs=2, resume=None):
+        module, trainer = Accumulates(clears), silent_trainer(strategy, max_epochs=epochs)
+        validation = DataLoader(torch.ones(1)) if clears == "validation" else None
+        trainer.fit(module, DataLoader(torch.ones(3 * clients)), validation, ckpt_path=resume)
+        trainer.save_checkpoint(tmp_path / f"{epochs}.ckpt")
+        return module.weight.item()
+
+    make = partial(kind, num_clients=4, optimizer_state="keep")
+    assert weight(make(), 4) == weight("auto", 1) == (-6 if clears == "nothing" else -5)
+    weight(make(), 4, epochs=1)
+    assert weight(make(), 4, resume=tmp_path / "1.ckpt") == (-6 if clears == "nothing" else -5)

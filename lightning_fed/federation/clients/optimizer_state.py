@@ -161,7 +161,8 @@ class GroupEntries:
         if self._are_shared and written:
             raise ValueError(
                 f"The optimizer {type(optimizer).__name__} keeps tensors in `{min(written)}`, outside of its `state`, "
-                "so the clients of a rank would share them. Use another optimizer, or one client per rank."
+                "so the clients of a rank would share them. Use another optimizer, or one client per rank. "
+                "If it averages weights, use Lightning's EMAWeightAveraging callback instead."
             )
 
     def as_user(self, code: Callable[..., Any], /, *args: Any) -> Any:

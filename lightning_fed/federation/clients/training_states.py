@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -247,6 +247,12 @@ class TrainingStates:
         """Drop what clients were accumulating, but for some."""
         for client in self._gradients.keys() - set(but_of):
             del self._gradients[client]
+
+    def zero_grad(self, parameters: Iterable[Tensor]) -> None:
+        """Drop the gradients of some parameters in all clients that are not bound."""
+        dropped = {*map(id, parameters)}
+        for gradients in self._gradients.values():
+            gradients[:] = [None if id(each) in dropped else kept for each, kept in zip(self.parameters, gradients)]
 
     def reset(self) -> None:
         """Forget every client's optimizer state, as most federated algorithms do between rounds."""

@@ -49,7 +49,7 @@ class JointStep:
         self._result = ClosureResult(closure_loss=None)
         self._action = f"[Strategy]{type(self._trainer.strategy).__name__}.training_step"  # as Lightning calls it
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
-        self._manual, self._manual_steps = manual(self.local), [1] * 4  # see `run_manual`
+        self.manual, self._manual_steps = manual(self.local), [1] * 4  # see `run_manual`
         self.runs_clients = False
         self._outcome: Outcome | None = None
         self.hooks = ModuleHooks(self.local)
@@ -294,10 +294,10 @@ class JointStep:
         for number, part in enumerate(joint.parts):
             for (owner, name), start in zip(counters, starts):  # every client sees the same global_step
                 owner[name] = start
-            with state.on_compute_device(), self.local.turn(part), self._manual.intercepted():
+            with state.on_compute_device(), self.local.turn(part), self.manual.intercepted():
                 self.hooks.start(part)
                 with self._phases.applied(joint.phase):
-                    output = self._manual.training_step(step, *args, **kwargs)
+                    output = self.manual.training_step(step, *args, **kwargs)
                 self.hooks.end(output, part)
             if number == 0:
                 self._manual_steps = [owner[name] - start for (owner, name), start in zip(counters, starts)]
@@ -306,7 +306,7 @@ class JointStep:
             owner[name] = start + steps
         self.local.part = None
         if joint.is_last_of_round:
-            self._manual.end_round()
+            self.manual.end_round()
         self._finish(joint)
         return output
 

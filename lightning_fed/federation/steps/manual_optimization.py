@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial, update_wrapper
+from functools import partial, partialmethod, update_wrapper
 from typing import Any
 
+from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.optimizer_trials import parameters_of
 
 
 class ManualSteps:
@@ -25,6 +27,17 @@ class ManualSteps:
             step = optimizer.step
             patches.set(optimizer, "step", update_wrapper(partial(self._intercept, optimizer, step), step))
         return patches
+
+    def share_zero_grad(self, patches: Patches) -> None:
+        """Let ``zero_grad`` between steps, in an epoch hook or before Lightning's validation, reach all clients."""
+
+        def zero_grad(owner: Any, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+            if self.local.joint is None and self.bank.own.keeps:
+                self.bank.training.zero_grad(owner.parameters() if isinstance(owner, Module) else parameters_of(owner))
+            original(owner, *args, **kwargs)
+
+        for kind in (Module, Optimizer):
+            patches.set(kind, "zero_grad", partialmethod(zero_grad, kind.zero_grad))
 
     def training_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run the bound client's ``training_step``."""

@@ -121,6 +121,8 @@ class Companion(EngineCallback):
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs, patches)
         protect_batch_norm(self.federation, pl_module, patches)
         patches.enter_context(guard_early_probes(self.federation, pl_module, self._is_in_step))
+        if not pl_module.automatic_optimization:  # only now: Lightning's first call would drop resumed gradients
+            self.fit.joint_step.manual.share_zero_grad(patches)
         if self.fit.joint_step.local.has_context:  # each client's turn sets it
             patches.set(pl_module, "client_context", getattr(pl_module, "client_context", {}))
         # Lightning would look at the signature of `training_step` again for every batch.
