@@ -18,7 +18,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from lightning_fed._lightning import Callback, Checkpoint, Trainer, rank_zero_info
+from lightning_fed._lightning import Trainer, rank_zero_info
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.exchange.hub_backend.group import hub_group
 from lightning_fed.federation.federation import Federation
@@ -93,7 +93,7 @@ class Preemption:
             self._save_nothing()
             return
         if self._signals.received_sigterm:
-            for callback in self._checkpoint_callbacks():
+            for callback in self.trainer.checkpoint_callbacks:
                 self._patches.set(callback, "save_on_exception", True)
         if is_within_joint_step:
             reason = f"in the middle of {place}"
@@ -110,12 +110,8 @@ class Preemption:
         self._save_nothing()
 
     def _save_nothing(self) -> None:
-        for callback in self._checkpoint_callbacks():
+        for callback in self.trainer.checkpoint_callbacks:
             self._patches.set(callback, "on_exception", lambda *_: None)
-
-    def _checkpoint_callbacks(self) -> list[Callback]:
-        callbacks: list[Callback] = self.trainer.callbacks  # type: ignore[attr-defined]
-        return [callback for callback in callbacks if isinstance(callback, Checkpoint)]
 
 
 def all_are_at(place: str, fit: int) -> bool:
