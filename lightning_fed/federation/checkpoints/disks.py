@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import uuid
 from contextlib import suppress
 from dataclasses import dataclass
@@ -73,20 +74,13 @@ def writer_of_each_rank(ranks: Ranks, folder: Path) -> list[int]:
     marks, found = ranks.gather_plain(mark), ranks.global_rank
     if looks:
         earlier = (rank for rank in machines if rank < ranks.global_rank)
-        found = next((rank for rank in earlier if marks[rank] == mark or is_file(folder / marks[rank])), found)
+        seen = (k for k in earlier if marks[k] == mark or (not is_remote and os.path.isfile(folder / marks[k])))
+        found = next(seen, found)
     writers = ranks.gather_plain(found)
     if looks and not is_remote:
         with suppress(OSError):
             (folder / mark).unlink()
     return [writers[machine] for machine in ranks.machine_of]
-
-
-def is_file(path: Path) -> bool:
-    """Whether a local file can be seen."""
-    try:
-        return not isinstance(path, UrlPath) and path.is_file()
-    except OSError:
-        return False
 
 
 def folder_of_site(folder: Path, site: int, claims: bool) -> Path:
