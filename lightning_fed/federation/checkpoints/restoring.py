@@ -21,7 +21,6 @@ from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.phases import MAIN
-from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.rounds.consensus import exchanged_part, refresh_consensus
 from lightning_fed.federation.rounds.ends import hold_rows
 from lightning_fed.federation.rounds.written import take_over_loaded
@@ -68,8 +67,10 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
     exchange.deals_evenly &= saved.header.get("sources") is None
     exchange.server_bytes = saved.header["server_bytes"]
     require_own_clients(saved, federation)
-    if federation.clock is not None:
-        restore_clock(saved, federation.clock)
+    if federation.clock is not None and saved.header.get("clock") is not None:
+        federation.clock.load_state(saved.header["clock"])
+    elif federation.clock is not None:
+        rank_zero_warn(f"{str(saved.path)!r} was saved without a clock, so virtual time starts at the resumed round.")
     for parameter, is_frozen in frozen_parameters(saved, bank):  # a callback does not unfreeze some again
         parameter.requires_grad_(parameter.requires_grad or not is_frozen)
     for name, norm in norm_layers(bank.module).items():  # fine-tuning callbacks freeze their statistics too
@@ -211,14 +212,6 @@ def saved_row(saved: FederationCheckpoint, client: int, present: list[int]) -> i
             "same settings, or load only its weights with `load_from_checkpoint`."
         )
     return row
-
-
-def restore_clock(saved: FederationCheckpoint, clock: VirtualClock) -> None:
-    state = saved.header.get("clock")
-    if state is not None:
-        clock.load_state(state)
-    else:
-        rank_zero_warn(f"{str(saved.path)!r} was saved without a clock, so virtual time starts at the resumed round.")
 
 
 @refusing_by_name
