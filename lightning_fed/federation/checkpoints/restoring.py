@@ -96,7 +96,7 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
         if range(start, stop) == exchange.clients:  # a rank with other clients times them again
             bank.timed_group_size = content.get("clients_per_step")
         saved.positions |= copy.deepcopy(content.get("positions", {}))
-        positions = dict(clients_of_block(federation, start, stop, content))
+        positions = clients_of_block(federation, start, stop, content)
         for clients, state in content["clients"]:
             idle = without_rows if state["own"] else ()  # module attributes persist between rounds
             if rows := {client: row for row, client in enumerate(clients) if client in positions or client in idle}:
@@ -254,17 +254,12 @@ def copy_rows(saved: Tensor, matrix: Tensor, rows: Mapping[int, int]) -> None:
         matrix.narrow(0, row, length).copy_(saved.narrow(0, saved_row, length))
 
 
-def clients_of_block(
-    federation: Federation, start: int, stop: int, content: dict[str, Any]
-) -> Iterator[tuple[int, int | None]]:
-    """Yields (client, its position in the file's block) for each client of this rank that a file tells of.
+def clients_of_block(federation: Federation, start: int, stop: int, content: dict[str, Any]) -> dict[int, int | None]:
+    """The position in the file's block of each client of this rank that a file tells of.
 
     The position is None for clients that are not at home anywhere, of which only the present ones have a state.
     """
     mine, exchange = federation.exchange.clients, federation.exchange
     if exchange.deals_evenly:
-        for client in set(content["present"]) & set(exchange.present.tolist()):
-            yield client, None
-        return
-    for client in range(max(start, mine.start), min(stop, mine.stop)):
-        yield client, client - start
+        return dict.fromkeys(set(content["present"]) & set(exchange.present.tolist()))
+    return {client: client - start for client in range(max(start, mine.start), min(stop, mine.stop))}
