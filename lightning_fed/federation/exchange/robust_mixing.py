@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import repeat
+from itertools import repeat, starmap
 
 import numpy as np
 import torch
@@ -166,7 +166,8 @@ def robust_mix_(rule: RobustMix, rows_CP: Tensor, weights_NN: Matrix, exchange: 
     if exchange.clock is not None and (message_bytes := exchange.message_bytes(rows_CP)):
         exchange.clock.mixed(weights_NN, message_bytes)
     gatherings = neighbourhoods(support, exchange.clients)
-    for columns, vectors in combined(rule, gatherings, key, partial(heard_of, rows_CP, weights_NN, exchange)):
+    results = combined(rule, gatherings, key, lambda: starmap(Block, exchange.blocks_of(rows_CP, weights_NN)))
+    for columns, vectors in results:
         for client, vector in vectors.items():
             rows_CP[client - exchange.clients.start, columns] = vector
 
@@ -280,9 +281,3 @@ def uploaded(rows_CP: Tensor, members: np.ndarray, exchange: Exchange) -> Iterat
         message = mine.new_zeros((len(members), mine.shape[1]))
         message[torch.from_numpy(places).to(message.device)] = mine
         yield Block(columns, members, exchange.sum(message).view(rows_CP.dtype))
-
-
-def heard_of(rows_CP: Tensor, weights_NN: Matrix, exchange: Exchange) -> Iterator[Block]:
-    """The rows of those whom this rank's clients hear, and their own."""
-    for columns, senders, rows in exchange.blocks_of(rows_CP, weights_NN):
-        yield Block(columns, senders, rows)
