@@ -260,13 +260,9 @@ def distances(gatherings: list[Gathering], blocks: Blocks) -> list[np.ndarray]:
                 some = slice(start, start + PAIRS)
                 sums[some] += squared_distances(rows, left[some], right[some])
         totals += sums.cpu().numpy()
-    return [np.triu(within, 1) + np.triu(within, 1).T for within in (looked_up(code, pairs, totals) for code in codes)]
-
-
-def looked_up(codes_KK: np.ndarray, pairs: np.ndarray, totals: np.ndarray) -> np.ndarray:
-    """The values of pairs; of pairs that are not there, anything."""
-    found: np.ndarray = totals[np.minimum(np.searchsorted(pairs, codes_KK), len(pairs) - 1)]
-    return found
+    # A code on or below the diagonal is not among the pairs, and its value is discarded.
+    upper = [np.triu(totals[np.minimum(np.searchsorted(pairs, code), len(pairs) - 1)], 1) for code in codes]
+    return [half + half.T for half in upper]
 
 
 # ---------------------------------------------------------------------------------------------------------- transport
