@@ -216,12 +216,6 @@ def blocks(num_rows: int, row_bytes: int, device: torch.device) -> Iterator[slic
     return (slice(start, min(start + height, num_rows)) for start in range(0, num_rows, height))
 
 
-def row_norms(rows_CP: Tensor) -> np.ndarray:
-    """2-norms ``[C]``."""
-    norms: np.ndarray = torch.linalg.vector_norm(rows_CP, dim=1).double().cpu().numpy()
-    return norms
-
-
 def grouped(layers: Sequence[Layer]) -> list[list[Layer]]:
     """Consecutive layers in groups of at least ``NUMBERS_PER_PART`` numbers, but for the last."""
     groups: list[list[Layer]] = [[]]

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.compression import Compressor, Identity, Layer
-from lightning_fed.federation.exchange.compressed_channel import CompressedChannel, Weighted, row_norms
+from lightning_fed.federation.exchange.compressed_channel import CompressedChannel, Weighted
 from lightning_fed.federation.exchange.exchange import Exchange
 
 ErrorFeedbackName = Literal["econtrol", "ef", "ef21", "none"]
@@ -116,7 +116,8 @@ class CompressedMean:
         """How much the last messages have left out, and what they cost; a collective call."""
         numbers = self.channel.measure(exchange)
         if self.errors is not None:
-            numbers["error_norm"] = float(exchange.gather_rows(row_norms(self.errors)).mean())
+            norms = torch.linalg.vector_norm(self.errors, dim=1).double().cpu().numpy()
+            numbers["error_norm"] = float(exchange.gather_rows(norms).mean())
         return numbers
 
     def client_matrices(self) -> dict[str, Tensor]:
