@@ -209,9 +209,10 @@ class CollectiveExchange(Exchange):
 
     def _swap(self, block: Tensor, plan: MixingPlan, dtype: torch.dtype) -> Callable[[], Tensor]:
         """Begin to send what the peers need of a block; the result waits, and returns their rows ``[H, columns]``."""
-        received = torch.empty((plan.remote, block.shape[1]), dtype=dtype, device=self._wire(self.group))
+        counts = list(plan.receive.values())
+        received = torch.empty((sum(counts), block.shape[1]), dtype=dtype, device=self._wire(self.group))
         operations = []
-        for peer, part in zip(plan.receive, received.split(list(plan.receive.values()))):
+        for peer, part in zip(plan.receive, received.split(counts)):
             operations.append(dist.P2POp(dist.irecv, part, group=self.group, group_peer=peer))
         for peer, rows in plan.send.items():
             message = block[rows].to(received)

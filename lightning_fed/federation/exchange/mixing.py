@@ -74,10 +74,6 @@ class MixingPlan:
     reaches_everyone: bool
     most_remote: int = 0
 
-    @property
-    def remote(self) -> int:
-        return sum(self.receive.values())
-
 
 def plan_mixing(weights_NN: Matrix, layout: Layout, host: int, matrix: Tensor) -> MixingPlan:
     """Work out one rank's part of a dense or sparse mixing matrix; see :class:`MixingPlan`."""
