@@ -48,7 +48,6 @@ class PeerEvents(threading.Thread):
         self.on_loss: Callable[[int], None] = lambda rank: None
         self._handlers: dict[str, Callable[[Received], None]] = {}
         self._timers: list[tuple[float, int, PeerTimer]] = []
-        self._calls: dict[int, Callable[[], None]] = {}
         self._count = itertools.count()
         self._stopped = False
         self._backlog: list[Received] | None = None
@@ -76,9 +75,7 @@ class PeerEvents(threading.Thread):
 
     def call(self, callback: Callable[[], None]) -> None:
         """Run something on this thread, soon; from any thread."""
-        number = next(self._count)
-        self._calls[number] = callback
-        self.network.inbox.put(Received(self.network.rank, {"kind": "call", "number": number}, []))
+        self.network.inbox.put(Received(self.network.rank, {"kind": "call", "callback": callback}, []))
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> PeerTimer:
         """Run something on this thread when so many seconds have passed; from this thread only."""
@@ -161,7 +158,7 @@ class PeerEvents(threading.Thread):
         kind = message.header["kind"] if isinstance(message.header.get("kind"), str) else ""
         if message.sender == self.network.rank:
             if kind == "call":
-                self._calls.pop(message.header["number"])()
+                message.header["callback"]()
             else:
                 self._handlers[kind](message)
         elif kind in self._handlers:
