@@ -51,7 +51,6 @@ class ElasticServer:
     def __init__(self, mail: PeerMail, send: Callable[[int, dict[str, Any], list[Tensor]], None]) -> None:
         self.mail, self._send = mail, send
         self.network, self.events, self.survivors = mail.network, mail.events, mail.survivors
-        self._others = [rank for rank in range(self.network.num_ranks) if rank != self.network.rank]
         self._averages: dict[int, Average] = {}  # the newest, by number in the round
         self._likes: dict[int, Tensor] = {}  # empty ones of the same kind, once this rank has come so far
         self._obeyed = self.survivors.leader
@@ -130,7 +129,7 @@ class ElasticServer:
     def _want(self, step: Step, leader: int) -> None:
         """Tell the leader that it cannot be reached, and ask another rank, each time the next one, for the average."""
         with self.events.changed:
-            others = [rank for rank in self._others if rank != leader and rank not in self.mail.suspects]
+            others = sorted(self.network.others - {leader} - self.mail.suspects)
             asked = {leader, others[self._wants % len(others)]} if others else {leader}
             self._wants += 1
             self._wanted_from |= asked
@@ -146,13 +145,13 @@ class ElasticServer:
 
     def _serve(self, step: Step, like: Tensor, report: Report) -> None:
         """Wait for the parts of all that live, or for the average that an earlier leader has left with one of them."""
-        for rank in self._others:
+        for rank in sorted(self.network.others):
             self.network.note(rank, {"kind": "ask", "step": step})
 
         def missing() -> set[int]:
             with self.events.changed:
                 absent = self.mail.suspects | self.mail.beyond("part", step)
-                return set(self._others) - self.mail.messages[("part", step)].keys() - absent
+                return self.network.others - self.mail.messages[("part", step)].keys() - absent
 
         while not self.events.wait_for(lambda: not missing() or self.held(step) is not None, self.mail.look_interval):
             report(missing())
@@ -166,7 +165,7 @@ class ElasticServer:
                 return
             if self.held(step) is None:
                 self._averages[step[1]] = self._average_of(self.mail.messages[("part", step)], step, like)
-            average, living = self._averages[step[1]], set(self._others) - self.mail.suspects
+            average, living = self._averages[step[1]], self.network.others - self.mail.suspects
         for rank in sorted(living):
             self._send_average(rank, step[1], average)
         with self.events.changed:

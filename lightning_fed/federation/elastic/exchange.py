@@ -53,7 +53,6 @@ class ElasticExchange(Exchange):
         self.mail = PeerMail(peers)
         self.network, self.events, self.survivors = peers.network, peers.events, peers.survivors
         self._server = ElasticServer(self.mail, self._send)
-        self._others = [rank for rank in range(self.network.num_ranks) if rank != self.host]
         self._step: Step = (-1, 0)
         self._evaluation: Step = (-1, 0)
         self._excluded: frozenset[int] = frozenset()
@@ -371,13 +370,13 @@ class ElasticExchange(Exchange):
         with self.events.changed:
             self.mail.forget_before("sum", step)
             sums = self.mail.messages.setdefault(("sum", step), {})
-            missing = set(self._others) - sums.keys() - self.mail.suspects
+            missing = self.network.others - sums.keys() - self.mail.suspects
         self.mail.look_after(missing)
         self.events.wait_for(
-            lambda: sums.keys() >= set(self._others) - self.mail.suspects, max(deadline - self.network.clock(), 0)
+            lambda: sums.keys() >= self.network.others - self.mail.suspects, max(deadline - self.network.clock(), 0)
         )
         with self.events.changed:
-            if late := set(self._others) - sums.keys() - self.mail.suspects:
+            if late := self.network.others - sums.keys() - self.mail.suspects:
                 problem = f"The consensus model lacks the clients of {self.peers.names(late)}, which sent none in time."
                 warnings.warn(f"{problem} Unless that rank or the leader has failed, raise ping_timeout.", stacklevel=1)
             return [*sums.values()]

@@ -301,7 +301,7 @@ class PeerNetwork(Network):
     def _handle(self, mail: dict[str, Any]) -> None:
         if wrong := {name: value for name, value in mail.items() if name in NOTE and type(value) is not NOTE[name]}:
             raise TypeError(f"a note with {wrong}")
-        if "sender" in mail and mail["sender"] not in self._others:
+        if "sender" in mail and mail["sender"] not in self.others:
             raise ValueError(f"a note from {mail['sender']}")
         match mail["kind"]:
             case "note":

@@ -226,9 +226,8 @@ class Peers:
 
     def stop(self) -> None:
         """Tell all ranks to end their fit with the round in which they are."""
-        for rank in range(self.network.num_ranks):
-            if rank != self.network.rank:
-                self.network.note(rank, {"kind": "stop"})
+        for rank in sorted(self.network.others):
+            self.network.note(rank, {"kind": "stop"})
 
     def _stop(self) -> None:
         self._was_stopped = True

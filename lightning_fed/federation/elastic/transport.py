@@ -59,6 +59,7 @@ class Network(ABC):
     cannot be delivered is lost.
 
     Attributes:
+        others: all ranks but this one.
         inbox: the ``Received`` messages and ``PeerLost`` events.
         incarnation: 1 in the first process of this rank, 2 after it was restarted, and so on.
         signatures: counts and reports what was refused.
@@ -82,7 +83,7 @@ class Network(ABC):
         self.inbox: Inbox = queue.SimpleQueue()
         self.most_bytes = math.inf
         self.has_linked = self.needs_link_check = self.reports_waits = self._closed = False
-        self._others = {*range(num_ranks)} - {rank}
+        self.others = {*range(num_ranks)} - {rank}
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._unsettled: Counter[int] = Counter()

@@ -117,7 +117,7 @@ class HubNetwork(Network):
         with suppress(HubError):
             self._connection.send(self.rank, self._name, LEAVE, b"")  # wakes the reader
             self._reader.join()
-            for site in self._others:
+            for site in self.others:
                 if self._running_session(site) and not self._has_departed(site):
                     self._connection.send(site, self._name, LEAVE, b"")
         self._connection.forget(self._name)
@@ -162,7 +162,7 @@ class HubNetwork(Network):
 
     def _greet(self) -> None:
         with self._lock:
-            for site in self._others:
+            for site in self.others:
                 if (session := self._running_session(site)) > self._greeted.get(site, 0):
                     self._greeted[site] = session
                     self._connection.send(site, self._name, JOIN, str(self._notes_sent[site]).encode())
