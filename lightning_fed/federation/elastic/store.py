@@ -14,6 +14,7 @@ import os
 import sys
 import threading
 import time
+from contextlib import suppress
 from datetime import timedelta
 from functools import cache
 
@@ -169,22 +170,18 @@ class Program:
         return False
 
     def _beat(self) -> None:
-        try:
+        with suppress(RuntimeError):  # the store is gone, and with it whoever might ask
             while not self._over.wait(SECONDS_BETWEEN_BEATS):
                 self._store.add(f"{self.name}/beats", 1)
-        except RuntimeError:
-            pass  # the store is gone, and with it whoever might ask
 
     def _end(self) -> None:
         """At the end of the interpreter, but for one that an exception ends: another process may take its place."""
         self._over.set()
         self._pulse.join()
         if is_ending_normally():
-            try:
+            with suppress(RuntimeError):
                 self._has_ended(self.name).set(True)
                 self._store.add(f"{self.name}/ended", 1)
-            except RuntimeError:
-                pass
 
 
 def _start() -> str:
