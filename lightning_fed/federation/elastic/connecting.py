@@ -17,29 +17,22 @@ def open_network(rank: int, num_ranks: int, global_rank: int | None, timeout: fl
         RuntimeError: if there is neither a hub nor a store that outlives the ranks.
     """
     if current_membership() is None:
-        network = _open_direct(rank, num_ranks, rank if global_rank is None else global_rank, timeout)
+        host, port = required_store_address()
+        if not (secret_of_run() or is_loopback(host)):
+            rank_zero_warn(
+                f"Anyone who can reach {host}:{port} can take part in this run. To authenticate peers, "
+                f"set {SECRET_VARIABLE} on all machines (docs/guides/security.md)."
+            )
+        fit = next_fit_name(host, port, rank if global_rank is None else global_rank)
+        network: Network = PeerNetwork(host, port, rank, num_ranks, f"lightning_fed/{fit}", timeout)
     else:
-        network = _open_through_hub(timeout, start_timeout)
+        # These need the extra `hub`.
+        from lightning_fed.federation.elastic.through_hub.network import HubNetwork
+        from lightning_fed.federation.elastic.through_hub.program import program_of
+        from lightning_fed.hub.connection import shared_connection
+
+        connection = shared_connection(start_timeout)
+        connection.timeout = max(timeout, start_timeout)
+        network = HubNetwork(connection, program_of(connection).next_fit(), timeout)
     network.reports_waits = global_rank is not None
     return network
-
-
-def _open_direct(rank: int, num_ranks: int, global_rank: int, timeout: float) -> Network:
-    host, port = required_store_address()
-    if not (secret_of_run() or is_loopback(host)):
-        rank_zero_warn(
-            f"Anyone who can reach {host}:{port} can take part in this run. To authenticate peers, "
-            f"set {SECRET_VARIABLE} on all machines (docs/guides/security.md)."
-        )
-    return PeerNetwork(host, port, rank, num_ranks, f"lightning_fed/{next_fit_name(host, port, global_rank)}", timeout)
-
-
-def _open_through_hub(timeout: float, start_timeout: float) -> Network:
-    # These need the extra `hub`.
-    from lightning_fed.federation.elastic.through_hub.network import HubNetwork
-    from lightning_fed.federation.elastic.through_hub.program import program_of
-    from lightning_fed.hub.connection import shared_connection
-
-    connection = shared_connection(start_timeout)
-    connection.timeout = max(timeout, start_timeout)
-    return HubNetwork(connection, program_of(connection).next_fit(), timeout)
