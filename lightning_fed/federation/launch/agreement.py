@@ -7,7 +7,7 @@ import json
 import os
 import warnings
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from typing import Any
 
@@ -23,7 +23,6 @@ from lightning_fed._lightning import (
     rank_zero_warn,
 )
 from lightning_fed.federation.checkpoints.settings import plain
-from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.hub.membership import site_name
 
@@ -43,20 +42,15 @@ def find_difference(federation: Federation, topic: str, facts: Mapping[str, Any]
     Fault-tolerant ranks do not synchronize: each compares with the facts that were first written to the store.
     """
     ranks, mine = federation.ranks, json.loads(json.dumps(facts, default=str))
-    first = ranks.global_rank - ranks.lockstep.global_rank
-    if difference := difference_among(ranks.lockstep, mine, lambda rank: ranks.name(first + rank)):
-        return difference
+    digest = hashlib.sha256(json.dumps(mine, sort_keys=True).encode()).hexdigest()
+    if len({*ranks.lockstep.gather_plain(digest)}) > 1:  # equal facts cost one short message
+        first = ranks.global_rank - ranks.lockstep.global_rank
+        names = [ranks.name(first + rank) for rank in range(ranks.lockstep.world_size)]
+        if difference := describe(ranks.lockstep.gather_plain(mine), names):
+            return difference
     earlier = ranks.first_entered(topic, mine)
     own_name = site_name(ranks.site_of[ranks.global_rank]) if ranks.are_sites else f"rank {ranks.global_rank}"
     return describe([*earlier.values(), mine], [*earlier, own_name]) if earlier else ""
-
-
-def difference_among(ranks: Ranks, facts: Facts, name: Callable[[int], str]) -> str:
-    """As :func:`find_difference`, among ranks that make collective calls; equal facts cost one short message."""
-    digest = hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()
-    if len({*ranks.gather_plain(digest)}) == 1:
-        return ""
-    return describe(ranks.gather_plain(facts), [name(rank) for rank in range(ranks.world_size)])
 
 
 def describe(everyone: Sequence[Facts], names: Sequence[str]) -> str:
