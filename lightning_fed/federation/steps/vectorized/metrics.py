@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 from torchmetrics import Metric, MetricCollection
 from torchmetrics.utilities.data import dim_zero_sum
 
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.steps.vectorized.below_vmap import Below, _functorch, batched, current_vmap, map_tensors
 from lightning_fed.federation.steps.vectorized.interleaved import as_alone
 from lightning_fed.federation.steps.vectorized.pure_functions import PureFunctions
@@ -49,34 +50,24 @@ class MetricCalls:
         self.history: list[MetricCall] = []
         self.batch_values: dict[int, list[Any]] = {}
         self._references, self._tensors = References(), Snapshot()
-        self._hidden: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = []
+        self._stand_ins = Patches()
 
     @contextmanager
     def intercepted(self, functions: PureFunctions) -> Iterator[None]:
-        self._hide(functions)
-        try:
+        with self._stand_ins:
+            self._hide(functions)
             yield
-        finally:
-            self._show()
 
     def _hide(self, functions: PureFunctions) -> None:
         # A collection copies states between its members whenever it is iterated.
         collections = [each for each in self._owners if isinstance(each, MetricCollection)]
         members = {id(part) for each in collections for part in each._modules.values()}
         for owner in self._owners:
-            stand_ins: dict[str, Any] = {name: partial(self._intercept, functions, owner, name) for name in METHODS}
+            for name in METHODS:
+                self._stand_ins.set(owner, name, partial(self._intercept, functions, owner, name))
             if isinstance(owner, Metric) and id(owner) not in members:
-                stand_ins |= dict.fromkeys((*owner._defaults, "_update_count"), Unreadable())
-            store = vars(owner)
-            self._hidden.append((store, stand_ins, {name: store[name] for name in stand_ins if name in store}))
-            store.update(stand_ins)
-
-    def _show(self) -> None:
-        while self._hidden:
-            store, stand_ins, originals = self._hidden.pop()
-            for name in stand_ins.keys() - originals.keys():
-                del store[name]
-            store.update(originals)
+                for name in (*owner._defaults, "_update_count"):
+                    self._stand_ins.set(owner, name, Unreadable())
 
     def undo(self) -> None:
         """Restore the states from before the pass."""
@@ -99,7 +90,7 @@ class MetricCalls:
         if method in ("compute", "reset") or any(metric.dist_sync_on_step for metric in metrics):
             functions.refuse(f"calls {type(owner).__name__}.{method}, which depends on other clients")
         vmap, size = current_vmap(), functions.num_clients
-        self._show()
+        self._stand_ins.close()
         try:
             with torch._C.DisableTorchFunction():
                 # Copies, since the step may still change its tensors before a replay.
