@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, Sampler, SequentialSampler
+from torch.utils.data import DataLoader, DistributedSampler, SequentialSampler
 
 from lightning_fed._lightning import isolate_rng, rank_zero_warn
 from lightning_fed.data.client_loaders import ClientLoaders, minibatches
@@ -128,19 +128,6 @@ def has_plain_order(loader: Any) -> bool:
     return type(loader.sampler) in (SequentialSampler, DistributedSampler)
 
 
-class RankShard(Sampler[int]):
-    """Every ``num_ranks``-th sample, none repeated (unlike ``DistributedSampler``, whose padding changes metrics)."""
-
-    def __init__(self, num_samples: int, num_ranks: int, rank: int) -> None:
-        self.samples = range(rank, num_samples, num_ranks)
-
-    def __iter__(self) -> Iterator[int]:
-        return iter(self.samples)
-
-    def __len__(self) -> int:
-        return len(self.samples)
-
-
 def shard_for_evaluation(loader: DataLoader[Any], num_ranks: int, rank: int, evaluate: str) -> DataLoader[Any]:
     """Let the ranks share the samples of an evaluation loader.
 
@@ -155,7 +142,7 @@ def shard_for_evaluation(loader: DataLoader[Any], num_ranks: int, rank: int, eva
     return DataLoader(
         loader.dataset,
         batch_size=loader.batch_size,
-        sampler=RankShard(size, num_ranks, rank),
+        sampler=range(rank, size, num_ranks),  # none repeated: the padding of DistributedSampler changes metrics
         collate_fn=loader.collate_fn,
         drop_last=loader.drop_last,
         **loading_of(loader),
