@@ -152,7 +152,8 @@ class SourceSetup:
                     "minibatch, so a sample can reach several clients. If the loader shards itself by rank, that skips "
                     "data. Use ClientLoaders instead."
                 )
-                sources = self._own(partial(stride_of, data, self.federation.num_clients), shares_seed=True)
+                step = self.federation.num_clients
+                sources = self._own(lambda client: Strided(independent(data), client, step), shares_seed=True)
             else:
                 sources = self._shared(data)
         if self.saved is not None:
@@ -297,8 +298,3 @@ def client_loader(data: Any, parts: list[ClientLoaders | SplitLoader | None], se
         independent(member) if part is None else part.loader(client) for member, part in zip(members_of(data), parts)
     ]
     return with_members(data, members)
-
-
-def stride_of(data: Any, num_clients: int, client: int) -> Strided:
-    """A client's share of a common loader, as a loader of its own."""
-    return Strided(independent(data), client, num_clients)
