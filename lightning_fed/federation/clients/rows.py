@@ -10,7 +10,6 @@ import fnmatch
 from collections import Counter
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
 
 import torch
 from torch import Tensor, nn
@@ -179,13 +178,9 @@ class Rows:
         """Make the tensors views ``[M, *shape]`` of rows that were taken ``[M, P]``."""
         key = matrix.data_ptr(), len(matrix)
         if key not in self._stacks:
-            ends = accumulate(like.numel() for like in self.templates)
-            self._stacks[key] = Shown(
-                [
-                    matrix[:, end - like.numel() : end].view(len(matrix), *like.shape)
-                    for end, like in zip(ends, self.templates)
-                ]
-            )
+            parts = matrix.split([like.numel() for like in self.templates], dim=1)
+            views = [part.view(len(matrix), *like.shape) for part, like in zip(parts, self.templates)]
+            self._stacks[key] = Shown(views)
         self._show(matrix, self._stacks[key])
         self._aligned = AlignedCopies(are_stacked=True)
 
