@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.autocast_copies import FreeAutocastCopies
 from lightning_fed.fsdp import sharded_parts
 
@@ -50,12 +51,8 @@ class Sharding:
         """Run a step of the module."""
         if self._is_running:
             return step()
-        self._is_running = True
-        try:
-            with FreeAutocastCopies() if self.uses_autocast else nullcontext():
-                output = self.root(step) if isinstance(self.root, StepRoot) else step()
-        finally:
-            self._is_running = False
+        with Patch(self, "_is_running", True), FreeAutocastCopies() if self.uses_autocast else nullcontext():
+            output = self.root(step) if isinstance(self.root, StepRoot) else step()
         if output is None or not torch.is_grad_enabled():  # no backward pass follows
             self.reshard()
         return output

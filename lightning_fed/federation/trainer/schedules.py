@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.checks.optimization_warnings import watch_steps
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
@@ -44,13 +45,10 @@ def update_per_client(
     if interval != "step" or update_plateau_schedulers:
         update(interval, update_plateau_schedulers)
         return
-    configs = trainer.lr_scheduler_configs
-    try:
-        for _ in range(fit.joint_step.local.schedulers.repeats):
-            trainer.strategy.lr_scheduler_configs = [each for each in configs if not is_finished(each.scheduler)]
+    for _ in range(fit.joint_step.local.schedulers.repeats):
+        unfinished = [each for each in trainer.lr_scheduler_configs if not is_finished(each.scheduler)]
+        with Patch(trainer.strategy, "lr_scheduler_configs", unfinished):
             update(interval, False)
-    finally:
-        trainer.strategy.lr_scheduler_configs = configs
 
 
 def count_steps(federation: Federation, epochs: int) -> int:
