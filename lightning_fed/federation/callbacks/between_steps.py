@@ -41,11 +41,7 @@ class BetweenSteps:
         self._averages_rounds = False  # a WeightAveraging callback needs the consensus model after each round
         self._sealed: tuple[int | None, Checksum, list[tuple[int, ...]]] | None = None  # a client, as it was
         self._was_written: Tensor | bool = False  # a GPU's answer is read at the end of the epoch or before a save
-        self._kept_aside = WeightsKeptAside(module)
-
-    def keeps_weights(self, callback: Callback) -> bool:
-        """Whether a callback holds a value for each weight, such as their average."""
-        return self._kept_aside.are_in(callback)
+        self.kept_aside = WeightsKeptAside(module)
 
     def show_consensus(self, has_readers: bool, has_averages: bool) -> None:
         """Decide whether the module is the consensus model after each joint step; a collective call.
@@ -125,11 +121,11 @@ class BetweenSteps:
         shows_client = not bank.one_model and (is_private or not federation.consensus_is_shown)
         is_due = bank.own.looks and federation.joint_batch.index < FIRST_STEPS
         if not (shows_client and is_due and (federation.num_clients > 1 or is_private)):
-            self._kept_aside.forget()
+            self.kept_aside.forget()
         elif (is_private or self._shows_consensus) and not is_within_step:
-            self._kept_aside.look()
+            self.kept_aside.look()
         else:
-            self._kept_aside.check(is_within_step)
+            self.kept_aside.check(is_within_step)
 
     def _frozen(self) -> list[Tensor]:
         """Frozen parameters that may be a client's own, such as a momentum teacher; not a large backbone."""
@@ -160,7 +156,7 @@ class BetweenSteps:
         if not self._has_stepped:
             self._has_stepped = True
             self.federation.bank.absorb()  # the backup of a finished swap is then no view of the model
-            self._kept_aside.warn_of_views(self.federation.bank.consensus[0])
+            self.kept_aside.warn_of_views(self.federation.bank.consensus[0])
         if self.federation.joint_batch.index == 0:
             self._is_seen = shows_batches(self.module)
         self._look_aside(is_within_step=False)

@@ -100,7 +100,7 @@ class BatchHook:
 
 def assign_roles(fit: Fit, module: LightningModule) -> None:
     """Arrange how the batch hooks of the Trainer's callbacks are called in this fit; a collective call."""
-    federation, hooks, between = fit.federation, fit.joint_step.hooks, fit.between_steps
+    federation, hooks, kept_aside = fit.federation, fit.joint_step.hooks, fit.between_steps.kept_aside
     callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
     in_use = [
         BatchHook(callback, name, module)
@@ -114,13 +114,13 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         callback, name = hook.callback, hook.name
         # Lightning's own call at the end of a step is that of a single client, and follows the schedulers.
         is_alone = name == END and federation.num_clients == 1
-        if not is_alone and hook.runs_per_client(between.keeps_weights, federation.algorithm.hides_clients):
+        if not is_alone and hook.runs_per_client(kept_aside.are_in, federation.algorithm.hides_clients):
             hooks.callbacks.call_per_client(callback, name, fit.patches)
             continue
         may_wait = name == END or "save_checkpoint" not in hook.names
         if hooks.transfer.are_in_use and may_wait and ("parts" in hook.names or hook.reads_batch):
             hooks.callbacks.call_after_transfer(callback, name, fit.patches)
-        keeps_weights = bool(hook.names) and not isinstance(callback, ONCE_PER_STEP) and between.keeps_weights(callback)
+        keeps_weights = bool(hook.names) and not isinstance(callback, ONCE_PER_STEP) and kept_aside.are_in(callback)
         reads_weights = hook.reads_weights and not hook.names & OF_A_CLIENT
         is_average = keeps_weights or (reads_weights and (hook.choice is False or bool(hook.names & COPIES)))
         has_readers |= reads_weights
@@ -129,7 +129,7 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
     if federation.num_clients > 1:
         watch_rates(fit, module)
     # A write such as clipping may change nothing in the consensus model, and would silently miss the clients.
-    between.show_consensus(has_readers and not has_writers, has_averages and not has_writers)
+    fit.between_steps.show_consensus(has_readers and not has_writers, has_averages and not has_writers)
 
 
 def watch_rates(fit: Fit, module: LightningModule) -> None:
