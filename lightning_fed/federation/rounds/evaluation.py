@@ -137,10 +137,11 @@ class Evaluation:
             self._clients.publish_clients(
                 "" if evaluate == "clients" else "/clients_mean", "/clients_min", "/clients_max"
             )
-            own = getattr(self._training_dataset(), "client_eval_indices", None)
+            joint: Any = getattr(self.module.trainer.train_dataloader, "dataset", None)
+            own = getattr(joint.data_of_user, "client_eval_indices", None) if isinstance(joint, JointDataset) else None
             if own is not None:
                 with self._extra_steps():
-                    self._evaluate_own_splits(own)
+                    self._evaluate_own_splits(joint, own)
                 self._clients.publish_clients("/own_split_mean", "/own_split_min", "/own_split_max")
         if self.federation.policy.cross_evaluate and not self.module.trainer.sanity_checking:
             with self._extra_steps(), isolate_rng(include_cuda=self.module.on_gpu):
@@ -253,13 +254,8 @@ class Evaluation:
             if entry.reduction == "sum" and suffix_of(name) in repeated:
                 del self.logs.entries[name]
 
-    def _training_dataset(self) -> Any:
-        joint = getattr(self.module.trainer.train_dataloader, "dataset", None)
-        return joint.data_of_user if isinstance(joint, JointDataset) else None
-
-    def _evaluate_own_splits(self, indices: list[np.ndarray]) -> None:
+    def _evaluate_own_splits(self, joint: JointDataset, indices: list[np.ndarray]) -> None:
         """Every client's model on the part of its own shard that it does not train on."""
-        joint = self.module.trainer.train_dataloader.dataset  # type: ignore[union-attr]
         batch_size = self.federation.sampler.work.batch_size
         for client in self.federation.exchange.clients:
             samples = torch.as_tensor(np.asarray(indices[client]), dtype=torch.int64)
