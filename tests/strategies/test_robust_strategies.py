@@ -544,10 +544,12 @@ def test_what_cannot_work_is_refused_before_the_first_step(name: str) -> None:
     assert message in refusal(make)
 
 
-def test_a_sampled_neighbourhood_that_is_too_small_is_refused_in_its_round() -> None:
-    strategy = GossipStrategy("ring", num_clients=8, participation=UniformSample(size=5), robust=CoordinateMedian())
-    with pytest.raises(ValueError, match="but only 2 are aggregated: use a topology of larger degree"):
-        train(strategy)
+def test_a_client_with_too_few_sampled_neighbours_keeps_its_model() -> None:
+    gossip = GossipStrategy("complete", num_clients=8, participation=UniformSample(size=2), robust=CoordinateMedian())
+    mix, before = gossip.mix, []
+    gossip.mix = lambda rows, exchange: (before.append(rows.clone()), mix(rows, exchange))
+    with pytest.warns(UserWarning, match="needs 3 models, so a client with fewer neighbors in a round keeps its own"):
+        assert torch.equal(train(gossip).bank.rows.matrix, before[-1])
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ import torch
 from scipy.sparse import csr_array
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.aggregation.robust import NO_DISTANCES, Known, RobustMix, squared_distances
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.mixing import messages_sent, travelling_columns
@@ -147,17 +148,25 @@ def ordered_mean(rows_CP: Tensor, members: np.ndarray, exchange: Exchange) -> Te
 
 
 @torch.no_grad()
-def robust_mix_(rule: RobustMix, rows_CP: Tensor, weights_NN: Matrix, exchange: Exchange, key: Key) -> None:
+def robust_mix_(
+    rule: RobustMix, rows_CP: Tensor, weights_NN: Matrix, exchange: Exchange, key: Key, *, is_sampled: bool = False
+) -> None:
     """One gossip step in place: each client combines its own row and its neighbours'; a collective call.
 
     It counts as :meth:`Exchange.mix_` does. Of the weights only matters which of them are 0. A client that hears of
-    nobody keeps its row.
+    nobody keeps its row, as does one that hears of too few because the cohort ``is_sampled``.
 
     Raises:
         ValueError: if a client hears of others, but of too few.
     """
     support = support_of(weights_NN)
-    if (heard := np.diff(support.indptr)).max() > 1:
+    heard = np.diff(support.indptr)
+    if is_sampled and ((heard > 1) & (heard < rule.least)).any():
+        rank_zero_warn(
+            f"robust={rule!r} needs {rule.least} models, so a client with fewer neighbors in a round keeps its own. "
+            "Use a topology of larger degree, or a larger cohort."
+        )
+    elif heard.max() > 1:
         rule.check(
             int(heard[heard > 1].min()),
             "use a topology of larger degree, or lower the assumed number of Byzantine neighbors",
@@ -165,7 +174,7 @@ def robust_mix_(rule: RobustMix, rows_CP: Tensor, weights_NN: Matrix, exchange: 
     exchange.sent_bytes += messages_sent(weights_NN) * rows_CP.shape[1] * rows_CP.element_size()
     if exchange.clock is not None and (message_bytes := exchange.message_bytes(rows_CP)):
         exchange.clock.mixed(weights_NN, message_bytes)
-    gatherings = neighbourhoods(support, exchange.clients)
+    gatherings = [each for each in neighbourhoods(support, exchange.clients) if len(each.members) >= rule.least]
     results = combined(rule, gatherings, key, lambda: starmap(Block, exchange.blocks_of(rows_CP, weights_NN)))
     for columns, vectors in results:
         for client, vector in vectors.items():

@@ -118,7 +118,11 @@ class GossipStrategy(FederatedStrategy):
         if self.robust is None:
             exchange.mix_(rows, self.sparse_weights(step))
         else:
-            robust_mix_(self.robust, rows, self.sparse_weights(step), exchange, (self.seed, step))
+            self._mix_robustly(self.robust, rows, exchange, step)
+
+    def _mix_robustly(self, rule: RobustMix, rows: Tensor, exchange: Exchange, step: int) -> None:
+        is_sampled = len(self.cohort) < self.num_clients
+        robust_mix_(rule, rows, self.sparse_weights(step), exchange, (self.seed, step), is_sampled=is_sampled)
 
     def weights(self, gossip_step: int) -> np.ndarray:
         """W ``[N, N]`` of one gossip step: the topology's, restricted to the cohort."""
@@ -173,7 +177,7 @@ class GossipStrategy(FederatedStrategy):
             if self.robust is None:
                 self.average(buffers, exchange, step)
             else:
-                robust_mix_(self.robust.for_buffers(), buffers, self.sparse_weights(step), exchange, (self.seed, step))
+                self._mix_robustly(self.robust.for_buffers(), buffers, exchange, step)
 
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
         """Do nothing: there are no model copies to update besides the client models."""
