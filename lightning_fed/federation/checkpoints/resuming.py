@@ -80,6 +80,7 @@ class FederationCheckpoint:
         shared_layers: how many of its parameters are not personalized.
         restarts_clients: their state is missing, so they and the algorithm start again from the consensus model.
         has_edited_weights: the file's weights were changed after it was saved.
+        next_epoch: that of the next training step.
         reads_last_step: the files are read as they were after the last step of a stopped fit.
         is_of_another_site: which has written the ordinary file, with its personalized values, into a common folder.
         has_other_sites: sites have joined, left or changed places since it was saved.
@@ -101,6 +102,7 @@ class FederationCheckpoint:
     shared_layers: int = 0
     restarts_clients: bool = False
     has_edited_weights: bool = False
+    next_epoch: int = 0
     reads_last_step: bool = False
     is_of_another_site: bool = False
     has_other_sites: bool = False
@@ -136,7 +138,11 @@ class FederationCheckpoint:
             checksum = header.get(WEIGHTS_CHECKSUM) if required else None
             is_edited = checksum is not None and checksum != weights_checksum(weights)
             unaveraged = copied(dict(checkpoint.get("current_model_state", {}))) if required else {}
-            return cls(header, path, directory, weights, unaveraged=unaveraged, has_edited_weights=is_edited)
+            resumed = cls(header, path, directory, weights, unaveraged=unaveraged, has_edited_weights=is_edited)
+            if loop := checkpoint.get("loops", {}).get("fit_loop"):
+                is_over = loop["epoch_loop.batch_progress"]["is_last_batch"]
+                resumed.next_epoch = loop["epoch_progress"]["current"]["started" if is_over else "completed"]
+            return resumed
         if required:
             raise ValueError(
                 f"ckpt_path={str(path)!r} was not saved by a federated strategy (or with save_weights_only=True), so "

@@ -127,9 +127,7 @@ class SourceSetup:
         if resumed is not None:
             self.positions = resumed.positions
             begins_epoch = (federation.round, federation.joint_index) == (federation.epoch_start, 0)
-            is_over = trainer.fit_loop.epoch_loop.batch_progress.is_last_batch
-            next_epoch = trainer.fit_loop.epoch_progress.current.started if is_over else trainer.current_epoch
-            if reloads and begins_epoch and next_epoch % reloads == 0:
+            if reloads and begins_epoch and resumed.next_epoch % reloads == 0:
                 for name in ("minibatches per client", "rounds an epoch"):  # a reloaded loader may have another length
                     resumed.header["settings"].pop(name, None)
             else:
