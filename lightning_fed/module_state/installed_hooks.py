@@ -25,7 +25,7 @@ class Installed:
     handle: RemovableHandle
     code: Any
     last_pass: int
-    clients: set[int] = field(default_factory=set)
+    clients: set[int | None] = field(default_factory=set)
 
     @property
     def store(self) -> dict[int, Any]:
@@ -68,13 +68,13 @@ class InstalledHooks:
         @wraps(original)
         def register(target: Any, hook: Callable[..., Any], *args: Any, **kwargs: Any) -> RemovableHandle:
             handle = original(target, hook, *args, **kwargs)
-            if self._client is not None:
+            if self._client is not None or self._is_repeated:
                 self._add(Installed(target, handle, code_of(hook), self._pass), self._client)
             return handle
 
         return register
 
-    def _add(self, new: Installed, client: int) -> None:
+    def _add(self, new: Installed, client: int | None) -> None:
         if not self._is_repeated:  # a repeated pass may have hidden hooks that return afterwards
             self._installed = self._in_place()
         same = (each for each in self._in_place() if each.store is new.store and each.code is new.code)

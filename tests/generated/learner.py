@@ -98,8 +98,9 @@ class Learner:
 
     def scores(self):
         p, (x, y) = self.p, problem.validation_samples(self.p)
-        if "limit_val_batches" in p and not {"client_validation", "overfit_batches"} & {*p}:
-            x, y = x[:BATCH], y[:BATCH]
+        if "limit_val_batches" in p and "overfit_batches" not in p:  # clients' loaders follow each other
+            size = min(BATCH, -(-len(x) // problem.num_clients(p))) if "client_validation" in p else BATCH
+            x, y = x[:size], y[:size]
         with torch.no_grad(), self.autocast():
             logits = self.net.eval()(x.to(problem.dtype_of(p)) if x.is_floating_point() else x)
             loss = cross_entropy(logits, y)

@@ -22,6 +22,20 @@ PROGRAMS = {
         {"strategy": "modest", "unequal": 28, "local_steps": 1, "rounds_per_epoch": "pass", "optimizer": "adam"}
         | {"optimizer_state": "keep", "evaluate": "clients", "val_check_interval": 3, "federation_monitor": True},
     ),
+    "reloading after resuming, with an early setup of the data": (
+        "resume",
+        {"strategy": "fedavg", "data": "loaders", "reload_dataloaders_every_n_epochs": 2, "local_steps": 2}
+        | {"rounds_per_epoch": "pass", "scheduler": "cosine"},
+    ),
+    "the server's moments of an unfrozen layer": (
+        "reference",
+        {"strategy": "fedavg", "server_optimizer": "adam", "encoder": "unfrozen_later"},
+    ),
+    "a compressor's state per layer": (
+        "runs",
+        {"strategy": "econtrol", "compressor": "lowrank", "encoder": "unfrozen_later"},
+    ),
+    "a hook that the server's pass installs": ("best", {"strategy": "fedftg", "lazy_hook": True, "best": True}),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

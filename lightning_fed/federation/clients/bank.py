@@ -309,11 +309,13 @@ class ClientBank:
         client, was_consensus = self.bound, self.rows.bound is self.consensus[0]
         self.put_away()
         self.own.keeps = False
+        self.own.hooks.begin_pass(None, is_repeated=True)
         try:
             yield
         finally:
             self.put_away()
             self.own.keeps = True
+            self.own.hooks.begin_pass(None)
             if was_consensus:
                 self.bind_consensus()
             elif client is not None:

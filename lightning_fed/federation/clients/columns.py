@@ -19,24 +19,21 @@ class Columns:
 
     Attributes:
         has_padded: some state had no initial value for the new columns, and got zeros.
+        has_restarted: some state depends on the layers in another way, and got its initial value.
     """
 
     def __init__(self, *layouts: tuple[Sequence[Layer], Sequence[Layer]]) -> None:
         self._old = {(layer.name, layer.shape) for old, _ in layouts for layer in old}
         new = {(layer.name, layer.shape) for _, layers in layouts for layer in layers}
         self._masks = [(mask_of(old, new), ~self.new_in(layers)) for old, layers in layouts if old != layers]
-        self.has_padded = False
+        self.has_padded = self.has_restarted = False
 
     def new_in(self, layers: Sequence[Layer]) -> Tensor:
         """Which columns of such a row are new."""
         return ~mask_of(layers, self._old)
 
-    def widened(self, old: Any, initial: Any, is_required: bool = True) -> Any:
-        """A nested value whose rows have their ``initial`` values in the new columns.
-
-        Raises:
-            ValueError: if it depends on the layers in another way.
-        """
+    def widened(self, old: Any, initial: Any) -> Any:
+        """A nested value whose rows have their ``initial`` values in the new columns."""
         if isinstance(old, dict):
             initial = initial if isinstance(initial, dict) else {}
             return {key: self.widened(value, initial.get(key)) for key, value in old.items()}
@@ -53,8 +50,9 @@ class Columns:
                 wide[..., placed] = old[..., kept]
                 self.has_padded |= not is_initialized
                 return wide
-        if has_initial and initial.numel() and is_required:
-            raise ValueError("its state depends on the list of layers.")
+        if has_initial and initial.numel():
+            self.has_restarted = True
+            return initial
         return old
 
 

@@ -135,7 +135,7 @@ class OwnValues:
         self._is_due |= not self.keeps
         if self.keeps and self._is_training and client is not None:
             self._find(client, had_turn)
-        self.hooks.begin_pass(None)
+        self.hooks.begin_pass(None, is_repeated=not self.keeps)
 
     def end_step(self) -> None:
         """From now until the next turn, callbacks see the gathered results, and what they change is everybody's."""

@@ -112,7 +112,7 @@ class GrowingRows:
                 self.frozen[name].requires_grad_(True)
             columns = bank.grow({name: self.frozen.pop(name) for name in unfrozen}, shapes)
             federation.exchange.riders = None if federation.exchange.riders is None else bank.buffers
-            federation.buffers_before = columns.widened(federation.buffers_before, bank.buffers.matrix.clone(), False)
+            federation.buffers_before = columns.widened(federation.buffers_before, None)
             self._begin_algorithm()
             self._restore_algorithm(shared, own, columns)
         except ValueError as error:
@@ -130,10 +130,14 @@ class GrowingRows:
 
     def _restore_algorithm(self, shared: dict[str, Any], own: dict[str, Tensor], columns: Columns) -> None:
         state, bank, algorithm = self._federation.state, self._federation.bank, self._federation.algorithm
+        for keeper in (each for name in state.shared if hasattr(each := getattr(algorithm, name), "pass_rounds")):
+            keeper.pass_rounds(self._federation.round)
         state.load_of_all(columns.widened(shared, state.of_all()))
         for name, matrix in state.of_clients().items():
             matrix.copy_(columns.widened(own[name], matrix))
         state.hold(stores=False)
+        if columns.has_restarted:
+            rank_zero_warn(f"The trained layers changed, so {type(algorithm).__name__} resets its state per layer.")
         if columns.has_padded:  # state that began after the setup, and may be a model
             is_new = columns.new_in(bank.shared_layers).to(bank.rows_device)
             if is_new.any():

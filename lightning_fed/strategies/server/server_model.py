@@ -96,6 +96,13 @@ class ServerModel:
         if self._schedule is not None:
             self._schedule.step()
 
+    def pass_rounds(self, rounds: int) -> None:
+        """Give a new optimizer the state that it has after rounds without a change; 100 bound the cost."""
+        model = self.row.clone()
+        for _ in range(min(rounds, 100) if self.has_optimizer else 0):
+            self.step(torch.zeros_like(model))
+        self._parameter.data, self.steps = model, 0
+
     def become(self, model_P: Tensor) -> None:
         """Take a model as it is."""
         self.writes += 1
