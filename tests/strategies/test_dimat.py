@@ -238,20 +238,7 @@ def test_a_bfloat16_model_reads_the_clients_data_in_its_own_dtype():
     assert trainer.callback_metrics["val/loss"].isfinite()
 
 
-def test_kept_momentum_follows_the_units_when_a_client_takes_the_common_model():
-    torch.manual_seed(0)
-    module = Wrapped(nn.Sequential(nn.Linear(2, 3), nn.Tanh(), nn.Linear(3, 1)))
-    module.configure_optimizers = lambda: torch.optim.SGD(module.parameters(), lr=0.0, momentum=0.9)
-
-    class Permuted(DIMATStrategy):
-        def start_round(self, rows, buffers, exchange):
-            super().start_round(rows, buffers, exchange)
-            model, view = Model(rows[0], buffers[0]), LocalView(self, 0, 256)
-            rows[1] = view.permuted(model, view.groups(model), [torch.tensor([1, 2, 0])]).parameters
-
-    strategy = Permuted("complete", num_clients=2, optimizer_state="keep")
-    data = FederatedDataset(TensorDataset(torch.randn(8, 2).double()), [np.arange(8)] * 2)
-    silent_trainer(strategy, max_epochs=1, precision="64-true").fit(module, DataLoader(data, 8))
-    first, second = ([each["momentum_buffer"] for each in strategy.bank.training.of(k)[0].values()] for k in (0, 1))
-    assert len(first) == 4
-    torch.testing.assert_close(first, second)
+def test_kept_optimizer_state_of_unaligned_models_gets_a_warning():
+    strategy = DIMATStrategy("complete", num_clients=3, independent_init=True, optimizer_state="keep")
+    with pytest.warns(UserWarning, match="reorders units but not optimizer state"):
+        silent_trainer(strategy, max_epochs=1).fit(FastClassifier(), *loaders(clients(3)))

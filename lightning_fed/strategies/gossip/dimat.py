@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_counts, check_flags
 from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.clients.models import Model
@@ -56,8 +57,8 @@ class DIMATStrategy(IndependentGossipStrategy):
             for i, own, others in models_of_neighbors(models, matrix, exchange):
                 view, (x, b) = LocalView(self, i, self.samples), (each[self.bank.slot(i)] for each in models)
                 merged = others[0][1] if stage else aligned_average(view, own, others)
-                if stage and self.optimizer_state_policy == "keep":
-                    view.reorder_optimizer_state(own, merged)
+                if stage and self.independent_init and self.optimizer_state_policy == "keep":
+                    rank_zero_warn("DIMAT reorders units but not optimizer state. Pass optimizer_state='reset'.")
                 x.copy_(merged.parameters)
                 b.copy_(view.statistics(merged) if self.reset_statistics else merged.buffers)
 

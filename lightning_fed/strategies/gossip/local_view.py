@@ -13,7 +13,6 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from lightning_fed._lightning import LightningModule, isolate_rng
 from lightning_fed.alignment.groups import Group
-from lightning_fed.alignment.matching import match_units
 from lightning_fed.alignment.trace import Trace
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.rounds.client_pass import each_client
@@ -67,21 +66,6 @@ class LocalView:
                     "its step depends on their order. Use each weight only through its layer, or use GossipStrategy."
                 )
         return copy
-
-    def reorder_optimizer_state(self, old: Model, new: Model) -> None:
-        """Let the client's optimizer state, such as momentum, follow its units to their places in a new model."""
-        bank = self.strategy.bank
-        if not bank.training.has_stepped(self.client):
-            return
-        parameters, states = dict(bank.named_parameters()), bank.training.of(self.client)
-        for now, before in zip(self.groups(new), self.groups(old), strict=True):
-            order = match_units(now.activations, before.activations, keep_ties=True).other
-            for (name, dim), block in before.places.items():
-                weight = parameters.get(name)  # None for a buffer
-                for value in (value for state in states for value in state.get(weight, {}).values()):
-                    is_alike = weight is not None and isinstance(value, Tensor) and value.dim() == weight.dim()
-                    if is_alike and value.shape[dim] == len(order) * block:
-                        before._replace(places={(name, dim): block}).permute_({name: value}, order)
 
     def statistics(self, model: Model) -> Tensor:
         """The model's float buffers, with BatchNorm's statistics replaced by their means over the minibatches."""
