@@ -461,19 +461,6 @@ class ClientBank:
             rows.release()
         self.training.detach()
 
-    @contextmanager
-    def keeping_edits(self) -> Iterator[None]:
-        """Around binding the consensus model: what was written into the exported module is written into that model."""
-        edits = []
-        for index, rows in enumerate(() if isinstance(self.rows, ShardedRows) else self.matrices):
-            values, exported = rows.gather(), rows.rounded(self.consensus[index])
-            if values.shape == exported.shape and (changed := values.to(exported) != exported).any():
-                edits.append((index, changed, values.to(exported)[changed]))
-        yield
-        for index, changed, values in edits:
-            self.consensus[index][changed] = values
-        self.sync()
-
     def is_exported_unchanged(self, module: nn.Module) -> bool:
         """Whether the module still holds what :meth:`export` left in it, in the same tensors, or sharded anew."""
         named = dict(module.named_parameters())
