@@ -58,6 +58,15 @@ def untraced(module: LightningModule) -> AbstractContextManager[None]:
     return isolated(module, attributes=False, freezes_metrics=True)
 
 
+@contextmanager
+def without_metrics(module: nn.Module, context: AbstractContextManager[Any]) -> Iterator[None]:
+    """Enter a context in which the module's metrics count nothing, as for a sample that only pads a minibatch."""
+    with ExitStack() as stack, context:
+        for metric in (part for part in module.modules() if isinstance(part, Metric)):
+            stack.enter_context(frozen(metric, reuse=False))
+        yield
+
+
 def unlogged(module: LightningModule) -> AbstractContextManager[None]:
     """``self.log`` logs nothing."""
     # Dynamo would trace a function that it has not seen, and compile the user's step anew.

@@ -29,7 +29,7 @@ from lightning_fed.federation.steps.optimizer_trials import parameters_of
 from lightning_fed.federation.steps.replicas import weigh_loss
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
 from lightning_fed.federation.steps.single_samples import unsynchronized_norms, with_running_statistics
-from lightning_fed.second_pass import isolated
+from lightning_fed.second_pass import isolated, without_metrics
 
 
 class LocalStep:
@@ -139,6 +139,7 @@ class LocalStep:
         """The same, and a context for the client's hooks and its step, which catches what they log."""
         self.enter(part)
         logs = self.logs.capture(part.batch, clients=(part.client,), is_padding=not part.weight)
+        logs = logs if part.weight else without_metrics(self.module, logs)
         return self.schedulers.turn(part.client, self._for_minibatch(part, logs))
 
     def _for_minibatch(self, part: ClientBatch, context: AbstractContextManager[Any]) -> AbstractContextManager[Any]:
