@@ -36,6 +36,17 @@ PROGRAMS = {
         {"strategy": "econtrol", "compressor": "lowrank", "encoder": "unfrozen_later"},
     ),
     "a hook that the server's pass installs": ("best", {"strategy": "fedftg", "lazy_hook": True, "best": True}),
+    "a reload within the resumed epoch": (
+        "resume",
+        {"strategy": "fedavg", "data": "loaders", "shuffle": True, "reload_dataloaders_every_n_epochs": 1}
+        | {"scheduler": "cosine", "accumulate_grad_batches": 2, "save": "step", "save_at": 3},
+    ),
+    "validation while min_epochs delays a stop": (
+        "schedule",
+        {"strategy": "modest", "unequal": 57, "local_epochs": 2, "val_check_interval": 2}
+        | {"early_stopping": True, "min_epochs": 2},
+    ),
+    "metrics of a padded replica": ("replicas", {"strategy": "fedavg", "unequal": 36, "metrics": True}),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

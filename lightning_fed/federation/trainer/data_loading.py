@@ -114,7 +114,8 @@ class DataLoading:
             adapt_to_sizes(self.resumed, federation, rounds)
             require_equal(self.resumed.header["settings"], mine, str(self.resumed.path))
             federation.epoch_start = self.resumed.epoch_start(rounds)
-            self.resumed = None
+            if federation.ranks.are_sites or not trainer.reload_dataloaders_every_n_epochs:  # type: ignore[attr-defined]
+                self.resumed = None  # else at the start of training, before which Lightning may reload
         for extension in federation.extensions:
             extension.before_sampler()
         federation.sampler = strategy.make_sampler(

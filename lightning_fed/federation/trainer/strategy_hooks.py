@@ -52,6 +52,7 @@ class StrategyHooks(FederationFacts):
     @override
     def on_train_start(self) -> None:
         module = self._connected_module
+        self._data_loading.resumed = None
         assign_roles(self.fit, module)
         self.fit.evaluation_data.announce_test_clients()
         if self.federation.is_resized:

@@ -63,7 +63,8 @@ class ValidationTimes:
     def _length_of_epoch(self) -> int:
         """The Trainer steps of the current epoch, which depend on its cohorts."""
         federation, sampler, done = self._federation, self._federation.sampler, self._loop.batch_idx + 1
-        if self._loop.batch_progress.is_last_batch or self._trainer.should_stop:
+        stops = self._trainer.should_stop and self._trainer.fit_loop._can_stop_early
+        if self._loop.batch_progress.is_last_batch or stops:
             return self._lengths.get(self._trainer.current_epoch, done)
         if (epoch := self._trainer.current_epoch) not in self._lengths:
             rounds = range(federation.round, federation.epoch_start + sampler.rounds_per_epoch)
