@@ -137,7 +137,8 @@ def draw_module(p):
     p.maybe("encoder", 0.25, *["frozen"] if p["strategy"] in LORA else ["frozen", "unfrozen_later"])
     if "batchnorm" in p:
         p.maybe("float_buffers", 0.15 * rarity(p), "local")
-    p.maybe("two_optimizers", 0.1, "together", "in_turn")
+    if p["strategy"] != "ffa-lora":  # which leaves only the second optimizer's parameters
+        p.maybe("two_optimizers", 0.1, "together", "in_turn")
     p.maybe("optimizer", 0.65, "momentum", "momentum", "adam", "adamw", "adamw", "counting")
     p.maybe("scheduler", 0.55, *LENGTH_OF_FIT, "warm_up", "epochs", "epochs", "plateau")
     if p.get("scheduler") == "warm_up":

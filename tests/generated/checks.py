@@ -159,6 +159,8 @@ class Trial:
             ends_epoch = saved is not None and saved.place[1] + 1 == whole.lengths[saved.place[0]]
             if p["strategy"] == "single-merge" and ends_epoch:
                 raise Skipped("the shorter fit has ended with its merge")
+            if p["strategy"] == "ccvr" and ends_epoch:
+                raise Skipped("the shorter fit has sent the statistics of its final calibration")
         if saved is None or saved.global_step >= whole.global_step:
             raise Skipped("no checkpoint before the end")
         if saved.was_stopping:

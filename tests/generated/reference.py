@@ -41,13 +41,16 @@ class Plan:
         if p.get("per_client") == "work":
             units[1] = 2
         full = [count * (self.accumulate if self.local_steps else n) for count, n in zip(units, self.per_pass)]
+        longest = max(units) * (self.accumulate if self.local_steps else max(self.per_pass))
         rounds = p.get("rounds_per_epoch", "pass" if p["strategy"] == "econtrol" else 1)
         if rounds == "pass":
-            rounds = max(math.ceil(n / work) for n, work in zip(self.per_pass, full))
+            rounds = math.ceil(max(self.per_pass) / longest)
         limit = p.get("overfit_batches", p.get("limit_train_batches", 1.0))
-        limit = limit if isinstance(limit, int) else int(limit * rounds * max(full))
-        self.rounds = max(1, min(rounds, limit // max(full)))
+        limit = limit if isinstance(limit, int) else int(limit * rounds * longest)
+        self.rounds = max(1, min(rounds, limit // longest))
         self.work = [min(work, limit) for work in full]
+        if p.get("per_client") == "work" and limit < longest:
+            raise Skipped("a limit shortens each of the clients' local epochs or steps, in an undocumented way")
         self.stride = self.work if self.local_steps else full  # a pass that was cut short starts anew
         if "overfit_batches" in p and self.local_steps:
             self.per_pass = [min(n, limit) for n in self.per_pass]
@@ -87,7 +90,7 @@ class Minibatches:
         is_right = len(numbers) == len(in_order) and self.seen[client, lap].isdisjoint(numbers)
         if p.get("data") == "unpartitioned":
             is_right &= all(self.owners.setdefault(number, client) == client for number in numbers)
-        elif "shuffle" in p and "overfit_batches" not in p:
+        elif "shuffle" in p and ("overfit_batches" not in p or p.get("data") == "loaders"):  # which warns
             is_right &= {*numbers} <= {*self.shards[client]}
         else:
             is_right &= numbers == in_order
@@ -224,4 +227,6 @@ class Reference:
     def validate(self, place):
         self.show()
         is_of_clients = self.run.evaluate in ("clients", "personal")  # which the reference does not repeat
-        self.scores[place] = self.validated[place] if is_of_clients else self.model.scores()
+        # Its BatchNorm statistics lag behind within an accumulation window, which a server does not show.
+        lags = "batchnorm" in self.p and self.p["strategy"] != "fedavg" and any(each.window for each in self.clients)
+        self.scores[place] = self.validated[place] if is_of_clients or lags else self.model.scores()
