@@ -253,3 +253,17 @@ def test_gradients_that_a_module_accumulates_across_rounds(kind, clears, tmp_pat
     assert weight(make(), 4) == weight("auto", 1) == (-6 if clears == "nothing" else -5)
     weight(make(), 4, epochs=1)
     assert weight(make(), 4, resume=tmp_path / "1.ckpt") == (-6 if clears == "nothing" else -5)
+
+
+def test_spectral_norms_are_settled_once_per_model(tmp_path):
+    def weights(resume=None, **settings):
+        torch.manual_seed(0)
+        module = FastClassifier(norm=False)
+        for layer in (each for each in module.modules() if isinstance(each, nn.Linear)):
+            nn.utils.spectral_norm(layer)
+        trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=3, **settings)
+        trainer.fit(module, DataLoader(samples(16), 4), ckpt_path=resume)
+        return module.state_dict()
+
+    whole = weights(enable_checkpointing=True, callbacks=[ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)])
+    torch.testing.assert_close(weights(tmp_path / "epoch=1.ckpt"), whole, rtol=0, atol=0)

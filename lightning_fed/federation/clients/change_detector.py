@@ -98,7 +98,7 @@ class ChangeDetector:
         if had_turn and self.graph.has_other_submodules() and {*map(id, self._module.modules())} != self._modules:
             raise ValueError(
                 f"A training step of {type(self._module).__name__} replaced a submodule, so the clients of a rank "
-                "would share the new one. Copy its weights into the existing submodule with load_state_dict."
+                "would share the new one. Create it in __init__, and copy weights into it with load_state_dict."
             )
         changes = [*self.graph.changes()]
         olds = {place.id: old for place, old in changes}

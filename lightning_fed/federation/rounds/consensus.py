@@ -6,7 +6,7 @@ Shapes: C = clients on this rank that have rows.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -39,6 +39,7 @@ def refresh_consensus(federation: Federation) -> None:
         with torch.inference_mode(False), torch.no_grad():
             vectors = *consensus_of_rows(federation), counters_of_first(federation)
             # Copies: what hooks write into the module is found by comparing it with the algorithm's model.
+            is_settled = was_settled(federation, vectors)
             bank.consensus = [vector.to(bank.placement.compute, copy=True) for vector in vectors]
         federation.consensus_is_stale = False
     bank.bind_consensus()
@@ -47,7 +48,8 @@ def refresh_consensus(federation: Federation) -> None:
         has_any = federation.may_have_own_values
         bank.own.unite(means_of_frozen(federation) if has_any else {}, numbers_of_all(federation) if has_any else {})
         bank.own.show()
-        settle_norms(federation)
+        if not is_settled:
+            settle_norms(federation)
         bank.rows.align()
 
 
@@ -61,6 +63,13 @@ def warn_of_last_model(federation: Federation, what: str, way_out: str) -> None:
             f"model only at the end of a round. Either {way_out}, or use shorter rounds (local_steps) and more of "
             "them (rounds_per_epoch)."
         )
+
+
+def was_settled(federation: Federation, vectors: Sequence[Tensor]) -> bool:
+    """Whether a model is the one whose norms were settled last, as a server's is on resuming or within a round."""
+    pairs = zip(federation.bank.consensus[:2], vectors[:2])
+    may_be = federation.round > 0 and bool(power_iterations(federation.bank.module))
+    return may_be and all(torch.equal(old, new.to(old)) for old, new in pairs)
 
 
 def settle_norms(federation: Federation) -> None:
