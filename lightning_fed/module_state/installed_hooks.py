@@ -68,7 +68,7 @@ class InstalledHooks:
         @wraps(original)
         def register(target: Any, hook: Callable[..., Any], *args: Any, **kwargs: Any) -> RemovableHandle:
             handle = original(target, hook, *args, **kwargs)
-            if self._client is not None or self._is_repeated:
+            if self._client is not None or self._is_repeated or any(not each.clients for each in self._installed):
                 self._add(Installed(target, handle, code_of(hook), self._pass), self._client)
             return handle
 
@@ -79,6 +79,8 @@ class InstalledHooks:
             self._installed = self._in_place()
         same = (each for each in self._in_place() if each.store is new.store and each.code is new.code)
         earlier = (each for each in same if each.last_pass != self._pass)
+        is_common = client is None and not self._is_repeated  # takes over only what a repeated pass has left
+        earlier = (each for each in earlier if not (is_common and each.clients))
         if known := next((each for each in earlier if self._is_repeated or client not in each.clients), None):
             new.store[known.handle.id] = new.store[new.handle.id]
             new.handle.remove()
@@ -86,6 +88,7 @@ class InstalledHooks:
         else:
             self._installed.append(known := new)
         known.clients |= set() if self._is_repeated else {client}
+        self._installed = [each for each in self._installed if not (is_common and each is known)]
 
 
 def code_of(hook: Any) -> Any:

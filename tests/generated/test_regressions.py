@@ -47,6 +47,10 @@ PROGRAMS = {
         | {"early_stopping": True, "min_epochs": 2},
     ),
     "metrics of a padded replica": ("replicas", {"strategy": "fedavg", "unequal": 36, "metrics": True}),
+    "a hook that the evaluation of clients installs": (
+        "ranks",
+        {"strategy": "fedavg", "evaluate": "both", "lazy_hook": True, "num_sanity_val_steps": 2},
+    ),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},
