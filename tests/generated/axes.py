@@ -179,7 +179,8 @@ def draw_callbacks(p):
         p.maybe("min_steps", 0.3, 5, 8)
         if "min_steps" not in p:
             p.maybe("min_epochs", 0.3, 2)
-    p.maybe("averaging", 0.14, "ema", "ema", "ema_every_2", "mean")
+    every_second = [] if "two_optimizers" in p else ["ema_every_2"]  # which would never come due, also in Lightning
+    p.maybe("averaging", 0.14, "ema", "ema", *every_second, "mean")
     p.flags(collapse=0.08, federation_monitor=0.12, sharpness_monitor=0.02, isolation=0.03, logger=0.3, best=0.2)
     if "logger" in p:
         p.flags(lr_monitor=0.4)

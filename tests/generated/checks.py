@@ -39,7 +39,8 @@ def checks_for(p, rng=None):
         # As under DDP, limit_val_batches counts the batches of each rank.
         "ranks": not {"precision", "limit_val_batches"} & {*p},
         # Each replica has its own batch statistics and random numbers.
-        "replicas": not {"precision", "limit_val_batches", "batchnorm", "dropout", "random_hook"} & {*p},
+        "replicas": not {"precision", "limit_val_batches", "batchnorm", "dropout", "random_hook"} & {*p}
+        and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
     }
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 

@@ -12,6 +12,7 @@ from tests.generated import problem
 from tests.generated.algorithms import ALGORITHMS
 from tests.generated.learner import Learner, assign
 from tests.generated.problem import BATCH, PER_STEP
+from tests.generated.schedule import stops_at_min_steps
 from tests.generated.verdicts import Skipped, Wrong
 
 
@@ -21,6 +22,8 @@ def unsupported(p):
         return "another algorithm"
     if "attack" in p or "message_dtype" in p or ("robust" in p and p["strategy"] != "fedavg"):
         return "an attack, rounded messages or robust gossip"
+    if "overfit_batches" in p and p.get("data") == "loaders":
+        return "iterated loaders, which overfit_batches does not restart, as a warning says"
     if p.get("compressor", "topk") != "topk":
         return "another compressor than Top-K"
     if p["strategy"] == "econtrol" and p.get("precision") == "bf16-mixed":
@@ -90,7 +93,7 @@ class Minibatches:
         is_right = len(numbers) == len(in_order) and self.seen[client, lap].isdisjoint(numbers)
         if p.get("data") == "unpartitioned":
             is_right &= all(self.owners.setdefault(number, client) == client for number in numbers)
-        elif "shuffle" in p and ("overfit_batches" not in p or p.get("data") == "loaders"):  # which warns
+        elif "shuffle" in p and "overfit_batches" not in p:
             is_right &= {*numbers} <= {*self.shards[client]}
         else:
             is_right &= numbers == in_order
@@ -184,6 +187,7 @@ class Reference:
                 self.global_step += len(self.groups)
                 self.pending_updates += p.get("averaging") != "ema_every_2" or self.global_step % 2 == 1
             is_at_limit = self.global_step >= p.get("max_steps", math.inf)
+            is_at_limit |= place == self.stop and stops_at_min_steps(p, self.run)  # known before the validation
             if ends_round or is_at_limit:
                 self.end_round(cohort)
             if ends_window:
@@ -228,5 +232,6 @@ class Reference:
         self.show()
         is_of_clients = self.run.evaluate in ("clients", "personal")  # which the reference does not repeat
         # Its BatchNorm statistics lag behind within an accumulation window, which a server does not show.
-        lags = "batchnorm" in self.p and self.p["strategy"] != "fedavg" and any(each.window for each in self.clients)
+        lags = "batchnorm" in self.p and any(each.window for each in self.clients)
+        lags &= self.p["strategy"] != "fedavg" or "float_buffers" in self.p
         self.scores[place] = self.validated[place] if is_of_clients or lags else self.model.scores()

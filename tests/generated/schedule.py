@@ -44,11 +44,14 @@ def stops_at_min_steps(p, run):
 
 def check_end(p, run):
     request, epochs = stop_request(p, run), len(run.lengths)
-    per_batch = 2 if "two_optimizers" in p else 1
+    per_batch, accumulate = 2 if "two_optimizers" in p else 1, p.get("accumulate_grad_batches", 1)
     last_step = p.get("max_steps", math.inf)
     last_epoch = max_epochs(p)
-    if request is not None and request.place[0] < p.get("min_epochs", 0):
-        last_epoch = min(last_epoch, p["min_epochs"])
+    min_epochs = p.get("min_epochs", int("min_steps" in p))  # Lightning's default
+    steps_in_min_epochs = sum(math.ceil(run.lengths.get(epoch, 0) / accumulate) for epoch in range(min_epochs))
+    waits_for_epochs = per_batch * steps_in_min_epochs >= p.get("min_steps", 0)
+    if request is not None and request.place[0] < min_epochs and waits_for_epochs:
+        last_epoch = min(last_epoch, min_epochs)
     elif request is not None and request.global_step < p.get("min_steps", 0):
         last_step = min(last_step, p["min_steps"])
     elif request is not None:
