@@ -51,6 +51,7 @@ PROGRAMS = {
         "ranks",
         {"strategy": "fedavg", "evaluate": "both", "lazy_hook": True, "num_sanity_val_steps": 2},
     ),
+    "weight averaging with FedIns's pool": ("resume", {"strategy": "fedins", "batchnorm": True, "averaging": "ema"}),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

@@ -14,6 +14,7 @@ from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 
+from lightning_fed._lightning import WeightAveraging
 from lightning_fed.checks import check_counts, check_names
 from lightning_fed.compat.storage import upgrade_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import followed, path_of, read_mapped
@@ -43,10 +44,20 @@ class PoolSettings:
             head = self.head if stored_head is None else Head(glob.escape(stored_head))
             head.find(module, needs_body=False, kind="linear")
             layers = adaptable_layers(module, head.linear, self.layers)
+            path = next(name for name, layer in module.named_modules() if layer is head.linear)
+            for copy in averaged_copies(module):
+                add_pool(copy, copy.get_submodule(path), layers, self.pool_size, self.top_k, seed)
             return add_pool(module, head.linear, layers, self.pool_size, self.top_k, seed)
         if (found := (len(pool.keys), pool.top_k)) != (self.pool_size, self.top_k):
             raise ValueError(f"The module already has a pool with (pool_size, top_k)={found}. Pass these values.")
         return pool
+
+
+def averaged_copies(module: nn.Module) -> list[nn.Module]:
+    """Those that ``WeightAveraging`` callbacks have made, whose tensors they pair with the module's by position."""
+    callbacks = getattr(getattr(module, "_trainer", None), "callbacks", ())
+    averages = [each._average_model for each in callbacks if isinstance(each, WeightAveraging)]
+    return [average.module for average in averages if average is not None]
 
 
 def channels_of(layer: nn.Module) -> tuple[int, int] | None:
