@@ -46,19 +46,23 @@ class Learner:
         with self.autocast():
             return cross_entropy(self.net(x), y) / self.p.get("accumulate_grad_batches", 1)
 
-    def gradients(self, weights, minibatches):
-        parts = [torch.autograd.grad(self.loss(*minibatch), weights) for minibatch in minibatches]
+    def gradients(self, weights, minibatches, statistics):
+        """``statistics`` gets the buffers before each minibatch, or restores them if it has them already."""
+        parts = []
+        for number, minibatch in enumerate(minibatches):
+            assign(self.buffers, statistics.setdefault(number, flatten(self.buffers)))
+            parts.append(torch.autograd.grad(self.loss(*minibatch), weights))
         return [sum(of_weight) for of_weight in zip(*parts)]
 
     def backward(self, weights, minibatches):
         """Set the gradients of an accumulation window. SAM perturbs once, along their sum."""
         weights = [weight for weight in weights if weight.requires_grad]
         minibatches = [(x, y, torch.get_rng_state() if state is None else state) for x, y, state in minibatches]
-        gradients = self.gradients(weights, minibatches)
+        gradients = self.gradients(weights, minibatches, seen := {})
         if "sam" in self.p or self.p["strategy"] == "dfedsam":
             origin, statistics, direction = flatten(weights), flatten(self.buffers), flatten(gradients)
             assign(weights, origin + RHO * direction / direction.norm())
-            gradients = self.gradients(weights, minibatches)
+            gradients = self.gradients(weights, minibatches, seen)
             assign(weights, origin)
             assign(self.buffers, statistics)
         for weight, gradient in zip(weights, gradients):
