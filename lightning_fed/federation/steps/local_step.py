@@ -139,8 +139,8 @@ class LocalStep:
         """The same, and a context for the client's hooks and its step, which catches what they log."""
         self.enter(part)
         logs = self.logs.capture(part.batch, clients=(part.client,), is_padding=not part.weight)
-        logs = logs if part.weight else without_metrics(self.module, logs)
-        return self.schedulers.turn(part.client, self._for_minibatch(part, logs))
+        counted = logs if part.weight else without_metrics(self.module, logs)
+        return self.schedulers.turn(part.client, self._for_minibatch(part, counted))
 
     def _for_minibatch(self, part: ClientBatch, context: AbstractContextManager[Any]) -> AbstractContextManager[Any]:
         """A batch size of 1 stays BatchNorm's error, since its statistics would never be estimated."""

@@ -7,7 +7,7 @@ import io
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import nn
@@ -46,7 +46,7 @@ class PoolSettings:
             layers = adaptable_layers(module, head.linear, self.layers)
             path = next(name for name, layer in module.named_modules() if layer is head.linear)
             for copy in averaged_copies(module):
-                add_pool(copy, copy.get_submodule(path), layers, self.pool_size, self.top_k, seed)
+                add_pool(copy, cast(nn.Linear, copy.get_submodule(path)), layers, self.pool_size, self.top_k, seed)
             return add_pool(module, head.linear, layers, self.pool_size, self.top_k, seed)
         if (found := (len(pool.keys), pool.top_k)) != (self.pool_size, self.top_k):
             raise ValueError(f"The module already has a pool with (pool_size, top_k)={found}. Pass these values.")
