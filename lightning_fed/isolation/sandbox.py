@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import faulthandler
+import gc
 import mmap
 import multiprocessing
 import multiprocessing.util
@@ -116,6 +117,7 @@ def run_child(work: Callable[[Send], None], writer: Connection, journal: Journal
     try:
         failure = None
         try:
+            gc.freeze()  # inherited garbage, such as an old process group, would join threads that were not forked
             os.setpgid(0, 0)
             ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
             unshare_memory()

@@ -1,5 +1,6 @@
 """IsolationCheck covers later rounds, all clients, validation and epoch hooks, and names only what causes a leak."""
 
+import gc
 import os
 import socket
 from collections import Counter, defaultdict
@@ -19,6 +20,7 @@ from lightning_fed.callbacks import IsolationCheck
 from lightning_fed.data import ClientLoaders
 from lightning_fed.isolation.coverage import Coverage, least_checked
 from lightning_fed.isolation.differences import smallest
+from lightning_fed.isolation.sandbox import run_forked
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
 integration = pytest.mark.integration
@@ -322,3 +324,16 @@ def test_the_verdict_lists_what_is_missing():
 def test_values_that_belong_together_are_left_out_together():
     assert smallest("abcdef", lambda some: {*"ae"} <= {*some} and ("b" in some) == ("c" in some)) == ["a", "e"]
     assert smallest("abc", lambda some: False) == []
+
+
+def test_a_fork_does_not_finalize_inherited_garbage():
+    class OwnsThreads:
+        def __del__(self, owner=os.getpid()):  # noqa: B008
+            if os.getpid() != owner:
+                os._exit(1)
+
+    gc.collect()
+    garbage = OwnsThreads()
+    garbage.cycle = garbage
+    del garbage
+    assert run_forked(lambda send: gc.collect(), 30).failure is None
