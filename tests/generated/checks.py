@@ -107,7 +107,9 @@ class Trial:
         run = self.run
         if not all(value.isfinite().all() for value in run.weights.values()):
             raise Wrong("weights are not finite")
-        if largest_difference(run.weights, run.initial_weights)[0] == 0 and run.evaluate != "personal":
+        is_personal = run.evaluate == "personal" or self.p["strategy"] in ("fedins", "fedproto")  # no weight is shared
+        has_no_round = any("ended within round 0" in text for text in run.warnings)
+        if largest_difference(run.weights, run.initial_weights)[0] == 0 and not (is_personal or has_no_round):
             raise Wrong("weights are untrained", f"after {run.global_step} steps")
         numbers, generator = list(run.hook_numbers.values()), torch.Generator()
         for key in run.hook_numbers.keys() & run.steps.keys():

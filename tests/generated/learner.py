@@ -102,8 +102,9 @@ class Learner:
 
     def scores(self):
         p, (x, y) = self.p, problem.validation_samples(self.p)
-        if "limit_val_batches" in p and "overfit_batches" not in p:  # clients' loaders follow each other
-            size = min(BATCH, -(-len(x) // problem.num_clients(p))) if "client_validation" in p else BATCH
+        if limit := p.get("overfit_batches", p.get("limit_val_batches")):  # clients' loaders follow each other
+            parts = y.tensor_split(problem.num_clients(p) if "client_validation" in p else 1)
+            size = sum([len(batch) for part in parts for batch in part.split(BATCH)][:limit])
             x, y = x[:size], y[:size]
         with torch.no_grad(), self.autocast():
             logits = self.net.eval()(x.to(problem.dtype_of(p)) if x.is_floating_point() else x)
