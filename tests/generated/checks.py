@@ -129,7 +129,7 @@ class Trial:
         if reason := unsupported(p):
             raise Skipped(reason)
         is_stopped = schedule.stop_request(p, run) is not None
-        loop = Reference(p, run, run.last_place if is_stopped else None).train()
+        loop = Reference(p, run, run.last_place if is_stopped else None, schedule.stops_at_min_steps(p, run)).train()
         weights = {f"net.{name}": value for name, value in loop.model.net.state_dict().items()}
         if "precision" not in p:
             compare_weights(run, weights, 1e-8)

@@ -12,7 +12,6 @@ from tests.generated import problem
 from tests.generated.algorithms import ALGORITHMS
 from tests.generated.learner import Learner, assign
 from tests.generated.problem import BATCH, PER_STEP
-from tests.generated.schedule import stops_at_min_steps
 from tests.generated.verdicts import Skipped, Wrong
 
 
@@ -113,9 +112,11 @@ class Reference:
         p: the program.
         run: the record of its fit.
         stop: the place at which it stopped early, if it did.
+        is_delayed: by ``min_steps``, so that the stop was known before that step's validation.
     """
 
-    def __init__(self, p, run, stop):
+    def __init__(self, p, run, stop, is_delayed):
+        self.is_delayed = is_delayed
         self.p, self.run, self.stop, self.plan = p, run, stop, Plan(p)
         self.minibatches = Minibatches(p, run, self.plan)
         scales = {1: 0.5} if p.get("per_client") == "lr_scale" else {}
@@ -187,7 +188,7 @@ class Reference:
                 self.global_step += len(self.groups)
                 self.pending_updates += p.get("averaging") != "ema_every_2" or self.global_step % 2 == 1
             is_at_limit = self.global_step >= p.get("max_steps", math.inf)
-            is_at_limit |= place == self.stop and stops_at_min_steps(p, self.run)  # known before the validation
+            is_at_limit |= place == self.stop and self.is_delayed
             if ends_round or is_at_limit:
                 self.end_round(cohort)
             if ends_window:
