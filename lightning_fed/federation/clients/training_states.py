@@ -67,7 +67,7 @@ class TrainingStates:
         self._scalars = {id(parameter) for parameter in parameters if not parameter.dim()}
         self.before_lookup: Callable[[int], object] = int  # does nothing, and can be pickled
         self.before_reset: Callable[[], object] = int
-        self.model = MAIN
+        self.model, self._last = MAIN, -1
         self.use([], scaler=None, keep_gradients=False)
 
     def use(self, optimizers: list[Optimizer], scaler: torch.amp.GradScaler | None, keep_gradients: bool) -> None:
@@ -121,6 +121,9 @@ class TrainingStates:
         if self.keep_gradients:
             for parameter, gradient in zip(self.parameters, self._gradients.pop(client, [None] * len(self.parameters))):
                 parameter.grad = gradient if gradient is None else gradient.to(parameter.device)
+        elif client != self._last:  # until now, hooks could read the gradients of the client that trained last
+            self.clear_gradients()
+        self._last = client
         if self.scaler is not None:
             self._bind_scale(self.scaler, client)
 
@@ -128,7 +131,7 @@ class TrainingStates:
         """Keep what the bound client has now."""
         if self.keep_gradients:
             self._gradients[client] = self.offloaded([parameter.grad for parameter in self.parameters])
-        self.clear_gradients()
+            self.clear_gradients()
         self.keep(client)
         if self._placement.offloads:
             self.move(self.of(client), self._placement.storage)
