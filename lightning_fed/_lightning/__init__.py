@@ -231,7 +231,8 @@ PRIVATE_ATTRIBUTES = {
         "_combined_loader _data_source _logged_outputs _max_batches _verify_dataloader_idx_requirement"
     ),
     "loops._FitLoop": (
-        "_can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch _restarting"
+        "_can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch "
+        "_load_combined_loader_states _restarting"
     ),
     "loops._TrainingEpochLoop": (
         "_batches_that_stepped _broadcast_sigterm_tensor _build_kwargs _is_training_done _should_check_val_fx"

@@ -49,14 +49,14 @@ class Companion(EngineCallback):
         companion = cls(fit)
         trainer.callbacks = [companion, *callbacks_of_user(trainer)]  # type: ignore[attr-defined]
         companion._wandb.attach(trainer)
+        if trainer.state.fn == "fit":  # a data module's setup precedes ours, and may request the loader
+            companion._validation = ValidationTimes(fit.federation, trainer, fit.patches)
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         patches = self.fit.patches
         # Every batch would begin with a broadcast that keeps the ranks in lock step, and that pairs with other
         # collectives as soon as one rank has more batches.
         patches.set(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", lambda: None)
-        if stage == "fit":
-            self._validation = ValidationTimes(self.federation, trainer, patches)
         for extension in self.federation.extensions:
             extension.setup(trainer, patches)
         self._wandb.setup()

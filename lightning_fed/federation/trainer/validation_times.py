@@ -7,7 +7,7 @@ from math import inf
 from typing import Any
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
 
 
@@ -30,18 +30,27 @@ class ValidationTimes:
 
     def _setup_data(self, setup_data: Callable[[], None]) -> None:
         trainer, loader = self._trainer, self._trainer.fit_loop._combined_loader
-        interval: Any = getattr(trainer, "val_check_interval", None)  # Lightning does not set it for a time interval
-        is_counted = isinstance(interval, int) and trainer.check_val_every_n_epoch is not None
-        if not (is_counted or (isinstance(interval, float) and 0 < interval < 1)):
-            self._interval = self._interval if loader is not None else None
-            return setup_data()
-        with Patch(trainer, "val_check_interval", 1.0):  # Lightning would reject it for the joint steps
+
+        def hide_interval(method: Callable[[], None]) -> None:  # Lightning would reject it for the joint steps
+            patches.set(trainer, "val_check_interval", 1.0)
+            method()
+
+        with Patches() as patches:
+            patches.wrap(trainer.fit_loop, "_load_combined_loader_states", hide_interval)  # after the user's hook
             setup_data()
         if trainer.fit_loop._combined_loader is loader:
             return
+        interval: Any = getattr(trainer, "val_check_interval", None)  # Lightning does not set it for a time interval
+        self._interval = None
+        if isinstance(interval, int) and trainer.check_val_every_n_epoch is None:
+            trainer.val_check_batch = interval
+        elif isinstance(interval, int) or (interval is not None and interval < 1):
+            self._count_within_epochs(interval)
+
+    def _count_within_epochs(self, interval: float) -> None:
         self._interval, self._lengths, most = interval, {}, self._federation.sampler.max_steps_per_epoch
         self._assign(most)
-        if interval > most and trainer.enable_validation:
+        if interval > most and self._trainer.enable_validation:
             rank_zero_warn(
                 f"val_check_interval={interval} exceeds the {most} Trainer steps of an epoch, in which clients step "
                 "together, so validation runs at the end of the epoch. To count steps across epochs, set "
@@ -49,7 +58,7 @@ class ValidationTimes:
             )
 
     def _assign(self, length: int) -> None:
-        interval = self._interval or 1.0
+        interval = self._interval or 0
         every = min(interval, length) if isinstance(interval, int) else int(interval * length)
         self._trainer.val_check_batch = self._assigned = max(1, every)
 
