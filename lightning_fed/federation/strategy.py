@@ -346,10 +346,10 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         model.trainer._accelerator_connector.use_distributed_sampler = False
         if model.trainer.state.fn == TrainerFn.FITTING:
             self.optimizers = []  # those of an earlier fit
-        self.federation.extensions = self._extensions()
+        self.federation.extensions = self._selected_extensions()
         Companion.accompany(model.trainer, self.fit)
 
-    def _extensions(self) -> list[Extension]:
+    def _selected_extensions(self) -> list[Extension]:
         extensions: list[Extension] = []
         if self.is_elastic:
             extensions.append(FaultTolerance(self.federation))

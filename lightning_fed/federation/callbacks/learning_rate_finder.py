@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import copy
-from contextlib import ExitStack
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from lightning_fed._lightning import (
+    DDPStrategy,
     DummyLogger,
     LearningRateFinder,
     LightningEnvironment,
@@ -22,6 +22,7 @@ from lightning_fed._lightning import (
     rank_zero_info,
     rank_zero_only,
 )
+from lightning_fed._lightning.patches import Patches
 
 
 def find_learning_rate(finder: LearningRateFinder, trainer: Trainer, module: LightningModule) -> None:
@@ -44,7 +45,14 @@ def range_test(finder: LearningRateFinder, trainer: Any, module: LightningModule
     """Run Lightning's finder on this rank's device. All ranks do, because the module's metrics may synchronize."""
     source, datamodule = trainer.fit_loop._data_source, trainer.datamodule
     validation = trainer.fit_loop.epoch_loop.val_loop._data_source
-    with ExitStack() as stack:
+
+    def federated_attribute(_: object, name: str) -> Any:
+        """Hooks may read what only a federated strategy has, such as its round."""
+        if hasattr(DDPStrategy, name) or name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(trainer.strategy, name)
+
+    with Patches() as stack:
         stack.enter_context(isolate_rng())
         stack.callback(setattr, rank_zero_only, "rank", rank_zero_only.rank)  # type: ignore[attr-defined]
         if datamodule is not None:
@@ -66,6 +74,7 @@ def range_test(finder: LearningRateFinder, trainer: Any, module: LightningModule
             enable_model_summary=False,
             enable_progress_bar=False,
         )
+        stack.override(plain.strategy, __getattr__=federated_attribute)
         return Tuner(plain).lr_find(
             copy.deepcopy(module),
             train_dataloaders=None if source.is_module() else source.instance,

@@ -45,7 +45,8 @@ class ConsensusAverage:
     def _after_cut(self, hook: Callable[..., None], trainer: Trainer, module: LightningModule) -> None:
         if self._deferred and self._has_new_model() and not trainer.sanity_checking:
             self._before_cut = {"deferred": self._deferred, "average": copied(self._average.state_dict())}
-            self._catch_up()
+            with Patch(module, "_current_fx_name", "on_train_batch_end"):  # a subclass may log per step
+                self._catch_up()
         hook(trainer, module)
 
     def _has_new_model(self) -> bool:

@@ -55,11 +55,12 @@ class BatchHook:
         self.callback, self.name, self._module = callback, name, module
         self._hook = getattr(callback, name)
         self.choice = getattr(callback, "runs_per_client", None)
-        if not isinstance(self.choice, bool | None):
+        if self.choice not in (True, False, None):
             raise ValueError(
                 f"{type(callback).__name__}.runs_per_client is {self.choice!r}. Set it to True to run its batch hooks "
                 "for every client's minibatch, or to False to run them once per Trainer step."
             )
+        self.choice = None if self.choice is None else bool(self.choice)
         functions = user_functions(self._hook, callback)
         self._is_users = bool(functions)
         self.may_write = any(writes_in_place(function.__code__) for function in functions)

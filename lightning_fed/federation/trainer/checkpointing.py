@@ -65,6 +65,7 @@ class Checkpointing:
         self.was_fitted_in_workers, self.sites = False, SiteChanges(fit.federation)
         self._last_step: LastStep | None = None  # of a fit that was stopped within an epoch
         self._is_cut = False  # likewise, but without a copy of that step
+        self._dtype: object = None  # of the module at the end of the fit
 
     def keep_last_step(self, trainer: Trainer, settings: dict[str, Any], patches: Patches) -> None:
         """Copy the state before a stopped fit validates and ends its epoch (``stopped_fits.py``)."""
@@ -83,6 +84,7 @@ class Checkpointing:
             self._is_cut = may_be_cut and is_stopping(trainer)  # now also by this validation
 
         def after_fit() -> None:
+            self._dtype = trainer.lightning_module.dtype
             if self._last_step is not None:
                 self._last_step.final_weights = weights_checksum(trainer.lightning_module.state_dict())
 
@@ -94,7 +96,9 @@ class Checkpointing:
         """The weights of the ordinary file: the whole consensus model, without the algorithm's own parameters."""
         federation, trainer = self.federation, module._trainer
         is_after_fit = trainer is not None and trainer.state.finished and self.fit.has_joint_step
-        if trainer is not None and federation.has_bank and (is_after_fit or trainer.state.fn == TrainerFn.FITTING):
+        is_fitting = trainer is not None and trainer.state.fn == TrainerFn.FITTING
+        is_cast = is_after_fit and module.dtype != self._dtype and federation.sharding is None
+        if trainer is not None and federation.has_bank and (is_after_fit or is_fitting) and not is_cast:
             bank, bound = federation.bank, federation.bank.bound
             warn_of_last_model(federation, "a checkpoint", "save with every_n_epochs (resuming is exact in both cases)")
             with self.fit.between_steps.engine_at_work():

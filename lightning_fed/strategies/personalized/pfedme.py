@@ -43,8 +43,8 @@ class PFedMeStrategy(PersonalizedStrategy):
         check_counts(inner_steps=inner_steps)
         if personal_lr * lam >= 2:
             raise ValueError(f"The inner steps diverge with {personal_lr=} and {lam=}. Keep their product below 2.")
-        rules = listed_rules(personalized.pop("local_rule", None))
-        super().__init__(local_rule=[MoreauRule(self, lam, inner_steps, personal_lr), *rules], **personalized)
+        rules = [MoreauRule(self, lam, inner_steps, personal_lr), *listed_rules(personalized.get("local_rule"))]
+        super().__init__(**personalized | {"local_rule": rules})
         self.lam, self.inner_steps, self.personal_lr, self.server_lr = lam, inner_steps, personal_lr, server_lr
 
     def prepare(self, module: nn.Module) -> None:

@@ -43,6 +43,9 @@ class Purity:
         self._local, self._own = local, local.bank.own
         self._found: tuple[ObjectGraph, int, OutsideState] | None = None
 
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_found": None}  # it refers to the user's globals
+
     @property
     def outside(self) -> OutsideState:
         """As last found by :meth:`begin_step`. It also has the module's own metrics, tensors, arrays and generators."""
