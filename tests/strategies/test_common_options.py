@@ -7,10 +7,12 @@ import numpy as np
 import pytest
 from econtrol_equations import Papers, top_k
 from four_quadratics import A, B, fit
+from lightning.pytorch.plugins import MixedPrecision
 from lora_networks import with_lora
 from server_equations import at_worst_point, clipped, rows
 from single_fit import check_fit
 from strategies import test_drift, test_servers
+from torch.amp import GradScaler
 from torch.optim import SGD
 
 import lightning_fed as fed
@@ -146,7 +148,10 @@ def test_local_statistics_cost_no_bytes(name):
     assert local.exchange.total_bytes == without.exchange.total_bytes > 0
 
 
-@pytest.mark.parametrize("name", ["DFedSAM", "FedGamma", "FedSpeed", "FedSMOO", "MoFedSAM", "FedAMD", "PFedMe"])
+WITH_OWN_RULES = ["DFedSAM", "FedGamma", "FedSpeed", "FedSMOO", "MoFedSAM", "FedAMD", "PFedMe"]
+
+
+@pytest.mark.parametrize("name", WITH_OWN_RULES)
 def test_a_local_rule_runs_beside_that_of_the_algorithm(name):
     seen = []
 
@@ -166,6 +171,14 @@ def test_fedsmoo_compares_its_duals_with_whole_gradients_under_accumulation():
     options = {"rho": 0.9, **ONE_STEP, "local_steps": 3}
     found = fit(fed.FedSMOOStrategy(**options), accumulate_grad_batches=3)
     np.testing.assert_allclose(found, fit(fed.FedSMOOStrategy(**options)), rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize("name", [*WITH_OWN_RULES, "Scaffold", "FedDyn", "FedCM"])
+def test_loss_scaling_does_not_change_corrected_gradients(name):
+    """Autocast leaves float64 alone, so only the scale differs. It doubles at each step of a client."""
+    make = partial(getattr(fed, f"{name}Strategy"), num_clients=4, local_steps=2, rounds_per_epoch=2, seed=0)
+    scaled = MixedPrecision("16-mixed", "cpu", GradScaler("cpu", init_scale=64.0, growth_interval=1))
+    np.testing.assert_allclose(fit(make(), precision=None, plugins=[scaled]), fit(make()), rtol=0, atol=1e-10)
 
 
 def test_pfedme_takes_inner_steps_along_whole_gradients_under_accumulation():
