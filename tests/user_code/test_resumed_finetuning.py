@@ -1,5 +1,6 @@
-"""Layers that a fine-tuning callback has unfrozen stay unfrozen when the run is resumed."""
+"""Layers stay frozen or unfrozen, as fine-tuning has left them, when the run is resumed."""
 
+import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import seed_everything
@@ -45,6 +46,26 @@ def test_batch_norm_statistics_keep_updating(tmp_path):
     resumed, whole = (fit(3, path).lightning_module.state_dict() for path in (tmp_path / "last.ckpt", None))
     assert whole["layer.0.num_batches_tracked"] == 4
     torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("frozen_from", [0, 1])
+def test_frozen_batch_norm_statistics_stay_frozen(frozen_from, tmp_path):
+    class Freezes(Model):
+        def on_train_epoch_start(self):
+            if self.current_epoch == frozen_from:
+                BaseFinetuning.freeze(self.layer[0], train_bn=False)
+
+    def run(epochs, ckpt_path=None):
+        trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=epochs)
+        trainer.fit(Freezes(), DataLoader(data, 4), ckpt_path=ckpt_path)
+        return trainer
+
+    data = RandomDataset(32, 8)
+    stopped = run(2)
+    stopped.save_checkpoint(tmp_path / "last.ckpt")
+    before, after = (each.lightning_module.layer[0] for each in (stopped, run(3, tmp_path / "last.ckpt")))
+    assert after.num_batches_tracked == frozen_from
+    torch.testing.assert_close(after.state_dict(), before.state_dict(), rtol=0, atol=0)
 
 
 def test_format_2_infers_which_statistics_were_unfrozen(tmp_path):
