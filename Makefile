@@ -46,6 +46,7 @@ demo-sites: .venv/runtime
 
 # The experiments of the headline methods that take minutes. It resumes if interrupted.
 reproduce: .venv/runtime
+	$(BIN)/python -c 'import mlxtend' 2>/dev/null || $(BIN)/python -m pip install --no-compile --editable '.[mnist]'
 	$(BIN)/python -m benchmarks.papers.reproduce $(EXPERIMENTS) $(if $(SEEDS),--seeds $(SEEDS))
 
 # Every page is read anew, or a warning would be none the second time.

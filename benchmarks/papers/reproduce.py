@@ -23,11 +23,13 @@ from benchmarks.quiet import quieten
 EXPERIMENTS = (
     "grokfast",
     "econtrol",
+    "dfedsam_mnist",
     "dfedsam",
     "dfedsam_clean",
     "dfedsam_ring",
     "dfedsam_lenet",
     "modest",
+    "sam_mnist",
     "sam_noise",
     "sam",
     "sam_long",

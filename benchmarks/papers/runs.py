@@ -22,6 +22,7 @@ from lightning_fed.cli import FederatedCLI
 CONFIGS = Path(__file__).parents[2] / "configs/reproductions"
 TUNING_SEED = 100
 Curves = dict[str, list[float]]
+Grids = Mapping[str, Sequence[float]]
 
 
 class TrackedCurves(dict[str, list[float]]):

@@ -18,10 +18,11 @@ from torch import Tensor
 from torch.optim.lr_scheduler import CosineAnnealingLR
 from torch.utils.data import DataLoader, TensorDataset
 
-from benchmarks.papers.images import ConvClassifier, mislabeled, subset
+from benchmarks.papers.images import SUBSETS, ConvClassifier, mislabeled
 from benchmarks.papers.runs import (
     TUNING_SEED,
     Curves,
+    Grids,
     Runs,
     describe,
     fit,
@@ -56,12 +57,12 @@ def accuracy_on(data: TensorDataset, module: LightningModule) -> float:
     return int((predicted == labels).sum()) / len(labels)
 
 
-def train(seed: int, lr: float, rho: float = 0.0) -> Curves:
+def train(seed: int, lr: float, rho: float = 0.0, dataset: str = "Fashion-MNIST") -> Curves:
     seed_everything(seed, verbose=False)
     epochs, callbacks = (EPOCHS, [SharpnessAware(rho=rho)]) if rho else (2 * EPOCHS, [])
     module = ConvClassifier(partial(CosineAnnealingLR, T_max=epochs), lr, weight_decay=5e-4, side=SIDE)
-    training, test = subset(IMAGES, seed, SIDE)
-    held_out = TensorDataset(*subset(0, TUNING_SEED, SIDE)[1][:1000])
+    training, test = SUBSETS[dataset](IMAGES, seed, SIDE)
+    held_out = TensorDataset(*SUBSETS[dataset](0, TUNING_SEED, SIDE)[1][:1000])
     loaders = DataLoader(mislabeled(training, NOISE), 64, shuffle=True, drop_last=True), DataLoader(held_out, 250)
     best = BestWeights()
     curves = fit(module, *loaders, callbacks=[*callbacks, best], max_epochs=epochs)
@@ -70,15 +71,17 @@ def train(seed: int, lr: float, rho: float = 0.0) -> Curves:
     return curves | {"last": [last], "stopped": [accuracy_on(test, module)]}
 
 
-def report(run: Runs, axes: Any, seeds: Sequence[int]) -> None:
+def report(
+    run: Runs, axes: Any, seeds: Sequence[int], sgd_grids: Grids = SGD, sam_grids: Grids = SAM, **protocol: Any
+) -> None:
     def accuracy(when: str, **settings: Any) -> float:
-        return 100 * run(train, **settings)[when][-1]
+        return 100 * run(train, **protocol, **settings)[when][-1]
 
-    sam = tune(partial(accuracy, "last"), **SAM)
+    sam = tune(partial(accuracy, "last"), **sam_grids)
     methods = {
         "SAM, tuned": ("last", sam),
-        "SGD, tuned": ("last", tune(partial(accuracy, "last"), **SGD)),
-        "SGD, tuned, stopped early": ("stopped", tune(partial(accuracy, "stopped"), **SGD)),
+        "SGD, tuned": ("last", tune(partial(accuracy, "last"), **sgd_grids)),
+        "SGD, tuned, stopped early": ("stopped", tune(partial(accuracy, "stopped"), **sgd_grids)),
         "SGD at SAM's rate": ("last", {"lr": sam["lr"]}),
         "SAM, stopped early": ("stopped", sam),
     }
