@@ -28,6 +28,12 @@ INFRASTRUCTURE = {
 CALLBACK_MODULES = ("lightning.pytorch.callbacks.callback", "pytorch_lightning.callbacks.callback")
 RESOURCES = (io.IOBase, threading.Thread, threading.Condition, type(threading.Lock()), type(threading.RLock()))
 MAX_DEPTH = 12  # of nested objects that are searched
+OF_OPTIMIZERS = {
+    *("state", "defaults", "param_groups"),
+    *("_opt_called", "_zero_grad_profile_name", "_warned_capturable_if_run_uncaptured"),
+    *(f"_optimizer_{call}_{at}_hooks" for call in ("step", "state_dict", "load_state_dict") for at in ("pre", "post")),
+    *("_optimizer", "_strategy", "_on_before_step", "_on_after_step"),  # of Lightning's wrapper
+}
 
 
 @lru_cache(maxsize=1024)
@@ -72,6 +78,11 @@ def attributes_of(owner: Any) -> MutableMapping[str, Any]:
     """A live view of an object's attributes, which bypasses ``__setattr__``."""
     kind: Any = type(owner)
     return Slots(owner) if slots_of(kind) else vars(owner)
+
+
+def added_attributes(optimizer: Any) -> dict[str, Any]:
+    """The attributes of an optimizer other than torch's and Lightning's."""
+    return {name: value for name, value in vars(optimizer).items() if name not in OF_OPTIMIZERS}
 
 
 @lru_cache(maxsize=1024)

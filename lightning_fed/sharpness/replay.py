@@ -17,6 +17,7 @@ from torchmetrics import Metric
 
 from lightning_fed._lightning import Callback, LightningModule, is_overridden, rank_zero_warn
 from lightning_fed.module_state.checksums import mark
+from lightning_fed.module_state.objects import added_attributes
 from lightning_fed.module_state.snapshot import Snapshot, Usage, is_writable, untracked
 from lightning_fed.second_pass import frozen, random_state, restore_random_state, unlogged
 
@@ -133,10 +134,11 @@ class Replay:
                 self._found.add_attributes(callback)
         snapshot = self._found.again()
         snapshot.add(batch)
-        for wrapper in self._trainer.strategy._lightning_optimizers:
-            snapshot.add_dict(vars(wrapper))
+        for owner in (*self._trainer.strategy._lightning_optimizers, *self._trainer.optimizers):
+            snapshot.add_dict(vars(owner))
+            for name, value in added_attributes(owner).items():
+                snapshot.add(value, (type(owner), name))
         for optimizer in self._trainer.optimizers:
-            snapshot.add_dict(vars(optimizer))
             for group in optimizer.param_groups:
                 snapshot.add_dict(group)
         for config in self._trainer.lr_scheduler_configs:

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from lightning_fed.federation.clients.callback_numbers import default_of, named_optimizers, numbers_in
+from lightning_fed.federation.clients.callback_numbers import default_of, is_small, named_optimizers
 from lightning_fed.federation.clients.object_graph import place_in
 from lightning_fed.federation.clients.optimizer_state import GroupEntries
 from lightning_fed.federation.clients.places import Place
-from lightning_fed.federation.clients.values import copied, equal
-
-OF_TORCH = {"_opt_called", "_zero_grad_profile_name", "_warned_capturable_if_run_uncaptured"}
+from lightning_fed.federation.clients.values import atoms_of, copied, equal, is_constant
+from lightning_fed.module_state.objects import added_attributes
 
 
 class OptimizerAttributes:
@@ -39,4 +38,6 @@ class OptimizerAttributes:
 
 
 def numbers_of(pattern: Place) -> dict[str, Any]:
-    return {key: value for key, value in numbers_in(pattern).items() if key not in OF_TORCH}
+    """Also collections and plain objects of numbers, such as a history of gradient norms."""
+    added = added_attributes(pattern.owner).items()
+    return {key: value for key, value in added if is_small(value) or all(map(is_constant, atoms_of(value)))}

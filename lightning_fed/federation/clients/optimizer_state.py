@@ -14,13 +14,12 @@ from torch.optim import Optimizer
 
 from lightning_fed.federation.clients.values import ABSENT, equal, tensors_in
 from lightning_fed.module_state.checksums import mark
+from lightning_fed.module_state.objects import added_attributes
 from lightning_fed.module_state.references import has_same_entries, is_unchanged
 
 OptimizerState = defaultdict[Any, dict[Any, Any]]
 # In a client's optimizer state: for each parameter group, what the optimizer has added to its hyperparameters.
 ADDED = "added to param_groups"
-
-KNOWN = {"state", "defaults", "param_groups"}
 
 
 def with_inner(optimizers: Iterable[Optimizer]) -> list[Optimizer]:
@@ -74,7 +73,7 @@ def plain_optimizer(optimizer: Optimizer) -> Optimizer:
 
 def hidden_state(*optimizers: Optimizer) -> set[tuple[str, tuple[int, ...]]]:
     """The name and the mark of each tensor that optimizers keep outside their ``state``, other than parameters."""
-    attributes = [item for each in optimizers for item in vars(each).items() if item[0] not in KNOWN]
+    attributes = [item for each in optimizers for item in added_attributes(each).items()]
     found = [(name, tensor) for name, value in attributes for _, tensor in tensors_in(value)]
     return {(name, mark(tensor)) for name, tensor in found if not isinstance(tensor, nn.Parameter)}
 
