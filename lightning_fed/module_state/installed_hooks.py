@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from itertools import chain
@@ -12,9 +12,12 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.module_state.captured import Slot, captured_by, capturing
+from lightning_fed.module_state.objects import attributes_of, is_plain_object
 
 OF_LAYERS = "forward_hook", "forward_pre_hook", "full_backward_hook", "full_backward_pre_hook"
 OF_PARAMETERS = "hook", "post_accumulate_grad_hook"
+DEPTH = 3  # at which a captured object is found in a client's value
 
 
 @dataclass
@@ -26,6 +29,7 @@ class Installed:
     code: Any
     last_pass: int
     clients: set[int | None] = field(default_factory=set)
+    captured: dict[Slot, tuple[Callable[[], Any], tuple[Any, ...]]] = field(default_factory=dict)  # a value, a path
 
     @property
     def store(self) -> dict[int, Any]:
@@ -61,6 +65,26 @@ class InstalledHooks:
             return bool(targets)
         return not targets.isdisjoint(map(id, chain(owner.modules(), owner.parameters())))
 
+    def link(self, get: Callable[[], Any]) -> bool:
+        """Whether hooks have captured a part of a value that is now per client. They then get each client's own."""
+        hooks, is_captured = self._in_place(), False
+        paths = dict(paths_to_parts(get())) if hooks else {}
+        for each in hooks:
+            for slot, value in captured_by(each.store[each.handle.id]).items():
+                if id(value) in paths:
+                    each.captured[slot], is_captured = (get, paths[id(value)]), True
+        return is_captured
+
+    def rebind(self) -> None:
+        """The module has another client's values, or the combined ones."""
+        for each in self._in_place() if self._installed else ():
+            for slot, (get, path) in each.captured.items():
+                value, hook = get(), each.store[each.handle.id]
+                for key in path:
+                    value = (parts_of(value) or {}).get(key)
+                if value is not (old := captured_by(hook).get(slot, value)) and type(value) is type(old):
+                    each.store[each.handle.id] = capturing(hook, slot, value)
+
     def _in_place(self) -> list[Installed]:
         return [each for each in self._installed if each.handle.id in each.store]
 
@@ -89,6 +113,21 @@ class InstalledHooks:
             self._installed.append(known := new)
         known.clients |= set() if self._is_repeated else {client}
         self._installed = [each for each in self._installed if not (is_common and each is known)]
+
+
+def parts_of(value: Any) -> Mapping[Any, Any] | None:
+    """The entries of a collection or a plain object."""
+    if isinstance(value, (list, tuple)):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else attributes_of(value) if is_plain_object(value) else None
+
+
+def paths_to_parts(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[int, tuple[Any, ...]]]:
+    """The id of each mutable collection and plain object in a value, and the keys that lead to it."""
+    if len(path) <= DEPTH and (parts := parts_of(value)) is not None:
+        yield from [] if isinstance(value, tuple) else [(id(value), path)]
+        for key, inner in parts.items():
+            yield from paths_to_parts(inner, (*path, key))
 
 
 def code_of(hook: Any) -> Any:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from functools import cached_property
+from functools import cached_property, partial
+from types import FunctionType, MethodType
 from typing import Any
 
 from torch import Tensor, nn
 
+from lightning_fed._lightning.patches import ACTIVE
 from lightning_fed.federation.clients.frozen_copies import adopt_copy, frozen_children
 from lightning_fed.federation.clients.leaf_watcher import LeafWatcher
 from lightning_fed.federation.clients.object_graph import ObjectGraph, is_searched
@@ -103,6 +105,9 @@ class ChangeDetector:
         changes = [*self.graph.changes()]
         olds = {place.id: old for place, old in changes}
         found = [place for place, old in changes if self._is_state(place, old)]
+        # If a flag records a new function, or it wraps a layer, each client would wrap the previous client's.
+        has_flag = any(type(place.stored) is bool for place in found)
+        found[:0] = [place for place, _ in changes if is_function(place) and (has_flag or place.key == "forward")]
         baselines = {key: watch.baseline for key, watch in self.leaves.watches.items() if watch.has_copy}
         for place in (*found, *(place for watch in written for place in watch.places)):
             old = olds.get(place.id, place.get() if place.key is None else place.stored)
@@ -126,6 +131,11 @@ class ChangeDetector:
             return is_data([inner for inner in inner_of(place.get()) if id(inner) not in known], self.common)
         is_same = (is_constant(new) or is_leaf(new) or isinstance(new, tuple)) and equal(old, new)
         return not is_same and is_data(old, self.common) and is_data(new, self.common)
+
+
+def is_function(place: Place) -> bool:
+    """Whether user code has put a function there."""
+    return isinstance(place.stored, (FunctionType, MethodType, partial)) and (id(place.owner), place.key) not in ACTIVE
 
 
 def is_data(value: Any, common: Container[int]) -> bool:

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.callback_numbers import INITIAL, OUTSIDE, locate
-from lightning_fed.federation.clients.change_detector import ChangeDetector
+from lightning_fed.federation.clients.change_detector import ChangeDetector, is_function
 from lightning_fed.federation.clients.placement import host_mask, moved
 from lightning_fed.federation.clients.places import CONTENTS, Place, detached_places
 from lightning_fed.federation.clients.plain_form import MissingObject, is_short_data, restored, to_plain
@@ -80,6 +80,7 @@ class OwnValues:
         self._is_training = self._is_in_step = self.has_turn = self._is_due = self.looks = False
         self.keeps, self.hooks = True, InstalledHooks()
         self._hook_flags: set[str] = set()  # not saved, so that a resumed fit installs the hooks again
+        self._beside_hooks: set[str] = set()  # other values that the same step has changed
         self.detector = ChangeDetector(module, in_rows, width, shared, self.places, self._drop_replaced)
         self._shared_writes = SharedWrites(module, num_clients)
         self._results = Results(self.detector.common)
@@ -117,6 +118,7 @@ class OwnValues:
             place.put(own[name] if is_usable else copied(own.get(name, self._begin[name]), memo, common))
             if self.has_turn and not place.is_registered:
                 self._results.begin_turn(name, place.stored)
+        self.hooks.rebind()
 
     def begin_group(self) -> None:
         """A vectorized step is about to run: give the module the initial values, and take it as the baseline."""
@@ -184,11 +186,14 @@ class OwnValues:
     # ------------------------------------------------------------------------------------------------------ comparing
 
     def _find(self, client: int, had_turn: bool) -> None:
+        sets_function = False  # functions come first
         for place, old, begin in self.detector.new_state(self.looks, had_turn):
             self._add(place, begin)
             warn_of_weight_views(self._module, [(place.name.removesuffix(CONTENTS), place.stored)])
-            if type(place.stored) is bool and self.hooks.are_new_in(place.owner):
-                self._hook_flags.add(place.name)
+            sets_function |= is_function(place)
+            if sets_function or self.hooks.are_new_in(place.owner):
+                is_flag = self.hooks.link(place.get) or type(place.stored) is bool or is_function(place)
+                (self._hook_flags if is_flag else self._beside_hooks).add(place.name)
             self._results.begin_turn(place.name, old, place.stored if place.key is None else old)
             self._of.setdefault(client, {})[place.name] = self._take(place, None, had_turn)
             place.put(begin)
@@ -228,9 +233,9 @@ class OwnValues:
         self.detector.in_rows, self._is_due = [*in_rows], True
         self.detector.scan()
 
-    def value_of(self, client: int, name: str) -> Any:
-        """What a client that is not bound has in a place."""
-        return self._of.get(client, {}).get(name, self._begin[name])
+    def value_of(self, client: int | None, name: str) -> Any:
+        """What a client that is not bound has in a place; for None, the initial value."""
+        return ({} if client is None else self._of.get(client, {})).get(name, self._begin[name])
 
     def _note_resets(self, name: str, after: dict[str, Any]) -> None:
         """A hook has changed a place, whose numbers are now ``after``."""
@@ -308,6 +313,7 @@ class OwnValues:
                 value = self._of_all.get(name, self._begin[name])
                 place.put(self._with_results(name, value))
                 self._shown[name] = self._with_results(name, value)
+        self.hooks.rebind()
 
     def _with_results(self, name: str, value: Any) -> Any:
         return self._results.fill(name, self._union.of(name, [value], {}))
@@ -360,6 +366,7 @@ class OwnValues:
                 self._of_all[name] = self._union.of(name, [self._of_all.get(name, self._all_of(name)[0])], totals)
                 self.places[name].put(self._with_results(name, self._of_all[name]))
                 self._shown[name] = self._with_results(name, self._of_all[name])
+        self.hooks.rebind()
 
     @contextmanager
     def unnoticed(self) -> Iterator[None]:
@@ -374,6 +381,12 @@ class OwnValues:
     def state_of(self, client: int) -> dict[str, Any]:
         """A client's values, by name, as plain values. Long lists of results and flags of hooks are left out."""
         self.take_written()
+        if self._beside_hooks and not self._hook_flags:
+            rank_zero_warn(
+                "A training step has installed a hook or a function, which checkpoints cannot hold. If one of "
+                f"{sorted(self._beside_hooks)} records that, a resumed fit omits it. Record it in a bool instead."
+            )
+            self._beside_hooks.clear()
         state = dict(self._pending[client][0]) if client in self._pending else {}
         for name, value in self._values_of(client).items():
             place, is_results = self.places[name], name in self._results
