@@ -79,7 +79,7 @@ class Fit:
         of_probes = probe_tensors(federation, module)
         self.growing_rows = GrowingRows(federation, module, of_probes, self.begin_algorithm, self._rows_changed)
         local, is_private = self.joint_step.local, federation.algorithm.hides_clients or federation.local_privacy
-        local.follow_changes, local.postpone_changes = self._follow_changes, self.growing_rows.postpone
+        local.follow_changes = self._follow_changes
         federation.bank.reshapes_buffers = not is_private  # no noise would protect a client's own
         federation.bank.own.hooks.follow(self.patches)
         self.patches.set(federation, "agree_on_rows", self.growing_rows.agree)

@@ -137,6 +137,14 @@ class ClientBank:
         shapes = {name: {self.own.value_of(client, name).shape for client in self.present} for name in names}
         return {name: [*found.pop()] for name, found in shapes.items() if len(found) == 1}
 
+    def unmixed_buffers(self) -> list[str]:
+        """The persistent float buffers that steps have created or reshaped, and that the rows therefore lack."""
+        buffers = [each for each in self.own.places.values() if each.is_registered and not each.is_frozen]
+        names = [each.name for each in buffers if each.key not in each.owner._non_persistent_buffers_set]
+        values = [(name, self.own.value_of(client, name)) for name in names for client in self.present]
+        floats = [(name, value) for name, value in values if torch.is_tensor(value) and value.is_floating_point()]
+        return [name for name, value in floats if value.shape != getattr(self.own.value_of(None, name), "shape", None)]
+
     def grow(self, unfrozen: Mapping[str, nn.Parameter], shapes: Mapping[str, Sequence[int]]) -> Columns:
         """Add parameters and :meth:`reshaped_buffers` to the rows. Clients keep all that they have."""
         self.bind_consensus()

@@ -45,7 +45,6 @@ class GrowingRows:
         known = {*map(id, federation.bank.parameters)} | of_probes
         self.frozen = {name: each for name, each in module.named_parameters() if id(each) not in known}
         self.observers: list[Callable[[Columns], None]] = []
-        self._postponed: list[Tensor] = []
         self._ranks_may_differ = bool(self._held(self.frozen))
 
     def _held(self, names: Collection[str]) -> list[str]:
@@ -61,20 +60,11 @@ class GrowingRows:
         if self.frozen and (names := self._unfrozen()):
             self._grow(names, {})
 
-    def postpone(self) -> None:
-        """A client's step is over: what its hooks have unfrozen stays frozen for the others in this joint step."""
-        for name in self._unfrozen() if self.frozen else ():
-            self._postponed.append(self.frozen[name].requires_grad_(False))
-
-    def end_step(self) -> None:
-        while self._postponed:
-            self._postponed.pop().requires_grad_(True)
-
     def agree(self, ends_round: bool) -> None:
         """Give all ranks the same rows, also those whose clients were idle; a collective call."""
         federation, bank = self._federation, self._federation.bank
-        mixes_buffers = ends_round and federation.policy.float_buffers == "mix" and bool(bank.buffer_layers)
-        may_shape = mixes_buffers and federation.round == 0 and not self._unsupported()
+        mixes_buffers = ends_round and federation.policy.float_buffers == "mix"
+        may_shape = mixes_buffers and federation.round == 0 and bank.buffer_layers and not self._unsupported()
         shapes: dict[str, list[int]] = {}
         if may_shape or (self._ranks_may_differ and not self._unsupported()):
             mine = bank.reshaped_buffers() if may_shape else {}
@@ -85,7 +75,7 @@ class GrowingRows:
             if unfrozen or shapes:
                 self._grow(unfrozen, shapes)
             self._ranks_may_differ = bool(self._held(self.frozen))
-        if mixes_buffers and (names := [each.name for each in bank.buffer_layers if each.name in bank.own.places]):
+        if mixes_buffers and (names := bank.unmixed_buffers()):
             rank_zero_warn(
                 f"A training step has changed the shape of the buffer {names[0]!r}, so each client keeps its own "
                 "instead of an average. Allocate its final shape in __init__, or register it with persistent=False."

@@ -198,6 +198,7 @@ class JointStep:
                 for finish in deferred:
                     finish(number)
                 if self.hooks.see_ends:
+                    self.local.flags.after_forward()
                     self.hooks.end({} if losses is None else {"loss": losses[number], **result.extra_of(number)}, part)
         return losses, result.extra_of(-1)
 
@@ -218,7 +219,7 @@ class JointStep:
                 parts = [part for part in parts if part.batch is not None]
         local, gradient_step = self.local, self.local.gradient_step
         take_step: Callable[..., Any] = local.direct_step(optimizer) if self._is_plain else lightning
-        step, see_ends = local.lean(step), self.hooks.see_ends
+        step, see_ends = local.lean(step), self.hooks.see_ends or local.hooks_in_use
         for part in parts:
             with local.turn(part):
                 self.hooks.start(part)

@@ -29,6 +29,7 @@ from lightning_fed.federation.steps.optimizer_trials import parameters_of
 from lightning_fed.federation.steps.replicas import weigh_loss
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
 from lightning_fed.federation.steps.single_samples import unsynchronized_norms, with_running_statistics
+from lightning_fed.module_state.layer_flags import LayerFlags
 from lightning_fed.second_pass import isolated, without_metrics
 
 
@@ -45,7 +46,8 @@ class LocalStep:
         stepped: the optimizers that this turn has stepped in manual optimization; else None.
         is_in_lightning: Lightning is stepping an optimizer.
         flat: the flat step of the last optimizer, if it has one.
-        follow_changes: to call between user code and a step; ``postpone_changes`` after a client's step.
+        follow_changes: to call between user code and a step.
+        sees_ends: a hook runs after each client's step.
     """
 
     def __init__(self, federation: Federation, module: LightningModule) -> None:
@@ -79,7 +81,7 @@ class LocalStep:
         self._tried: Optimizer | None = None
         self.flat: FlatStep | None = None
         self.follow_changes: Callable[[], object] = int  # does nothing, and can be pickled
-        self.postpone_changes: Callable[[], object] = int
+        self.flags, self.sees_ends = LayerFlags(module), False
 
     def find_hooks(self, callbacks: list[Any]) -> None:
         self.hooks_in_use = hooks_of_a_step(self.module, self.precision)
@@ -92,6 +94,7 @@ class LocalStep:
         self.step_arguments = (batch_idx,) if self.takes_batch_idx else ()
         self.schedulers.begin_step(self.federation, joint)
         self.settle()
+        self.flags.begin_step()
         self.bank.optimizer_attributes.begin_step(self.module.trainer)
         self.bank.sync()  # a client that stays bound must round like one that is bound again
         # All steps of the rounds 0, 1, 2, 4, 8, ..., and the first one of every round.
@@ -191,6 +194,8 @@ class LocalStep:
         self.bank.rows.align()  # an algorithm or DP-SGD may have read the row
         output = step(*args, **kwargs)
         self.follow_changes()
+        if self.hooks_in_use or self.sees_ends:
+            self.flags.after_forward()
         return output
 
     def _sharded_step(self, sharding: Sharding, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

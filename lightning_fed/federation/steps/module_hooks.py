@@ -76,7 +76,7 @@ class ModuleHooks:
         step. The first client's run now: their result may end the epoch, and then the others' run now as well.
         """
         local = self._local
-        self._pending = set()
+        self._pending, local.sees_ends = set(), self.see_ends
         if START not in self._own and not self.callbacks.per_client[START]:
             return None
         joint.separate()
@@ -124,7 +124,8 @@ class ModuleHooks:
                 self.callbacks.call(END, part, outputs if isinstance(outputs, Mapping) else as_mapping)
                 if END in self._own:
                     self._own[END](outputs, part.batch, self._local.batch_idx)
-            self._local.postpone_changes()
+        if self.see_ends or self._local.hooks_in_use:
+            self._local.flags.end_turn()
 
     @contextmanager
     def named(self, hook: str) -> Iterator[None]:

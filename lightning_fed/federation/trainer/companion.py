@@ -26,6 +26,7 @@ from lightning_fed.federation.trainer.validation_times import ValidationTimes
 from lightning_fed.federation.wandb_logging.adapter import WandbLogging
 
 UNFROZEN = "unfrozen_parameters"  # of a checkpoint: those that were added to the rows during the run
+FLAGS = "layer_flags"  # likewise: the modes and requires_grad that steps have set
 
 
 class Companion(EngineCallback):
@@ -41,6 +42,7 @@ class Companion(EngineCallback):
         self._preemption: Preemption | None = None
         self._validation: ValidationTimes | None = None
         self._unfrozen: list[str] = []
+        self._flags: dict[str, bool] = {}
 
     @classmethod
     def accompany(cls, trainer: Trainer, fit: Fit) -> None:
@@ -85,6 +87,8 @@ class Companion(EngineCallback):
         self._wandb.on_save_checkpoint(checkpoint)
         if self.federation.has_bank and self.federation.bank.unfrozen:
             checkpoint[UNFROZEN] = [*self.federation.bank.unfrozen]
+        if self.fit.has_joint_step and (flags := self.fit.joint_step.local.flags.state(trainer.validating)):
+            checkpoint[FLAGS] = flags
         for extension in self.federation.extensions:
             extension.on_save_checkpoint(checkpoint)
 
@@ -95,6 +99,7 @@ class Companion(EngineCallback):
             for name, parameter in pl_module.named_parameters() if self._unfrozen else ():
                 parameter.requires_grad_(parameter.requires_grad or name in self._unfrozen)
         if self._validation is not None:
+            self._flags = checkpoint.get(FLAGS, {})
             self._validation.was_stopped = LAST_STEP in checkpoint.get(KEY, ())
         for extension in self.federation.extensions:
             extension.on_load_checkpoint(checkpoint)
@@ -115,6 +120,7 @@ class Companion(EngineCallback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         patches = self.fit.patches
+        self.fit.joint_step.local.flags.load(self._flags)
         self.federation.align_parameters()
         show_minibatches(trainer)
         self._wandb.on_train_start()
@@ -150,7 +156,7 @@ class Companion(EngineCallback):
     ) -> None:
         with self.fit.joint_step.hooks.named("training_step"):  # callbacks may log the same names in this hook
             self.fit.joint_step.local.logs.publish_step()
-        self.fit.growing_rows.end_step()
+        self.fit.joint_step.local.flags.end_step()
         self.fit.between_steps.seal()
         for extension in self.federation.extensions:
             extension.end_batch()

@@ -1,0 +1,54 @@
+"""Follows ``requires_grad`` and the layers' training modes, which the clients of a rank share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import nn
+
+
+class LayerFlags:
+    """Postpones a change that follows a client's ``training_step``, so that it reaches all clients after their step."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._places: dict[str, tuple[Any, str]] = {name: (each, "training") for name, each in module.named_modules()}
+        self._places |= {name: (each, "requires_grad") for name, each in module.named_parameters()}
+        self._at_step: list[bool] = []
+        self._after_forward: list[bool] = []
+        self._postponed: dict[str, bool] = {}
+        self._of_steps: dict[str, bool] = {}  # those that steps have changed
+
+    def _read(self) -> list[bool]:
+        return [getattr(owner, name) for owner, name in self._places.values()]
+
+    def begin_step(self) -> None:
+        self._at_step, self._after_forward = self._read(), []
+
+    def after_forward(self) -> None:
+        self._after_forward = self._read()
+
+    def end_turn(self) -> None:
+        """A hook that only undoes a change of this step is not postponed."""
+        before, self._after_forward = self._after_forward, []
+        if (flags := self._read()) != before:
+            for name, first, old, new in zip(self._places, self._at_step, before, flags):
+                if first == old != new:
+                    self._postponed[name] = new
+                    setattr(*self._places[name], old)
+
+    def end_step(self) -> None:
+        self.load(self._postponed)
+        self._postponed = {}
+        if (flags := self._read()) != self._at_step or self._of_steps:
+            changes = zip(self._places, self._at_step, flags)
+            self._of_steps |= {name: new for name, old, new in changes if old != new or name in self._of_steps}
+
+    def state(self, is_validating: bool) -> dict[str, bool]:
+        """What steps have changed. A resumed fit does not repeat that if a saved attribute says that it is done."""
+        return {name: last if is_validating else getattr(*self._places[name]) for name, last in self._of_steps.items()}
+
+    def load(self, flags: Mapping[str, bool]) -> None:
+        for name in flags.keys() & self._places.keys():
+            setattr(*self._places[name], flags[name])
+            self._of_steps[name] = flags[name]
