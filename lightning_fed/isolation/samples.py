@@ -1,14 +1,21 @@
 """Changes the other clients' samples in a forked process, which shows whether a client reads them.
 
-A *table* is where a dataset looks up a sample by its index: a tensor, array or list, an inner dataset, or a method.
+A *table* is where a dataset looks up a sample by its index: a tensor, array, list or data frame, numbered files, an
+inner dataset, or a method.
 """
 
 from __future__ import annotations
 
+import builtins
+import io
 import operator
+import os
+import re
+import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from itertools import takewhile, zip_longest
 from types import FunctionType
 from typing import Any, NamedTuple
 
@@ -34,6 +41,7 @@ MAX_BYTES = 1 << 30  # of an array, which the forked process copies
 MAX_VALUES = 2000  # that are searched for tables
 REMEMBERED_DATASETS = 16
 FACTOR = 0.7311  # for floats, since moving rows alone would keep their mean
+FILES = "the files "  # begins the name of such a table, and its pattern follows
 
 
 class Method(NamedTuple):
@@ -41,7 +49,15 @@ class Method(NamedTuple):
     name: str
 
 
-Table = np.ndarray | list[Any] | Method
+class Frame(NamedTuple):
+    data: Any  # a DataFrame or Series of pandas
+
+
+class Files(NamedTuple):
+    pattern: str  # of their paths, with % and the index
+
+
+Table = np.ndarray | list[Any] | Method | Frame | Files
 
 
 class Shared(NamedTuple):
@@ -53,17 +69,18 @@ class Shared(NamedTuple):
 
 
 class Samples:
-    """Knows the tables of the datasets that clients share.
-
-    Attributes:
-        is_readable: some table other than a dataset's own ``__getitem__`` was found, so mixing can be seen.
-    """
+    """Knows the tables of the datasets that clients share."""
 
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
         self._tables: dict[int, tuple[Any, list[str]]] = {}  # by the id of a dataset: itself, and their names
         self._changes = ExitStack()
-        self.is_readable = False
+        self._are_covered: set[bool] = set()
+
+    @property
+    def is_readable(self) -> bool:
+        """Whether every field of every dataset's samples comes from a table, so that mixing can be seen."""
+        return self._are_covered == {True}
 
     def tables(self, trainer: Trainer, federation: Federation, client: int) -> list[str]:
         """The names of those that hold samples of this client and of others. Call it in the fit's process."""
@@ -72,15 +89,17 @@ class Samples:
             known = self._tables.pop(id(dataset), None) or (dataset, self._probe(dataset))
             self._tables[id(dataset)] = known
             names += known[1]
-            self.is_readable |= len(known[1]) > 1
         for key in [*self._tables][:-REMEMBERED_DATASETS]:
             del self._tables[key]
         return [*dict.fromkeys(names)]
 
     def _probe(self, dataset: Any) -> list[str]:
         if type(dataset) is TensorDataset:
-            return [*candidates(dataset)[0]]
-        return run_forked(partial(send_tables, dataset), self._timeout).messages
+            messages = [*candidates(dataset)[0], True]
+        else:
+            messages = run_forked(partial(send_tables, dataset), self._timeout).messages
+        self._are_covered.add(True in messages)
+        return [name for name in messages if isinstance(name, str)]
 
     def change(self, trainer: Trainer, federation: Federation, client: int, names: Collection[str]) -> None:
         """Change the other clients' rows of some tables, except for the algorithm's own passes over their data."""
@@ -167,7 +186,7 @@ def candidates(dataset: Any) -> tuple[dict[str, Table], list[np.ndarray]]:
     for owner in filter(lambda owner: is_users(owner.__module__), type(dataset).__mro__):
         methods = [name for name, value in vars(owner).items() if isinstance(value, FunctionType)]
         tables |= {f"{root}.{name}()": Method(dataset, name) for name in methods if not name.startswith("__")}
-    seen = set()
+    seen, pandas = set(), sys.modules.get("pandas")
     for (_, path), value in reachable([(("", root), dataset)], MAX_VALUES):
         if id(value) in seen:
             continue
@@ -177,12 +196,14 @@ def candidates(dataset: Any) -> tuple[dict[str, Table], list[np.ndarray]]:
                 arrays[path] = np.atleast_1d(value.detach().numpy() if isinstance(value, Tensor) else value)
             elif type(value) is list and len(value) == size and not is_offsets(value):
                 tables[path] = value
+            elif pandas and isinstance(value, (pandas.DataFrame, pandas.Series)) and len(value) == size:
+                tables |= {} if value.ndim == 1 and is_offsets(value.array) else {path: Frame(value)}
             elif isinstance(value, Dataset) and len(value) == size:  # type: ignore[arg-type]
                 tables[path] = Method(value, "__getitem__")
     alike = {path: array for path, array in arrays.items() if len(array) == size}
     others = [array for array in arrays.values() if len(array) != size]  # such as the series that windows come from
-    for path, array in alike.items():
-        is_apart = not any(np.may_share_memory(array, other) for other in others)
+    for path, array in arrays.items():
+        is_apart = len(array) >= size and not any(np.may_share_memory(array, x) for x in others if x is not array)
         if is_apart and array.flags.writeable and array.nbytes <= MAX_BYTES and not is_offsets(array):
             tables[path] = array
     return tables, [array for array in alike.values() if array.nbytes <= MAX_BYTES]
@@ -202,6 +223,15 @@ def moved(table: Table, rows: np.ndarray, sources: np.ndarray) -> Iterator[None]
         with Patch(type(table.owner), table.name, redirected(table, dict(zip(rows.tolist(), sources.tolist())))):
             yield
         return
+    if isinstance(table, Files):
+        paths = {table.pattern % row: table.pattern % source for row, source in zip(rows, sources)}
+        with opening(paths.get):
+            yield
+        return
+    if isinstance(table, Frame):
+        with moved_in_frame(table.data, rows, sources):
+            yield
+        return
     if isinstance(table, list):
         before: Any = [*table]
         for row, source in zip(rows.tolist(), sources.tolist()):
@@ -213,6 +243,45 @@ def moved(table: Table, rows: np.ndarray, sources: np.ndarray) -> Iterator[None]
         yield
     finally:
         table[slice(None) if isinstance(table, list) else rows] = before
+
+
+@contextmanager
+def moved_in_frame(frame: Any, rows: np.ndarray, sources: np.ndarray) -> Iterator[None]:
+    order = np.arange(len(frame))
+    order[rows] = sources
+    before, after = frame.copy(deep=False), frame.take(order).set_axis(frame.index)
+    for column, dtype in enumerate(frame.dtypes if frame.ndim == 2 else ()):
+        if dtype.kind in "iu" and frame.iloc[:, column].is_monotonic_increasing:  # see `is_offsets`
+            after.isetitem(column, frame.iloc[:, column].array)
+    frame._update_inplace(after)
+    try:
+        yield
+    finally:
+        frame._update_inplace(before)
+
+
+@contextmanager
+def opening(other_path: Callable[[str], str | None]) -> Iterator[None]:
+    """Inside, Python reads another file wherever the function returns a path."""
+    original = builtins.open
+
+    def open_other(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        if mode in ("r", "rb", "rt") and isinstance(file, (str, os.PathLike)):
+            file = other_path(os.fsdecode(file)) or file
+        return original(file, mode, *args, **kwargs)
+
+    with Patch(builtins, "open", open_other), Patch(io, "open", open_other):
+        yield
+
+
+def numbered_files(sample: Callable[[int], object]) -> dict[str, Table]:
+    """A candidate for each number 1 in the paths that sample 1 opens."""
+    paths: list[str] = []
+    with suppress(Exception), opening(lambda path: paths.append(path.replace("%", "%%"))):
+        sample(1)
+    ones = [one for path in paths for one in re.finditer(r"(?<!\d)0*1(?!\d)", path)]
+    patterns = [f"{one.string[: one.start()]}%0{len(one[0])}d{one.string[one.end() :]}" for one in ones]
+    return {FILES + pattern: Files(pattern) for pattern in patterns}
 
 
 def redirected(table: Method, sources: dict[int, int]) -> Callable[..., Any]:
@@ -232,6 +301,7 @@ def redirected(table: Method, sources: dict[int, int]) -> Callable[..., Any]:
 def changed(shared: Shared, names: Collection[str]) -> Iterator[None]:
     """Inside, the other clients have each other's rows, so that a column of client ids still tells the client's own."""
     tables, arrays = candidates(shared.dataset)
+    tables |= {name: Files(name.removeprefix(FILES)) for name in names if name.startswith(FILES)}
     sources = np.roll(shared.foreign, len(shared.foreign) // 3 + 1)
     with ExitStack() as changes:
         before = [array[shared.own].tobytes() for array in arrays]
@@ -243,7 +313,10 @@ def changed(shared: Shared, names: Collection[str]) -> Iterator[None]:
 
 
 def send_tables(dataset: Any, send: Send) -> None:
-    """Send the name of each candidate whose row i is part of sample i, and that not all samples read as a whole."""
+    """Send the name of each candidate whose row i is part of sample i, and that not all samples read as a whole.
+
+    Then send whether they affect every field. Methods do not count for that, since they may mix samples themselves.
+    """
     size, generators = len(dataset), DataGenerators(dataset)
 
     def sample(index: int) -> list[Any]:
@@ -252,13 +325,30 @@ def send_tables(dataset: Any, send: Send) -> None:
             leaves = tree_leaves(dataset[index])
         return [checksum_of(np.asarray(leaf) if hasattr(leaf, "__array_interface__") else leaf) for leaf in leaves]
 
-    def reads(table: Table, index: int, row: int) -> bool:
-        with moved(table, np.array([row]), np.array([(row + size // 2) % size])):
-            return sample(index) != samples[index]
+    def fields_from(table: Table, index: int, rows: Any) -> set[int]:
+        """Those of a sample that depend on some rows. One other row may have the same class, so several are tried."""
+        for shift in (size // 2, 1, size // 3, size - 1, size // 5):
+            with moved(table, np.array(rows), (np.array(rows) + shift) % size):
+                pairs = enumerate(zip_longest(sample(index), samples[index]))
+            if fields := {field for field, (now, before) in pairs if now != before}:
+                return fields
+        return set()
 
-    samples = {index: sample(index) for index in (size // 7, size // 2, size - 1 - size // 5)}
-    for name, table in candidates(dataset)[0].items():
+    def has_windows(table: Table) -> bool:
+        """Whether the last sample reads later rows, so that samples overlap by design."""
+        end = len(table) if isinstance(table, np.ndarray) else 2 * size if isinstance(table, Files) else size
+        return end > size and bool(fields_from(table, size - 1, np.arange(size, end)))
+
+    probes = size // 7, size // 2, size - 1 - size // 5
+    tables = numbered_files(sample)
+    samples = {index: sample(index) for index in (*probes, size - 1)}
+    columns = enumerate(zip(*samples.values()))
+    uncovered = {field for field, values in columns if values != (*samples,)}  # the index itself needs no table
+    for name, table in (candidates(dataset)[0] | tables).items():
         with suppress(Exception):  # such as a method whose argument is no index
-            is_dense = all(reads(table, index, (index + size // 3) % size) for index in samples)
-            if not is_dense and all(reads(table, index, index) for index in samples):
+            own = [*takewhile(bool, (fields_from(table, index, [index]) for index in probes))]
+            of_others = (fields_from(table, index, [(index + size // 3) % size]) for index in probes)
+            if len(own) == len(probes) and not all(of_others) and not has_windows(table):
                 send(name)
+                uncovered.difference_update(*(() if isinstance(table, Method) else own))
+    send(not uncovered)

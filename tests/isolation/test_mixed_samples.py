@@ -5,6 +5,7 @@ from collections import deque
 
 import lightning.pytorch as pl
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from leaking_programs import BATCH, CLIENTS, SAMPLES, checked, loader, named, regression, report
@@ -14,6 +15,7 @@ from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset, default
 from lightning_fed import FedAvgStrategy
 from lightning_fed.callbacks import IsolationCheck
 from lightning_fed.data import ClientLoaders
+from lightning_fed.isolation.samples import send_tables
 
 pytestmark = [pytest.mark.usefixtures("in_tmp_path"), pytest.mark.integration]
 SIZE = CLIENTS * SAMPLES
@@ -74,6 +76,33 @@ class Recent(Plain):
         return self.x[index] + self.recent[0], self.y[index]
 
 
+class Stored(Plain):
+    """Only its labels are in a tensor of its length."""
+
+    def __init__(self, kind):
+        super().__init__()
+        x = vars(self).pop("x").numpy()
+        self.kind, self.store = kind, {"frame": pd.DataFrame(x), "longer": np.tile(x, (2, 1))}.get(kind, x.tobytes())
+        for index, row in enumerate(x if kind == "files" else ()):
+            np.save(f"{index:03}.npy", row)
+
+    def __getitem__(self, index):
+        read = {
+            "frame": lambda row: self.store.iloc[row].to_numpy(),
+            "longer": lambda row: self.store[row],
+            "files": lambda row: np.load(f"{row:03}.npy"),
+            "bytes": lambda row: np.frombuffer(self.store, np.float32).reshape(SIZE, -1)[row],
+        }[self.kind]
+        return torch.tensor(read(index) + read(random.randrange(SIZE))), self.y[index]
+
+
+@pytest.mark.parametrize("kind", ["frame", "longer", "files", "bytes"])
+def test_mixing_counts_as_checked_only_if_every_field_is_altered(kind):
+    messages = []
+    send_tables(Stored(kind), messages.append)
+    assert "Stored.y" in messages and messages[-1] is (kind != "bytes")
+
+
 def subsets(dataset):
     parts = np.arange(SIZE - 3).reshape(-1, CLIENTS).T
     return ClientLoaders([DataLoader(Subset(dataset, part.tolist()), BATCH) for part in parts])
@@ -93,8 +122,11 @@ def collating(dataset):
         (lambda: loader(Loading()), "their samples in Loading.load()"),
         (lambda: collating(regression()), "their samples in TensorDataset"),
         (lambda: loader(Recent()), "the dataset's attribute dataset.dataset.recent"),
+        (lambda: loader(Stored("frame")), "their samples in Stored.store"),
+        (lambda: loader(Stored("longer")), "their samples in Stored.store"),
+        (lambda: loader(Stored("files")), "their samples in the files %03d.npy"),
     ],
-    ids=["tensor", "workers", "subsets", "list", "method", "collate", "buffer"],
+    ids=["tensor", "workers", "subsets", "list", "method", "collate", "buffer", "frame", "longer", "files"],
 )
 def test_mixing_is_named(data, cause):
     message = report(Net(), one_step(), data(), check=IsolationCheck(1))
@@ -145,12 +177,20 @@ class Projected(Plain):
         return self.x[index] @ self.projection, self.y[index]
 
 
+class Forecast(Plain):
+    def __init__(self):
+        self.series = torch.randn(SIZE + FEATURES)
+
+    def __getitem__(self, index):
+        return self.series[index : index + FEATURES], self.series[index + FEATURES, None]
+
+
 def windows():
     series = torch.randn(SIZE + FEATURES)
     return TensorDataset(series[:-1].unfold(0, FEATURES, 1), series[FEATURES:, None])
 
 
-@pytest.mark.parametrize("dataset", [WithinClient, Permuted, Projected, windows])
+@pytest.mark.parametrize("dataset", [WithinClient, Permuted, Projected, Forecast, windows])
 def test_datasets_that_mix_no_clients_pass(dataset):
     strategy = FedAvgStrategy(num_clients=CLIENTS)
     assert checked(Net(), strategy, loader(dataset()), check=IsolationCheck(1)) == {2: 3}
