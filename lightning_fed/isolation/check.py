@@ -11,6 +11,8 @@ from typing import Any
 from lightning_fed._lightning import LightningModule, Trainer, rank_zero_info, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_counts, check_numbers, check_seconds
+from lightning_fed.federation.algorithm import Algorithm
+from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.plan.sources.source import MAX_REPLAYED
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.strategy import FederatedStrategy
@@ -67,6 +69,8 @@ class IsolationCheck(EngineCallback):
         self.compared = {}
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if samples_one_client(strategy_of(trainer)):
+            raise ValueError("IsolationCheck needs two clients per round. Run it with a cohort_size of at least 2.")
         settings = Settings(trainer, Samples(self.timeout), self.tolerance, self.timeout)
         fit = CheckedFit(settings, self.num_clients)
         self.compared = fit.coverage.steps
@@ -210,6 +214,13 @@ class CheckedFit:
         if obstacle and not self._has_warned:
             self._has_warned = True
             rank_zero_warn(f"IsolationCheck leaves a part of the fit unchecked: it {obstacle}")
+
+
+def samples_one_client(strategy: FederatedStrategy) -> bool:
+    """Whether every round is known to train a single client."""
+    federation, rule = strategy.federation, strategy.federation.participation
+    keeps_cohort = type(federation.algorithm).cohort_of_phase is Algorithm.cohort_of_phase
+    return keeps_cohort and type(rule) is UniformSample and rule.cohort_size(federation.num_trained) == 1
 
 
 def obstacle(trainer: Trainer) -> str | None:

@@ -121,7 +121,7 @@ def test_a_round_that_max_steps_ends_is_compared():
     [
         (lambda: {"strategy": "auto"}, "Pass a strategy"),
         (lambda: {"strategy": fed.FedAvgStrategy(num_clients=1)}, "needs two clients in one process"),
-        (lambda: {"strategy": fed.FedAvgStrategy(num_clients=CLIENTS, cohort_size=1)}, "compared nothing"),
+        (lambda: {"strategy": fed.FedAvgStrategy(num_clients=CLIENTS, cohort_size=1)}, "cohort_size of at least 2"),
         (lambda: {"module": Net(lambda parameters: torch.optim.SGD(parameters, lr=0.0))}, "compared nothing"),
         (lambda: {"max_epochs": 0}, "compared nothing"),
     ],
