@@ -184,6 +184,7 @@ CHANGES = {
     "rebound tensor": (lambda self: setattr(self, "table", self.table * 2), lambda self, x: x * self.table, 1),
     "array": (lambda self: self.array.fill(2), lambda self, x: x * torch.as_tensor(self.array), 1),
     "hook": (lambda self: self.layer.register_forward_hook(lambda *args: 2 * args[2]), unchanged, 2),
+    "tag": (lambda self: setattr(self.layer.bias, "k", 2), lambda self, x: x * getattr(self.layer.bias, "k", 1), 2),
     "frozen": (lambda self: self.layer.bias.requires_grad_(False), unchanged, 2),
     "rho": (lambda self: setattr(self.trainer.strategy.local_rules[0], "rho", 0.5), unchanged, 1),
 }

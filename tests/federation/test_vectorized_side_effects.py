@@ -177,6 +177,19 @@ def test_results_are_those_of_sequential_training(body, vectorized):
     assert sum(vectorized) == 20
 
 
+def test_parameters_keep_their_class_and_tags(vectorized):
+    class Tagged(Program):
+        def setup(self, stage):
+            self.weights[0].decay = 0.5
+
+    def body(self, loss, *_):
+        weights = [each for each in self.parameters() if type(each) is torch.nn.Parameter]
+        return loss + sum(getattr(each, "decay", 0.1) * each.square().sum() for each in weights)
+
+    assert_as_sequential(partial(later, body), module=Tagged)
+    assert sum(vectorized) == 20
+
+
 def test_a_second_pass_does_not_count(vectorized):
     assert_as_sequential(metric_objects, make=partial(DFedSAMStrategy, rho=0.05), max_epochs=1)
     assert sum(vectorized) == 10
@@ -316,6 +329,8 @@ IMPURE = {
     "reference": (lambda self, loss, *_: loss + self.weights[0].sum() ** 2 / 100, "own reference to a parameter"),
     "large tensor": (lambda self, loss, *_: loss / self.large.data.add_(1)[0].item(), "changes a tensor in place"),
     "array": (writes_an_array, "changes `array`"),
+    "optimizer state": (lambda self, loss, *_: loss * len(self.optimizers().state), "optimizer"),
+    "new tag": (lambda self, *_: setattr(next(self.parameters()), "seen", True), "an attribute of a parameter"),
     "backward": (fails_backward, "the vectorized step fails"),
 }
 

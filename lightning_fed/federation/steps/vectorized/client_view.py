@@ -12,7 +12,9 @@ from torch import Tensor, nn
 from torchmetrics import Metric
 
 from lightning_fed._lightning.patches import Patch
+from lightning_fed.federation.clients.values import is_constant
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.vectorized.purity import Unreadable
 from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize
 from lightning_fed.second_pass import logging_by
 
@@ -26,7 +28,7 @@ class ClientView:
     def __init__(self, local: LocalStep) -> None:
         self.local, self.module = local, local.module
         self.tensors = [tensor for rows in local.bank.matrices for tensor in rows.tensors]
-        self._places = [list(places_of(tensor, self.module)) for tensor in self.tensors]
+        self._places = [places_of(tensor, self.module) for tensor in self.tensors]
 
     @contextmanager
     def showing(
@@ -41,12 +43,17 @@ class ClientView:
         entries += [(vars(self.module), "client_context", context)] if context else []
         originals = [(owner, name, owner.get(name)) for owner, name, _ in entries]
         logged: list[LogCall] = []
+        tags = [{name: x if is_constant(x) else Unreadable() for name, x in vars(own).items()} for own in self.tensors]
+        for shown, own, attributes in zip(tensors, self.tensors, tags):
+            shown.__class__, shown.__dict__ = type(own), {**attributes}
         for owner, name, value in entries:
             owner[name] = value
         self.local.logs.of_wave = True
         try:
             with logging_by(self.module, partial(record_log, logged, batch_values)):
                 yield logged
+            if torch._C._are_functorch_transforms_active() and [*map(vars, tensors)] != tags:  # Dynamo adds its own
+                raise CannotVectorize("changes an attribute of a parameter or a buffer")
         finally:
             self.local.logs.of_wave = False
             for owner, name, value in originals:
@@ -89,10 +96,7 @@ def replay_metric(
         local.logs.log(name, metric, *args, **settings)
 
 
-def places_of(tensor: Tensor, module: nn.Module) -> Iterator[Place]:
+def places_of(tensor: Tensor, module: nn.Module) -> list[Place]:
     """Where a module holds a parameter or a buffer; tied weights are in several places."""
-    for part in module.modules():
-        for owner in (part._parameters, part._buffers):
-            for name, value in owner.items():
-                if value is tensor:
-                    yield owner, name
+    owners: list[dict[str, Any]] = [owner for part in module.modules() for owner in (part._parameters, part._buffers)]
+    return [(owner, name) for owner in owners for name, value in owner.items() if value is tensor]

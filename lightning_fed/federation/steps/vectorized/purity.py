@@ -30,7 +30,7 @@ class Unreadable:
     """Replaces state that differs between the clients of a group, or that each of them would write."""
 
     def _reject(self, *args: Any) -> NoReturn:
-        raise CannotVectorize("uses a logger, the state of a metric, or a callback's per-client number")
+        raise CannotVectorize("uses a logger, the state of a metric, optimizer or parameter, or a per-client number")
 
     __bool__ = __len__ = __eq__ = __getitem__ = __str__ = _reject
     __hash__ = object.__hash__  # a metric hashes its states
@@ -91,6 +91,8 @@ class Purity:
                 forbid_lasting_hooks(patches, functions.refuse)
                 if trainer.loggers:
                     patches.set(trainer, "_loggers", Unreadable())
+                for optimizer in self._local.bank.training.optimizers:
+                    patches.set(optimizer, "state", Unreadable())
                 for place in self._own.places.values():
                     patches.callback(place.put, place.get())
                     place.put(Unreadable())
