@@ -15,15 +15,15 @@ from lightning_fed._lightning.patches import Patch, Patches
 
 
 def unsynchronized_norms(module: LightningModule, has_replicas: bool) -> list[_BatchNorm]:
-    """The batch normalization layers with running statistics that see only this rank's samples."""
+    """The batch normalization layers that see only this rank's samples."""
     synchronized = _BatchNorm if getattr(module.trainer.strategy, "_layer_sync", None) else nn.SyncBatchNorm
-    layers = [part for part in module.modules() if isinstance(part, _BatchNorm) and part.running_mean is not None]
+    layers = [part for part in module.modules() if isinstance(part, _BatchNorm)]
     return [layer for layer in layers if not (has_replicas and isinstance(layer, synchronized))]
 
 
 @contextmanager
 def with_running_statistics(layers: Sequence[_BatchNorm], context: AbstractContextManager[Any]) -> Iterator[None]:
-    """Enter a context in which a layer that gets one value per channel works as in evaluation."""
+    """Enter a context in which a layer that gets one value per channel works as in evaluation, or returns its bias."""
     with Patches() as patches, context:
         for layer in layers:
             patches.wrap(layer, "forward", partial(normalize, layer))
@@ -31,11 +31,14 @@ def with_running_statistics(layers: Sequence[_BatchNorm], context: AbstractConte
 
 
 def normalize(layer: _BatchNorm, forward: Callable[..., Tensor], input: Any, *args: Any, **kwargs: Any) -> Tensor:
-    if not (layer.training and isinstance(input, Tensor) and input.numel() == layer.num_features):
+    is_tracked = layer.running_mean is not None
+    if (is_tracked and not layer.training) or not isinstance(input, Tensor) or input.numel() != layer.num_features:
         return forward(input, *args, **kwargs)
     rank_zero_warn(
-        "A client's minibatch has one sample, for which BatchNorm uses its running statistics. To leave out such "
-        "minibatches, set drop_last=True in the training loader."
+        "A client's minibatch has one sample, for which BatchNorm uses its running statistics, or returns its bias if "
+        "it has none. To leave out such minibatches, set drop_last=True in the training loader."
     )
+    if not is_tracked:  # two copies have the same statistics, and torch accepts them
+        return forward(input.repeat_interleave(2, dim=0), *args, **kwargs)[:1]
     with Patch(layer, "training", False):
         return forward(input, *args, **kwargs)
