@@ -73,7 +73,7 @@ def compare_runs(run, expected, tolerance):
     for key in run.steps.keys() & expected.steps.keys():
         compare_metrics({"loss": run.steps[key].loss}, {"loss": expected.steps[key].loss}, tolerance, key)
     scores, of_metrics = {each.place: each.metrics for each in expected.validations}, tolerance and 1e-5
-    for place, _, metrics in run.validations:
+    for place, _, metrics, _ in run.validations:
         compare_metrics(metrics, scores.get(place, {}), of_metrics, place)
     compare_metrics(run.logged, expected.logged, of_metrics, "the end")
     if run.bytes != expected.bytes:
@@ -133,7 +133,7 @@ class Trial:
         weights = {f"net.{name}": value for name, value in loop.model.net.state_dict().items()}
         if "precision" not in p:
             compare_weights(run, weights, 1e-8)
-            for place, _, metrics in run.validations:
+            for place, _, metrics, _ in run.validations:
                 compare_metrics(metrics, loop.scores[place], 1e-5, place)
             return
         names = [name for name, value in weights.items() if value.is_floating_point()]

@@ -11,6 +11,7 @@ from lightning.pytorch import Callback, Trainer, seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 import lightning_fed
+from lightning_fed import MoDeSTStrategy, ServerStrategy
 from tests.generated.module import RECORD, Data, module_of
 from tests.generated.options import callbacks_of, strategy_class, strategy_options, trainer_options
 from tests.generated.problem import BATCH
@@ -18,7 +19,8 @@ from tests.generated.verdicts import Crashed, Refused, Skipped
 
 PACKAGE = str(Path(lightning_fed.__file__).parent)
 # A place is (epoch, index of the epoch's latest Trainer step).
-Validation = namedtuple("Validation", "place global_step metrics")
+# `global_model` is the round of the validated model, if that changes only between rounds.
+Validation = namedtuple("Validation", "place global_step metrics global_model", defaults=[None])
 Saved = namedtuple("Saved", "path place global_step num_validations was_stopping")
 
 
@@ -54,6 +56,9 @@ class Recorder(Callback):
     def on_validation_end(self, trainer, module):
         if not trainer.sanity_checking:
             validation = Validation(place_of(trainer), trainer.global_step, metrics_of(trainer, "val"))
+            strategy = trainer.strategy
+            if isinstance(strategy, (ServerStrategy, MoDeSTStrategy)) and strategy.evaluate in ("consensus", "both"):
+                validation = validation._replace(global_model=strategy.round)
             RECORD.get().validations.append(validation)
 
     def on_train_epoch_end(self, trainer, module):

@@ -24,8 +24,11 @@ def promised_places(p, epoch, length, steps_before):
 
 def stop_request(p, run):
     """The validation after which EarlyStopping asks to stop, if any."""
-    best = math.inf
+    best, counted = math.inf, 0
     for validation in run.validations if "early_stopping" in p else ():
+        if validation.global_model == counted:
+            continue
+        counted = validation.global_model or 0
         if not validation.metrics["val_loss"] + MIN_DELTA < best:
             return validation
         best = validation.metrics["val_loss"]

@@ -8,7 +8,7 @@ import torch
 from federations import FastClassifier, samples, silent_trainer
 from gpu.training import SaveAfter
 from lightning.pytorch import Callback, LightningModule
-from lightning.pytorch.callbacks import EMAWeightAveraging, LambdaCallback, ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging, LambdaCallback, ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -213,6 +213,36 @@ def test_batchnorm_uses_its_running_statistics_for_a_single_sample(sam):
         ours = run(FedAvgStrategy(num_clients=1), FastClassifier)
     torch.testing.assert_close(ours.state_dict(), run("auto", ByHand).state_dict(), rtol=0, atol=1e-12)
     assert ours.net[1].training and "forward" not in vars(ours.net[1])
+
+
+def test_batchnorm_without_running_statistics_returns_its_bias_for_a_single_sample():
+    errors = []
+
+    class Untracked(FastClassifier):
+        def setup(self, stage):
+            self.net[1] = nn.BatchNorm1d(self.net[1].num_features, track_running_stats=False).double()
+            self.net[1].register_forward_hook(lambda layer, _, y: errors.append((y - layer.bias).abs().max().item()))
+
+    with pytest.warns(UserWarning, match="returns its bias"):
+        fit(FedAvgStrategy(num_clients=1), loader(9), Untracked, {"norm": True})
+    assert errors[-1] < 1e-12 < errors[-2]
+
+
+@pytest.mark.parametrize(
+    ("make", "interval", "steps"), [(FedAvgStrategy, 0.25, 12), (FedAvgStrategy, 3, 15), (GossipStrategy, 0.25, 3)]
+)
+def test_early_stopping_counts_each_model_once(make, interval, steps, tmp_path):
+    class Stalls(FastClassifier):
+        def validation_step(self, batch, batch_idx):
+            self.log("score", 1.0)
+
+    def run(resume=None):
+        saving = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=steps - 2, save_top_k=-1)
+        options = {"callbacks": [EarlyStopping("score", patience=2), saving], "enable_checkpointing": True}
+        options |= {"val_check_interval": interval, "max_epochs": 5}
+        return fit(make(num_clients=2), loader(16, 8), Stalls, None, resume, True, **options).global_step
+
+    assert run() == run(tmp_path / f"step={steps - 2}.ckpt") == steps
 
 
 class Accumulates(LightningModule):

@@ -12,6 +12,7 @@ from lightning_fed._lightning import (
     BaseFinetuning,
     BatchSizeFinder,
     Callback,
+    EarlyStopping,
     GradientAccumulationScheduler,
     LearningRateFinder,
     LightningModule,
@@ -21,7 +22,9 @@ from lightning_fed._lightning import (
     WeightAveraging,
     rank_zero_warn,
 )
+from lightning_fed._lightning.early_stopping import check_once_per_round
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.callbacks.learning_rate_finder import find_learning_rate
 from lightning_fed.federation.callbacks.weight_averaging import ConsensusAverage
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
@@ -64,6 +67,15 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
             ConsensusAverage(callback, federation, patches)
         if isinstance(callback, ThroughputMonitor):
             patches.wrap(callback, "_update", partial(count_minibatches, federation))
+        if isinstance(callback, EarlyStopping) and is_of_global_model(callback.monitor, federation):
+            check_once_per_round(callback, lambda: (federation.round, federation.joint_index), patches)
+
+
+def is_of_global_model(metric: str, federation: Federation) -> bool:
+    """Whether a metric is that of a model which, unlike gossip's, changes only at the end of a round."""
+    algorithm, evaluate = federation.algorithm, federation.policy.evaluate
+    is_live = type(algorithm).consensus is Algorithm.consensus or algorithm.one_model or hasattr(algorithm, "topology")
+    return not is_live and (evaluate == "consensus" or (evaluate == "both" and "/clients_" not in metric))
 
 
 def warn_of_unsaved_clients(trainer: Trainer, federation: Federation) -> None:

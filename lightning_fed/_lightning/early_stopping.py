@@ -1,0 +1,37 @@
+"""Keeps ``EarlyStopping`` from spending its patience on a model that it has already seen."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from lightning_fed._lightning import EarlyStopping, Trainer
+from lightning_fed._lightning.patches import Patches
+
+KEY = "checked_round"  # in the callback's state
+
+
+def check_once_per_round(callback: EarlyStopping, position: Callable[[], tuple[int, int]], patches: Patches) -> None:
+    """Skip a check within a round unless a round has ended since the last one.
+
+    Args:
+        callback: that monitors a model which changes only at the end of a round.
+        position: returns the completed rounds and the steps since, the same on all ranks.
+        patches: that last until the fit ends.
+    """
+    checked = {KEY: position()[0]}
+
+    def check(method: Callable[[Trainer], None], trainer: Trainer) -> None:
+        rounds, steps = position()
+        if not steps or rounds != checked[KEY]:
+            checked[KEY] = rounds
+            method(trainer)
+
+    def load(method: Callable[[dict[str, Any]], None], state: dict[str, Any]) -> None:
+        checked[KEY] = state.get(KEY, 0)
+        method({name: value for name, value in state.items() if name != KEY})
+
+    patches.wrap(callback, "_run_early_stopping_check", check)
+    patches.wrap(callback, "state_dict", lambda method: method() | checked)
+    patches.wrap(callback, "load_state_dict", load)
+    patches.hide_from_copies(callback)
