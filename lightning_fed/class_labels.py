@@ -34,7 +34,8 @@ def labels_in(batch: Any, key: int | str | None) -> Tensor:
             f"This method needs each sample's class, but label_key={key!r} and the minibatch has integer vectors at "
             f"{integers}. Return class indices from the dataset, and pass their position or key as label_key."
         )
-    if key is None and chosen[0] not in LABEL_KEYS and len(integers) > 1:
+    follows_column = chosen == [2] and 1 in found and found[1].dim() == 2  # as the index in (x, y, index)
+    if key is None and chosen[0] not in LABEL_KEYS and (len(integers) > 1 or follows_column):
         warnings.warn(
             f"The minibatch has integers at {integers}, and those at {chosen[0]!r} are taken as the classes. Set "
             "label_key to confirm or change that.",

@@ -94,7 +94,8 @@ class LabelFlip(Dataset[Any]):
             name = "label" if "label" in sample else "labels"
             return {**sample, name: self.num_classes - 1 - sample[name]}
         elements, place = list(sample), self._label_position if len(sample) > 2 else -1
-        elements[place] = self.num_classes - 1 - elements[place]
+        is_boolean = self.num_classes == 2 and str(getattr(elements[place], "dtype", "")) == "torch.bool"
+        elements[place] = ~elements[place] if is_boolean else self.num_classes - 1 - elements[place]
         return tuple(elements)
 
     @cached_property

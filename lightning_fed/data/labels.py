@@ -31,8 +31,8 @@ def labels_of(dataset: Dataset[Any]) -> np.ndarray:
         labels: np.ndarray = labels_of(dataset.dataset)[np.asarray(dataset.indices)]
         return labels
     if isinstance(dataset, TensorDataset):
-        place = _class_position(_elements(dataset.tensors, 1), name)
-        return as_labels(dataset.tensors[place], f"{'the last tensor' if place == -1 else 'a tensor'} of {name}")
+        place = _class_position(tensors := _elements(dataset.tensors, 1), name)
+        return as_labels(tensors[place], f"{'the last tensor' if place == -1 else 'a tensor'} of {name}")
     for attribute in ("targets", "labels"):
         if hasattr(dataset, attribute):
             return as_labels(getattr(dataset, attribute), f"{name}.{attribute}")
@@ -108,10 +108,15 @@ def _elements(sample: Any, ndim: int) -> Sequence[Any]:
     if is_column and all(_if_flat(element, ndim) is None for element in elements[1:-1]):
         elements[-1] = elements[-1][..., 0]
     elif len(elements) == 3 and getattr(elements[1], "shape", ())[ndim:] == (1,):  # (x, y, index) with a column y
-        pair = [_if_flat(element, ndim) for element in (elements[1][..., 0], elements[2])]
-        if all(each is not None and each.dtype.kind in "iu" for each in pair):
-            elements[1] = elements[1][..., 0]
+        y, last = (_if_flat(element, ndim) for element in (elements[1][..., 0], elements[2]))
+        if y is not None and last is not None and last.dtype.kind in "iu" and _are_whole(y):
+            elements[1] = y.astype(np.int64)
     return elements
+
+
+def _are_whole(array: np.ndarray) -> bool:
+    kind = array.dtype.kind
+    return kind in "iub" or (kind == "f" and bool((np.isfinite(array) & (array == array.round())).all()))
 
 
 def _if_flat(value: Any, ndim: int) -> np.ndarray | None:

@@ -105,6 +105,17 @@ def test_an_index_or_a_path_is_not_a_label() -> None:
             labels_of(dataset)
 
 
+@pytest.mark.parametrize("dtype", [torch.int64, torch.float32, torch.bool])
+def test_a_column_of_labels_before_an_index(dtype: torch.dtype) -> None:
+    x, y = torch.zeros(6, 2), torch.tensor([1, 0, 1, 1, 0, 0])
+    for index in (torch.arange(6), torch.arange(6).flip(0)):
+        data = TensorDataset(x, y[:, None].to(dtype), index)
+        for found in (labels_of(data), labels_of([*data]), labels_in_batches(DataLoader(data, 4), "data")):
+            assert found.tolist() == y.tolist()
+        assert LabelFlip(FederatedDataset(data, [range(6)]), {0}, 2)[7][1:] == (1, index[1])
+    assert labels_of([*zip(x, (torch.arange(6) / 2).to(dtype)[:, None], y)]).tolist() == y.tolist()
+
+
 IDS = np.repeat(range(4), [5, 10, 20, 10])
 
 

@@ -295,8 +295,9 @@ def test_the_collapse_monitor_reads_a_binary_logit_like_two():
 def test_labels_among_other_entries():
     column, real, index = Y[:, None], X[:, 0], torch.arange(16)
     assert labels_in((X, column, real), None) is column
-    with pytest.warns(UserWarning, match="those at 2 are taken as the classes"):
-        labels_in((X, column, index), None)
+    for labels in (column, column.float(), column.bool()):
+        with pytest.warns(UserWarning, match="those at 2 are taken as the classes"):
+            labels_in((X, labels, index), None)
     assert labels_in({"y": column, "index": index}, None) is column
     assert labels_in({"target": real, "digit": Y}, None) is Y
     with pytest.raises(ValueError, match="not whole numbers"):
