@@ -53,6 +53,9 @@ class Trace(TorchFunctionMode):
         parameters: those that may be permuted, by name. The units that any other parameter touches keep their order.
         buffers: the same for buffers.
 
+    Attributes:
+        used: the ids of all parameters that the passes have read, including frozen ones.
+
     Raises:
         ValueError: during a pass, naming an operation that is not supported.
     """
@@ -62,6 +65,7 @@ class Trace(TorchFunctionMode):
         self._parameters = {id(tensor): name for name, tensor in parameters.items()}
         self._names = self._parameters | {id(tensor): name for name, tensor in buffers.items()}
         self._unused = {*parameters}
+        self.used: set[int] = set()
         self._ties = Ties()
         self._marks: dict[int, tuple[Tensor, Units | Unknown]] = {}  # holds the tensors, so that ids stay unique
         self._inputs: list[tuple[Place, Tensor]] = []
@@ -105,6 +109,7 @@ class Trace(TorchFunctionMode):
             return result
         inputs = tensors_in((args, kwargs))
         self._unused -= {self._parameters.get(id(tensor)) for tensor in inputs}
+        self.used.update(id(tensor) for tensor in inputs if isinstance(tensor, torch.nn.Parameter))
         args = args or (*inputs[:1],)
         mark: Units | Unknown | None
         if name in LAYERS:

@@ -242,3 +242,10 @@ def test_kept_optimizer_state_of_unaligned_models_gets_a_warning():
     strategy = DIMATStrategy("complete", num_clients=3, independent_init=True, optimizer_state="keep")
     with pytest.warns(UserWarning, match="reorders units but not optimizer state"):
         silent_trainer(strategy, max_epochs=1).fit(FastClassifier(), *loaders(clients(3)))
+
+
+@pytest.mark.parametrize(("width", "is_used", "warns"), [(4, False, True), (4, True, False), (5, False, False)])
+def test_a_frozen_layer_that_may_read_permuted_units_gets_a_warning(width, is_used, warns, recwarn):
+    frozen = nn.Linear(width, 3).requires_grad_(False)
+    merge(Wrapped(flat(lambda x, a, b, c: c(b(a(x))) if is_used else b(a(x)), frozen)), images())
+    assert any("but not the frozen" in str(each.message) for each in recwarn) == warns

@@ -10,8 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm
+from torchmetrics import Metric
 
-from lightning_fed._lightning import LightningModule, isolate_rng
+from lightning_fed._lightning import LightningModule, isolate_rng, rank_zero_warn
 from lightning_fed.alignment.groups import Group
 from lightning_fed.alignment.trace import Trace
 from lightning_fed.federation.clients.models import Model
@@ -116,5 +117,20 @@ def check_viewable(strategy: FederatedStrategy, model: Model) -> None:
             "automatic_optimization=False. Return the loss from training_step instead."
         )
     view = LocalView(strategy, strategy.exchange.clients.start, samples=1)
-    groups = view.groups(model)
+    trace = view._traced(model, view.batches)[0]
+    groups = trace.groups()
     view.permuted(model, groups, [torch.arange(group.activations.shape[1]).roll(1) for group in groups])
+    warn_of_unused_layers(view.module, trace.used, {group.activations.shape[1] for group in groups})
+
+
+def warn_of_unused_layers(module: LightningModule, used: set[int], widths: set[int]) -> None:
+    """Warn about a frozen layer that the step does not use, and whose input fits permuted units."""
+    of_metrics = {id(each) for part in module.modules() if isinstance(part, Metric) for each in part.parameters()}
+    for name, weight in module.named_parameters():
+        is_unused = not weight.requires_grad and id(weight) not in used and id(weight) not in of_metrics
+        if is_unused and weight.dim() and any(weight.shape[:2][-1] % width == 0 for width in widths):
+            rank_zero_warn(
+                f"Hidden units are reordered, but not the frozen {name!r}, which training_step does not use. If "
+                "evaluation applies it to hidden units, call it in training_step too, which keeps their order."
+            )
+            return
