@@ -286,3 +286,11 @@ def test_other_strategies_find_no_configure_model() -> None:
     assert not is_overridden("configure_model", module)
     silent_trainer("auto", max_epochs=1).fit(module, loader())
     assert not is_overridden("configure_model", module)
+
+
+def test_an_inexact_resume_warns() -> None:
+    module = consistency()
+    module.trainer = pl.Trainer(strategy=ModelParallelStrategy(), accelerator="cpu", logger=False)
+    module.trainer.ckpt_path = "last.ckpt"
+    with pytest.warns(UserWarning, match="checkpoints lack the random state"):
+        module.on_train_start()

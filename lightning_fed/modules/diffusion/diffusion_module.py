@@ -35,6 +35,7 @@ from lightning_fed.modules.diffusion.model_parallel import (
     is_model_parallel,
     prepare_optimizers,
     shard_networks,
+    warn_of_inexact_resume,
 )
 from lightning_fed.modules.diffusion.named import Grouped
 from lightning_fed.modules.diffusion.pipelines import Base, PipelineCalls, pipeline_of, save_pipeline
@@ -406,6 +407,8 @@ class DiffusionModule(LightningModule):
     def on_train_start(self) -> None:
         # Only now has a run that is resumed got its step.
         self._steps_averaged = self.steps_done
+        if is_model_parallel(self) and self.trainer.ckpt_path:
+            warn_of_inexact_resume(self)
         # All ranks are seeded alike, and would draw one noise for their samples.
         if self.global_rank > 0 and not self.is_federated:
             torch.manual_seed((torch.initial_seed() + self.global_rank) % 2**63)

@@ -17,6 +17,7 @@ from lightning_fed._lightning import (
     ModelParallelStrategy,
     StochasticWeightAveraging,
     WeightAveraging,
+    rank_zero_warn,
 )
 from lightning_fed.fsdp import sharded_parts
 from lightning_fed.modules.diffusion.denoisers.sharding import broadcast, shard_network
@@ -111,6 +112,15 @@ def prepare_optimizers(module: LightningModule) -> None:
             create_state(optimizer)
         if module.automatic_optimization:  # under manual optimization DDP leaves each rank its own buffers
             optimizer.register_step_post_hook(lambda *_: broadcast(module.buffers(), mesh))
+
+
+def warn_of_inexact_resume(module: LightningModule) -> None:
+    """Name what a sharded module's checkpoint lacks. Modules with manual optimization seed each of their steps."""
+    norms = [part for part in module.modules() if isinstance(part, nn.modules.batchnorm._BatchNorm)]
+    has_own_statistics = module.trainer.world_size > 1 and any(n.training and n.track_running_stats for n in norms)
+    if module.automatic_optimization or has_own_statistics:
+        missing = "the random state" if module.automatic_optimization else "each rank's BatchNorm statistics"
+        rank_zero_warn(f"{type(module).__name__} does not resume exactly: as under DDP, checkpoints lack {missing}.")
 
 
 def create_state(optimizer: Optimizer) -> None:
