@@ -2,19 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
 from torch import Tensor, nn
 
-from lightning_fed._lightning import rank_zero_warn
+from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 
 ENTRIES = 16  # of a collection that are examined
+OF_TORCH = {*vars(nn.Module())}
 
 
-def warn_of_weight_views(module: nn.Module, values: Iterable[tuple[str, Any]] | None = None) -> None:
-    """Examine some named values, by default the attributes of the module's own layers."""
+def watch_weight_views(trainer: Trainer, patches: Patches) -> None:
+    """Examine the module now and after the hooks at both ends of each epoch, until there is a warning."""
+    has_warned = warn_of_weight_views(trainer.lightning_module)
+
+    def examine(run_hooks: Callable[[], None]) -> None:
+        nonlocal has_warned
+        run_hooks()
+        has_warned = has_warned or warn_of_weight_views(trainer.lightning_module)
+
+    for name in ("on_advance_start", "on_advance_end"):
+        patches.wrap(trainer.fit_loop, name, examine)
+
+
+def warn_of_weight_views(module: nn.Module, values: Iterable[tuple[str, Any]] | None = None) -> bool:
+    """Examine some named values, by default the attributes of the module's own layers; True if it has warned."""
     found = [(name, each) for name, value in values or attributes(module) for each in detached_tensors(value)]
     weights = {storage_of(weight) for weight in (module.parameters() if found else ()) if weight.requires_grad} - {0}
     if names := [name for name, tensor in found if storage_of(tensor) in weights]:
@@ -22,13 +37,14 @@ def warn_of_weight_views(module: nn.Module, values: Iterable[tuple[str, Any]] | 
             f"{names[0]!r} keeps a view of a weight, as from detach(), .data or state_dict(). It does not follow "
             "training, because each client has its own storage. Keep the parameter itself, or a clone."
         )
+    return bool(names)
 
 
 def attributes(module: nn.Module) -> Iterator[tuple[str, Any]]:
     """Without layers whose hooks recompute their weights, as spectral normalization does."""
     for path, layer in module.named_modules():
         for name, value in () if layer._forward_pre_hooks else vars(layer).items():
-            if name not in ("_parameters", "_buffers", "_modules"):
+            if name not in OF_TORCH:
                 yield f"{path}.{name}".lstrip("."), value
 
 

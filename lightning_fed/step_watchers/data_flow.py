@@ -20,13 +20,17 @@ class DataFlow(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self._derived: dict[int, Tensor] = {}
+        self._derived: dict[int, Tensor | float] = {}
+        self.clear_findings()
+
+    def clear_findings(self) -> None:
+        """Reset the attributes, but go on following the same values."""
         self.reaches_loss = self._has_left_torch = False
         self.later_numbers: list[float] = []
 
     def follow(self, value: Any) -> None:
-        """Add the tensors in a value."""
-        self._derived.update((id(leaf), leaf) for leaf in tree_leaves(value) if isinstance(leaf, Tensor))
+        """Add the tensors and floats in a value."""
+        self._derived.update((id(leaf), leaf) for leaf in tree_leaves(value) if isinstance(leaf, Tensor | float))
 
     def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))

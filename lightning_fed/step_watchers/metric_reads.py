@@ -12,50 +12,64 @@ from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.step_watchers.data_flow import DataFlow
 
-TRACED_STEPS = 16  # at most, since tracing is slow
+TRACED_CLIENTS, LONGEST_PAUSE = 4, 100  # tracing is slow; the pause is in Trainer steps
 
 
 class MetricReads:
-    """After a ``training_step`` that has computed a metric, traces where the value goes in the next one.
+    """While steps or batch hooks compute a metric, traces where the value goes: for two Trainer steps, with pauses.
 
     Args:
         module: the user's.
-        is_sequential: tells whether the running step is that of a single client.
+        hooks: the engine's ``ModuleHooks``, which calls each client's batch hooks.
+        client: returns the one whose turn it is; None in a vectorized step.
         patches: that last until the fit ends.
     """
 
-    def __init__(self, module: LightningModule, is_sequential: Callable[[], bool], patches: Patches) -> None:
-        self._module, self._is_sequential, self._left = module, is_sequential, TRACED_STEPS
-        self._flow: DataFlow | None = None
-        self._read = ""  # the name of the metric
+    def __init__(self, module: LightningModule, hooks: Any, client: Callable[[], int | None], patches: Patches) -> None:
+        self._module, self._client, self._has_warned = module, client, False
+        self._flow, self._start, self._traced = DataFlow(), -2, set[int]()  # of the latest trace
+        self._read, self._is_due = "", False  # the name of the metric; whether it was read since that trace began
         self._numbers: dict[int, list[float]] = {}  # of the first traced client, by Trainer step
         metrics = {name: part for name, part in module.named_modules() if isinstance(part, Metric)}
         if metrics and getattr(module, "_compiler_ctx", None) is None:
             self._metrics, step = metrics, module.training_step
-            patches.set(module, "training_step", update_wrapper(partial(self._step, step), step, (), ()))
+            patches.set(module, "training_step", update_wrapper(partial(self._run, True, step), step, (), ()))
+            patches.hide_from_copies(hooks)
+            for name in ("call_start", "end") if hooks.see_ends else ("call_start",):
+                patches.wrap(hooks, name, partial(self._run, False))
 
-    def _compute(self, name: str, metric: Metric, compute: Callable[[], Any]) -> Any:
+    def _compute(self, name: str, metric: Metric, flow: DataFlow | None, compute: Callable[[], Any]) -> Any:
         value = compute()
         if not metric._enable_grad and metric._update_count != 1:  # neither `forward`, nor reset for each minibatch
-            self._read = name
-            if self._flow is not None:
-                self._flow.follow(value)
+            self._read, self._is_due = name, True
+            if flow is not None:
+                flow.follow(value)
         return value
 
-    def _step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if not (self._left and self._is_sequential()):
-            return step(*args, **kwargs)
+    def _flow_of(self, client: int) -> DataFlow | None:
+        """The trace that covers this client now, if any."""
+        now = self._module.trainer.fit_loop.total_batch_idx
+        if self._is_due and now >= self._start + 2 + min(self._start // 8, LONGEST_PAUSE):
+            self._flow, self._start, self._traced, self._numbers, self._is_due = DataFlow(), now, set(), {}, False
+        if len(self._traced) < TRACED_CLIENTS:
+            self._traced.add(client)
+        self._flow.clear_findings()
+        return self._flow if now < self._start + 2 and client in self._traced else None
+
+    def _run(self, is_step: bool, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if self._has_warned or (client := self._client()) is None:
+            return function(*args, **kwargs)
+        flow = self._flow_of(client) if self._read else None
         with Patches() as patches:
             for name, metric in self._metrics.items():
-                patches.wrap(metric, "compute", partial(self._compute, name, metric))
-            self._flow = flow = patches.enter_context(DataFlow()) if self._read else None
-            self._read = ""
-            output = step(*args, **kwargs)
-        if flow is not None and self._read:
-            self._left -= 1
-            of_first = self._numbers.setdefault(self._module.global_step, flow.later_numbers)
-            if flow.reaches_loss or flow.later_numbers != of_first:
-                self._left = 0
+                patches.wrap(metric, "compute", partial(self._compute, name, metric, flow))
+            if flow is not None:
+                patches.enter_context(flow)
+            output = function(*args, **kwargs)
+        if flow is not None and is_step:
+            numbers, now = flow.later_numbers, self._module.trainer.fit_loop.total_batch_idx
+            if flow.reaches_loss or (numbers and numbers != self._numbers.setdefault(now, numbers)):
+                self._has_warned = True
                 rank_zero_warn(
                     f"training_step trains with {self._read}.compute(), which covers the samples of other clients too, "
                     "so clients affect each other. Keep the running value in a buffer, which is each client's own."

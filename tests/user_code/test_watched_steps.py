@@ -55,12 +55,23 @@ def of_this_minibatch(self, loss):
         (lambda self, loss: loss / (1 + self.mean.compute().item()), 1),
         (lambda self, loss: loss if self.mean.compute() > 0.1 else 2 * loss, 1),
         (lambda self, loss: loss / self.mean(loss.detach()), 0),
+        (lambda self, loss: loss / self.mean.compute() if self.global_step > 5 else logged(self, loss), 1),
         (logged, 0),
         (of_this_minibatch, 0),
     ],
 )
 def test_a_loss_that_reads_a_metric(use, expected):
     assert count_warnings("mean.compute()", Running(use)) == expected
+
+
+@pytest.mark.parametrize("hook", ["on_train_batch_start", "on_train_batch_end"])
+@pytest.mark.parametrize(("keep", "expected"), [(torch.exp, 1), (torch.Tensor.item, 1), (lambda x: 1 + bool(x < 0), 0)])
+def test_a_loss_that_reads_a_metric_through_a_hook(hook, keep, expected):
+    def read(self, *_):
+        self.scale = keep(self.mean.compute()) if self.mean.update_count else 1.0
+
+    module = type("Hooked", (Running,), {hook: read, "scale": 1.0})(lambda self, loss: loss / self.scale)
+    assert count_warnings("mean.compute()", module) == expected
 
 
 class WithSAM(Net):
@@ -120,12 +131,18 @@ class Viewing(Net):
     def on_train_start(self):
         self.look("on_train_start")
 
+    def on_train_epoch_start(self):
+        self.look(f"start of epoch {self.current_epoch}")
+
+    def on_train_epoch_end(self):
+        self.look("end of epoch")
+
     def training_step(self, batch, batch_idx):
         self.look("training_step")
         return super().training_step(batch, batch_idx)
 
 
-@pytest.mark.parametrize("hook", ["__init__", "on_train_start", "training_step"])
+@pytest.mark.parametrize("hook", ["__init__", "on_train_start", "start of epoch 1", "end of epoch", "training_step"])
 def test_an_attribute_that_is_a_view_of_a_weight(hook):
     assert count_warnings("'kept' keeps a view", Viewing(hook, torch.detach)) == 1
     assert count_warnings("keeps a view", Viewing(hook, lambda weight: weight.detach().clone())) == 0

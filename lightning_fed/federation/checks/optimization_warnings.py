@@ -14,7 +14,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
-from lightning_fed.module_state.weight_views import warn_of_weight_views
+from lightning_fed.module_state.weight_views import watch_weight_views
 from lightning_fed.step_watchers.metric_reads import MetricReads
 from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
 from lightning_fed.step_watchers.two_step_optimizers import watch_two_step_optimizer
@@ -37,10 +37,11 @@ def warn_of_discarded_state(federation: Federation, trainer: Trainer) -> None:
 def watch_steps(federation: Federation, trainer: Trainer, patches: Patches, on_run_start: Callable[[], None]) -> None:
     """After the start hooks of a fit, install the checks that watch its steps."""
     on_run_start()
-    warn_of_weight_views(trainer.lightning_module)
+    watch_weight_views(trainer, patches)
     watch_two_step_optimizer(trainer, patches)
     if federation.num_clients > 1:
-        MetricReads(trainer.lightning_module, lambda: federation.bank.bound is not None, patches)
+        hooks = trainer.strategy.fit.joint_step.hooks  # type: ignore[attr-defined]
+        MetricReads(trainer.lightning_module, hooks, lambda: federation.bank.bound, patches)
         if not step_schedulers(trainer):
             watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
 
