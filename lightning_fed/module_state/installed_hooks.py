@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from itertools import chain
@@ -13,7 +13,7 @@ from torch.utils.hooks import RemovableHandle
 
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.module_state.captured import Slot, captured_by, capturing
-from lightning_fed.module_state.objects import attributes_of, is_plain_object
+from lightning_fed.module_state.objects import parts_of
 
 OF_LAYERS = "forward_hook", "forward_pre_hook", "full_backward_hook", "full_backward_pre_hook"
 OF_PARAMETERS = "hook", "post_accumulate_grad_hook"
@@ -113,13 +113,6 @@ class InstalledHooks:
             self._installed.append(known := new)
         known.clients |= set() if self._is_repeated else {client}
         self._installed = [each for each in self._installed if not (is_common and each is known)]
-
-
-def parts_of(value: Any) -> Mapping[Any, Any] | None:
-    """The entries of a collection or a plain object."""
-    if isinstance(value, (list, tuple)):
-        return dict(enumerate(value))
-    return value if isinstance(value, dict) else attributes_of(value) if is_plain_object(value) else None
 
 
 def paths_to_parts(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[int, tuple[Any, ...]]]:

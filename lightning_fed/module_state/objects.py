@@ -100,6 +100,13 @@ def is_plain_object(value: Any) -> bool:
     return is_plain_class(kind) and not any(isinstance(inner, RESOURCES) for inner in [*attributes_of(value).values()])
 
 
+def parts_of(value: Any) -> Mapping[Any, Any] | None:
+    """The entries of a list, tuple, dictionary or plain object."""
+    if isinstance(value, (list, tuple)):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else attributes_of(value) if is_plain_object(value) else None
+
+
 def is_ours(kind: type) -> bool:
     """Whether it is a class of this package, whose objects may lead to the engine."""
     return str(kind.__module__).startswith("lightning_fed.")

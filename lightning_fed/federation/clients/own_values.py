@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import reduce
+from operator import add
 from statistics import fmean
 from typing import Any
 
@@ -34,6 +36,7 @@ from lightning_fed.federation.clients.values import (
     is_buffer,
     is_leaf,
 )
+from lightning_fed.federation.clients.weight_copies import WeightCopies
 from lightning_fed.module_state.installed_hooks import InstalledHooks
 from lightning_fed.module_state.weight_views import warn_of_weight_views
 
@@ -258,6 +261,14 @@ class OwnValues:
         own = {name: self._all_of(name) for name, place in self.places.items() if place.is_frozen}
         return {name: (torch.stack(values).sum(dim=0), len(values)) for name, values in own.items() if values}
 
+    def weight_copies(self) -> dict[str, tuple[Tensor, int]]:
+        """The same of the tensors in a moving average of the weights, or a similar collection."""
+        copies, found = WeightCopies(self._module, self.detector.common), defaultdict[str, list[Tensor]](list)
+        for name in (name for name in self.places if name not in self._results):
+            for path, tensor in (each for value in self._all_of(name) for each in copies.find(name, value)):
+                found[path].append(tensor.detach())
+        return {path: (reduce(add, map(Tensor.double, tensors)), len(tensors)) for path, tensors in found.items()}
+
     def _all_of(self, name: str) -> list[Any]:
         return [self._of[client][name] for client in sorted(self._of) if name in self._of[client]]
 
@@ -292,17 +303,19 @@ class OwnValues:
         """Combine the clients' values: means of numbers, gathered results, and otherwise the first client's.
 
         Args:
-            means: of frozen parameters.
+            means: of frozen parameters and :meth:`weight_copies`.
             numbers: the :meth:`numbers` of all ranks.
         """
         self._shown, self._numbers = {}, numbers
-        combined = {*self._combined()}
+        combined, copies = {*self._combined()}, WeightCopies(self._module, self.detector.common)
         for name, place in self.places.items():
             values = self._all_of(name) or [self._begin[name]]
             if name in means:
                 self._of_all[name] = means[name].to(place.get())
             else:
                 united = self._union.of(name, values if name in combined else values[:1], numbers)
+                for path, tensor in copies.find(name, united) if means else ():
+                    tensor.copy_(means.get(path, tensor))
                 self._of_all[name] = self._results.ordered(name, united)
 
     def show(self) -> None:

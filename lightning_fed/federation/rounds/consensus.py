@@ -116,11 +116,9 @@ def compute_in_training(part: nn.Module, name: str, chain: nn.Module) -> None:
 
 
 def means_of_frozen(federation: Federation) -> dict[str, Tensor]:
-    """Of frozen parameters that training changes (a momentum teacher): the means over the clients that have some."""
+    """Of a momentum teacher or another average of the weights: the means over the clients that have one."""
     own, exchange = federation.bank.own, federation.exchange
-    if not own.may_change:
-        return {}
-    here, means = own.frozen(), {}
+    here, means = own.frozen() | own.weight_copies(), {}
     if federation.ranks.are_sites:
         return {name: total / count for name, (total, count) in here.items()}
     shapes: dict[str, list[int]] = {}

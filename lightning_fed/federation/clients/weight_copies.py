@@ -1,0 +1,38 @@
+"""Recognizes collections with a tensor for each weight, such as a moving average, by their shapes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Iterator
+from functools import cached_property
+from typing import Any
+
+from torch import Size, Tensor, nn, strided
+
+from lightning_fed.federation.clients.values import entries_of, is_object
+
+DEPTH = 3
+
+
+class WeightCopies:
+    """Searches values for copies of all or some of a module's weights, but not the objects whose ids are ``common``."""
+
+    def __init__(self, module: nn.Module, common: Container[int]) -> None:
+        self._module, self._common = module, common
+
+    @cached_property
+    def _shapes(self) -> Counter[Size]:
+        named = *self._module.named_parameters(remove_duplicate=False), *self._module.named_buffers()
+        return Counter(tensor.shape for _, tensor in named if not nn.parameter.is_lazy(tensor))
+
+    def find(self, path: str, value: Any, depth: int = 0) -> Iterator[tuple[str, Tensor]]:
+        """Their float tensors, each after a path that is the same for all clients."""
+        parts = [*entries_of(value).values()] if id(value) not in self._common and depth <= DEPTH else []
+        tensors = [each for each in parts if type(each) is Tensor and each.layout == strided]
+        if any(each.dim() > 1 for each in tensors) and len(tensors) >= min(2, self._shapes.total()):
+            if Counter(each.shape for each in tensors) <= self._shapes:
+                floats = (each for each in tensors if each.is_floating_point())
+                yield from ((f"{path}#{number}{[*each.shape]}", each) for number, each in enumerate(floats))
+        elif isinstance(value, dict) or is_object(value) or len(parts) <= DEPTH:  # not a replay buffer's entries
+            for number, inner in enumerate(parts):
+                yield from self.find(f"{path}.{number}", inner, depth + 1)
