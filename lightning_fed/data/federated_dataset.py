@@ -138,6 +138,12 @@ def unwrapped(dataset: Any) -> Any:
     return dataset.dataset if is_plain else dataset
 
 
+def owner_of(dataset: Any, name: str) -> Any:
+    """The dataset inside a ``FederatedDataset`` if only that has the attribute; otherwise the dataset itself."""
+    is_inner = isinstance(dataset, FederatedDataset) and name not in dir(dataset) and hasattr(dataset.dataset, name)
+    return dataset.dataset if is_inner else dataset
+
+
 def check_samples(**datasets: Any) -> None:
     """Reject a value that is not a data set whose samples have numbers.
 

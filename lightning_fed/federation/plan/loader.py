@@ -21,7 +21,7 @@ from torch.utils.data import (
 )
 
 from lightning_fed._lightning import rank_zero_info
-from lightning_fed.data.federated_dataset import unwrapped
+from lightning_fed.data.federated_dataset import owner_of, unwrapped
 from lightning_fed.federation.plan.data_generators import DataGenerators, seeded
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.local_work import LocalWork
@@ -70,12 +70,12 @@ class JointDataset(Dataset[JointBatch]):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__") or "_JointDataset__dataset" not in self.__dict__:
             raise AttributeError(name)
-        return getattr(self.__dataset, name)
+        return getattr(owner_of(self.__dataset, name), name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """What user code sets here (a curriculum's stage) is meant for its own data set."""
         is_mine = "_JointDataset__tensors" not in self.__dict__ or name in self.__dict__
-        object.__setattr__(self if is_mine else self.__dataset, name, value)
+        object.__setattr__(self if is_mine else owner_of(self.__dataset, name), name, value)
 
     def __getitem__(self, plan: Any) -> Any:
         if not isinstance(plan, JointBatch):
