@@ -37,14 +37,18 @@ Found = Iterator[tuple[Name, Any]]
 
 
 def outside_values(module: nn.Module) -> dict[Name, Any]:
-    """Checksums of a module's iterators, and of the numbers and generators that its code keeps outside it."""
+    """Checksums of a module's iterators, and of its code's numbers and generators outside it or in its callbacks."""
     tensors = {*map(id, (*module.parameters(), *module.buffers()))}
+    found = [*reachable([((MODULE_ATTRIBUTE, type(module).__name__), module)], MAX_VALUES // 10)]
+    trainer = getattr(module, "_trainer", None)
+    callbacks = {id(each) for each in getattr(trainer, "callbacks", ()) if not isinstance(each, nn.Module)}
+    in_callbacks = tuple(f"{path}." for (_, path), value in found if id(value) in callbacks)
 
     def is_outside(name: Name, value: Any) -> bool:
         is_state = (isinstance(value, NUMBERS) or is_generator(value)) and id(value) not in tensors
-        return isinstance(value, Iterator) or (is_state and name[0] != MODULE_ATTRIBUTE)
+        is_held = name[1].startswith(in_callbacks)
+        return isinstance(value, Iterator) or (is_state and (name[0] != MODULE_ATTRIBUTE or is_held))
 
-    found = reachable([((MODULE_ATTRIBUTE, type(module).__name__), module)], MAX_VALUES // 10)
     return checksums_of(each for each in found if is_outside(*each))
 
 

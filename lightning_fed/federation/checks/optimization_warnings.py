@@ -16,6 +16,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.module_state.weight_views import watch_weight_views
 from lightning_fed.step_watchers.metric_reads import MetricReads
+from lightning_fed.step_watchers.optimizer_edits import watch_optimizer_edits
 from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
 from lightning_fed.step_watchers.two_step_optimizers import watch_two_step_optimizer
 
@@ -42,6 +43,8 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches, on_r
     if federation.num_clients > 1:
         hooks = trainer.strategy.fit.joint_step.hooks  # type: ignore[attr-defined]
         MetricReads(trainer.lightning_module, hooks, lambda: federation.bank.bound, patches)
+        if federation.policy.optimizer_state == "keep" and not federation.algorithm.one_model:
+            watch_optimizer_edits(trainer, patches)
         if not step_schedulers(trainer):
             watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
 
