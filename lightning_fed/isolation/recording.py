@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from lightning_fed._lightning import _MockOptimizer
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
@@ -100,6 +101,7 @@ class Recorder:
             vectors[0] = gradients[slot]
         checksums = [crc32([vector]) for vector in vectors]
         is_trained = checksums[0] != self._weights[client] if gradients is None else bool(vectors[0].any())
+        is_trained |= isinstance(bank.training.given[0], _MockOptimizer)  # such a module learns in its hooks
         self._weights[client] = checksums[0]
         numbers = SAMPLED_NUMBERS if client in self._detailed else FEW_NUMBERS
         sample = torch.cat([as_real(thinned(vector.detach(), numbers)) for vector in vectors])

@@ -170,4 +170,6 @@ def summary_of(tensor: Tensor) -> Tensor:
 
 
 def is_watchable(leaf: Any) -> bool:
+    if getattr(leaf, "is_meta", False):  # a template without values
+        return False
     return leaf.flags.writeable if isinstance(leaf, np.ndarray) else not is_lazy(leaf)

@@ -1,0 +1,126 @@
+"""Patterns of research libraries, on one weight that moves halfway to its client's target in each step."""
+
+from types import SimpleNamespace
+
+import lightning.pytorch as pl
+import pytest
+import torch
+from federations import silent_trainer
+from ranks import run_ranks
+from torch.utils.data import DataLoader
+from torchmetrics import MeanMetric
+
+from lightning_fed import FedAvgStrategy
+from lightning_fed.callbacks import IsolationCheck
+from lightning_fed.data import FederatedDataset
+
+
+class Halfway(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(1, 1))
+
+    def training_step(self, batch, batch_idx):
+        return (self.weight - batch).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.25)
+
+
+class Targets(list):
+    stage = 0
+
+    def double(self):
+        self[:] = [2 * each for each in self]
+
+
+def fitted(module, targets=None, **settings):
+    """Two rounds of one step; the mean target is 4."""
+    data = FederatedDataset(targets or [1.0, 2.0, 9.0], [[0], [1], [2]])
+    silent_trainer(FedAvgStrategy(optimizer_state="keep"), max_epochs=2, **settings).fit(module, DataLoader(data))
+    return module
+
+
+class Averaged(Halfway):
+    def __init__(self, is_lazy):
+        super().__init__()
+        self.ema = None if is_lazy else SimpleNamespace(shadow=[torch.zeros(1, 1)], count=0)
+
+    def on_train_batch_end(self, *_):
+        self.ema = self.ema or SimpleNamespace(shadow=[torch.zeros(1, 1)], count=0)
+        self.ema.shadow[0].lerp_(self.weight.detach(), 0.5)
+        self.ema.count += 1
+
+
+def final_average(is_lazy, devices=1):
+    return fitted(Averaged(is_lazy), devices=devices).ema.shadow[0].item()
+
+
+@pytest.mark.parametrize("is_lazy", [False, True])
+def test_a_modules_moving_average_is_the_mean_over_clients(is_lazy):
+    assert final_average(is_lazy) == 2 / 4 + 3 / 2  # of the global models 2 and 3
+
+
+@pytest.mark.integration
+def test_a_modules_moving_average_covers_all_ranks():
+    assert run_ranks(2, final_average, False, 2) == [2, 2]
+
+
+def test_hooks_reach_the_dataset_inside_a_partition():
+    class Refreshes(Halfway):
+        def on_train_epoch_end(self):
+            self.trainer.train_dataloader.dataset.stage += 1
+            self.trainer.train_dataloader.dataset.double()
+
+    assert fitted(Refreshes(), targets := Targets([1.0, 2.0, 9.0])).weight.item() == (2 + 8) / 2
+    assert targets.stage == 2
+
+
+def test_a_template_on_the_meta_device_is_left_alone():
+    module = Halfway()
+    module.hparams["template"] = torch.nn.BatchNorm1d(2, device="meta")
+    assert fitted(module).weight.item() == 3
+
+
+def test_a_callback_that_steps_change_gets_a_warning():
+    class Weighted(Halfway):
+        def training_step(self, batch, batch_idx):
+            self.weighting.total += float(batch)
+            return super().training_step(batch, batch_idx) / self.weighting.total
+
+    module = Weighted()
+    module.weighting = type("Weighting", (pl.Callback,), {})()
+    module.weighting.total = 0.0
+    with pytest.warns(UserWarning, match=r"Weighted\.weighting\.total, which the clients of a process share"):
+        fitted(module, callbacks=module.weighting)
+
+
+@pytest.mark.parametrize("hook", ["on_train_epoch_start", "on_train_epoch_end"])
+@pytest.mark.parametrize("edit", [dict.clear, lambda state: [own["exp_avg"].zero_() for own in state.values()], len])
+def test_an_epoch_hook_that_edits_the_optimizer_gets_a_warning(hook, edit, recwarn):
+    methods = {
+        "configure_optimizers": lambda self: torch.optim.Adam(self.parameters()),
+        hook: lambda self: edit(self.trainer.optimizers[0].state),
+    }
+    fitted(type("Edits", (Halfway,), methods)())
+    assert any("changed the optimizer's state" in str(each.message) for each in recwarn) == (edit is not len)
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:.*no optimizer")
+def test_the_isolation_check_passes_a_module_without_an_optimizer():
+    class Mean(Halfway):
+        def __init__(self):
+            super().__init__()
+            self.automatic_optimization, self.mean = False, MeanMetric()
+
+        def configure_optimizers(self):
+            return None
+
+        def training_step(self, batch, batch_idx):
+            self.mean.update(batch)
+
+        def on_train_epoch_end(self):
+            self.weight.data.fill_(self.mean.compute())
+
+    assert fitted(Mean(), callbacks=(check := IsolationCheck())).weight.item() == 4 and len(check.compared) == 3
