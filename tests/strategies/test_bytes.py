@@ -12,7 +12,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from federations import FastClassifier, clients, loaders, silent_trainer
+from federations import FastClassifier, clients, loaders, samples, silent_trainer
+from lightning.pytorch.callbacks import LambdaCallback
+from site_runs import named
 
 from lightning_fed import AdaptiveClipping, CoordinateMedian, PowerOfChoice, UserLevelPrivacy, VirtualClock
 from lightning_fed.federation.exchange.loopback import LoopbackExchange
@@ -206,3 +208,48 @@ def test_a_new_exchange_continues_all_counts_of_the_earlier_one() -> None:
     earlier.wire_bytes = 3
     later.count_on(earlier)
     assert (later.sent_bytes.tolist(), later.server_bytes, later.wire_bytes) == ([5, 0, 5], 14, 3)
+
+
+P, K, D = PARAMETERS, 4, 16  # K classes, D features
+LABELS = samples(24).tensors[1]
+HELD = np.array([len({*data.tolist()}) for data in LABELS.split([6, 8, 10])])  # classes per client
+MOMENTS, COVARIANCE, GENERATOR = (D + 1) * (D + 2) // 2, D * (D + 1) // 2, 256 * (32 + K) + 257 * D
+ADAPTERS = D + K + np.array([1, 2, 2]) * (12 + D + D + K)  # biases and factors
+# Options, and the 4-byte words that each of three clients uploads and downloads in two rounds.
+DIRECTIONS = {
+    "fedcm": ({}, 2 * P, 4 * P),
+    "fedproto": ({}, 2 * HELD * D, len(LABELS.unique()) * D),
+    "fedsa": ({}, 2 * HELD * D, 2 * K * D),
+    "fedgen": ({"generator_steps": 1}, 2 * (P + K), 2 * P + GENERATOR),
+    "ifca": ({"num_clusters": 2}, 2 * (P + 2), 4 * P),
+    "fedrc": ({"num_clusters": 2}, 4 * (P + 2 + 2 * K), 4 * (P + 2 * K)),
+    "ccvr": ({"calibration_epochs": 1}, 2 * P + HELD * MOMENTS, 3 * P),
+    "ggeur": ({}, 2 * P + HELD * MOMENTS, 2 * P + HELD * COVARIANCE),
+    "ferret": ({"num_bases": 64}, 2 * (P - 12 * D + 64 + 1), 2 * P - 12 * D + 64),
+    "dynamic-reduction": ({"densities": [0.5]}, 2 * (P - 128), 2 * (P - 128 + 256 // 32)),
+    "flexlora": ({"client_ranks": [1, 2, 2]}, 2 * ADAPTERS, 2 * ADAPTERS),
+    "fedex-lora": ({}, 2 * ADAPTERS[1], 2 * ADAPTERS[1] + 2 * 2 * (12 + D) + D * K),
+}
+
+
+@pytest.mark.filterwarnings("ignore:FedExLoRAStrategy changes the base")
+@pytest.mark.parametrize("name", DIRECTIONS)
+def test_uploads_and_downloads_in_float32(name):
+    """``check_algorithm`` compares only their sum, and only in float64."""
+    options, up, down = DIRECTIONS[name]
+    strategy = train(named(name, num_clients=3, local_steps=1, **options), max_epochs=2)
+    assert_sent(strategy, 4 * up, server=4 * np.broadcast_to(down, 3).sum())
+
+
+@pytest.mark.filterwarnings("ignore:.*not finite")
+@pytest.mark.parametrize("name", ["fedsa", "fedgen", "ifca", "fedrc", "ferret", "dynamic-reduction", "flexlora"])
+def test_a_dropped_client_uploads_nothing(name):
+    options, up, _ = DIRECTIONS[name]
+    strategy = named(name, num_clients=3, local_steps=2, on_nonfinite="drop", **options)
+
+    def spoil(*_):
+        if not strategy.joint_batch.is_last_of_round:
+            strategy.bank.rows.matrix[1] = torch.nan
+
+    train(strategy, max_epochs=2, callbacks=[LambdaCallback(on_train_batch_end=spoil)])
+    np.testing.assert_array_equal(strategy.exchange.sent_bytes, 4 * up * np.array([1, 0, 1]))
