@@ -336,3 +336,16 @@ def test_ranks_that_do_not_validate_cannot_watch_a_metric() -> None:
     Grokfast().setup(trainer, net(), "fit")
     with pytest.raises(ValueError, match=r"stop_monitor='val/acc'.*Use stop_step"):
         Grokfast(stop_monitor="val/acc").setup(trainer, net(), "fit")
+
+
+@pytest.mark.parametrize(("score", "steps"), [(0.25, 3), (0.5, 1)])
+def test_validation_stops_it_at_the_threshold_but_the_sanity_check_does_not(score: float, steps: int) -> None:
+    class Validated(Net):
+        def validation_step(self, batch: Any, batch_idx: int) -> None:
+            self.log("score", score)
+
+    before, after, data = Looks(), Looks(), DataLoader(samples(3))
+    callbacks = [before, Grokfast(stop_monitor="score", stop_threshold=0.5), after]
+    trainer = silent_trainer("auto", max_epochs=1, val_check_interval=1, num_sanity_val_steps=1, callbacks=callbacks)
+    trainer.fit(Validated(), data, data)
+    assert sum(changed(before, after)) == steps

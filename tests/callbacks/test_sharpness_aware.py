@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 from federations import Classifier, all_rows, clients, loaders, samples, silent_trainer
+from four_quadratics import Quadratic
 from lightning.pytorch.plugins.precision import MixedPrecision
 from pytorch_optimizer.optimizer.sam import SAM
 from sharpness_loop import (
@@ -253,3 +254,11 @@ def test_settings_reach_the_clients() -> None:
 
 
 # ------------------------------------------------------------------------------------------------------ documentation
+
+
+def test_the_logged_sharpness_is_the_mean_rise_of_the_loss_in_the_last_epoch() -> None:
+    """At a distance d from the minimum of ||x - b||^2 / 2 the loss rises by rho d + rho^2 / 2."""
+    trainer = silent_trainer("auto", max_epochs=2, callbacks=[SharpnessAware(rho=0.2)])
+    trainer.fit(Quadratic(), DataLoader([(1.0, torch.tensor([3.0, 4.0]))] * 2))
+    d = (5 + 0.2) * (0.9**2 + 0.9**3) / 2 - 0.2
+    assert trainer.callback_metrics["sam/sharpness"].item() == pytest.approx(0.2 * d + 0.2**2 / 2)

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from four_quadratics import fit
 from lightning.pytorch import Trainer
 from server_equations import clipped, rows
 from single_fit import check_fit
@@ -31,6 +32,7 @@ from lightning_fed import (
 from lightning_fed.attacks import SignFlip
 from lightning_fed.federation.plan.virtual_clock import Distribution
 from lightning_fed.strategies.asynchronous.compass import Compass
+from lightning_fed.strategies.asynchronous.timeline import Halves, Timeline
 from lightning_fed.testing import Problem
 from lightning_fed.testing.problem import BATCH, ReferenceModel
 
@@ -404,3 +406,37 @@ def test_fedasmu_by_hand() -> None:
     np.testing.assert_allclose(versions[:4], expected, rtol=0, atol=6e-7)
     y = refreshed(np.array([0.19, 0, -0.19]), np.array([0.2, 0.1, 0.3]), g=4, o=1)
     np.testing.assert_allclose(y, [0.192727, 0.027273, -0.056364], rtol=0, atol=6e-7)
+
+
+def test_fedasmu_uploads_and_arrives_only_after_its_second_half() -> None:
+    """A half takes a download of 0.25 s and three steps of 1 s."""
+    strategy = FedASMUStrategy(num_clients=4, local_steps=3, rounds_per_epoch=2, clock=clock(1, 1, 1, 1, latency=0.25))
+    fit(strategy)
+    assert (strategy.clock.elapsed, strategy.clock.training_seconds) == (2 * 3.25 + 0.25, 4 * 2 * 3)
+    assert not strategy.round_facts(0).arrivals
+    assert strategy.round_facts(1).arrivals == [(6.75, client, 0, client) for client in range(4)]
+
+
+def test_a_group_stops_waiting_at_its_deadline() -> None:
+    """The group opens at 20 s for 20 steps of 1 s. Client 1 joins it, but then takes 33 s."""
+    timeline = Compass(2, lambda client, steps: 33 if client and timeline.version else steps, least=4, most=20)
+    moments = [(each.seconds, each.clients, each.is_step) for each in timeline.moments(1)]
+    assert moments == [(20 + 1.5 * 20, [0], True), (20 + 33, [1], False)]
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: Timeline(4, lambda client: 1 + client, per_version=3),
+        lambda: Halves(4, lambda client: 2 + client, lambda client: 1 + client, max_staleness=2),
+        lambda: Compass(4, lambda client, steps: 7 + (1 + client) * steps, least=2, most=12),
+        lambda: Compass(3, lambda client, steps: (1, 1.5, 3)[client] * steps, least=4, most=20),
+    ],
+    ids=["buffer", "halves", "late clients", "ties"],
+)
+def test_a_timeline_continues_from_its_state_after_every_round(make: Callable[[], Timeline]) -> None:
+    whole, resumed = make(), make()
+    for round in range(20):
+        assert resumed.moments(round) == whole.moments(round)
+        state, resumed = resumed.state(), make()
+        resumed.load_state(state)

@@ -13,7 +13,9 @@ from lightning_fed import ADPSGDStrategy, DADAOStrategy, LogNormal, VirtualClock
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.strategies.asynchronous.timeline import Timeline
+from lightning_fed.strategies.gossip.timelines import Meetings
 from lightning_fed.testing.check import SEED
+from lightning_fed.topology import Ring, static_neighbors
 
 N, STEPS, LATENCY, BANDWIDTH = 6, 2, 0.05, 2000.0
 RING = sorted(tuple(sorted((i, (i + 1) % N))) for i in range(N))
@@ -184,3 +186,15 @@ def test_the_slowest_client_sets_the_pace_of_dadao():
 def test_what_cannot_work_is_rejected(run, words):
     with pytest.raises(ValueError, match=words):
         run()
+
+
+def test_a_meeting_waits_for_the_slower_direction():
+    neighbors = static_neighbors(Ring(), 2, "AD-PSGD")
+    timeline = Meetings(neighbors, SEED, lambda client: 1.0, lambda sender, receiver: 2.0 + sender)
+    assert [moment.seconds for moment in timeline.moments(0)] == [4, 4]
+
+
+def test_pair_events_are_counted_and_advance_both_clocks():
+    fit(strategy := Cyclic(rounds_per_epoch=1, clock=VirtualClock(1.0), **Q4))
+    assert strategy.round_facts(0).numbers == {"pair_events": 4}
+    assert strategy.clock.now == pytest.approx([0.8, 0.6, 0.7, 0.8])

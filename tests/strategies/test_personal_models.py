@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from lightning_fed import FedInsStrategy, HyperFLStrategy, PFedGateStrategy, PFedMeStrategy
 from lightning_fed.data import FederatedDataset
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
-from lightning_fed.strategies.personalized.gates import select
+from lightning_fed.strategies.personalized.gates import Blocks, select
 from lightning_fed.strategies.personalized.hypernetwork import Hypernetwork, generate
 from lightning_fed.strategies.personalized.instance_pool import InstancePool
 from lightning_fed.testing.check import SEED
@@ -261,3 +261,11 @@ def test_an_instance_averages_its_nearest_sets():
     scale, shift = pool.scale_and_shift("layer", shares)
     assert (torch.tensor([3, -1]) * scale + shift)[0].tolist() == pytest.approx([3.4, -1.2])
     assert float(cosines) == pytest.approx(1.878297)
+
+
+@pytest.mark.parametrize(("density", "expected"), [(0.6, [1, 0, 1, 0, 1, 1, 0, 0]), (1.0, [1] * 8)])
+def test_linear_and_other_layers_have_separate_budgets(density, expected):
+    """Scores below the floor of 1 / 4 are ties, of which the first wins."""
+    blocks = Blocks(4, density)
+    blocks.cut(nn.Sequential(nn.Conv1d(2, 2, 1, bias=False), nn.Linear(2, 2, bias=False)))
+    assert blocks.kept(torch.tensor([0, 0.7, 0.9, 0.8, 0, 0, 0.1, 0.2])).tolist() == expected

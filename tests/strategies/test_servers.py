@@ -358,3 +358,8 @@ def test_fedhyper_bounds_the_rate_of_each_client(b: float) -> None:
             self.b *= b
 
     check_fit(OutOfBounds, partial(fedhyper_cl, first_b=b), rates=(0.03, 0.03), cohort_size=3, local_steps=3)
+
+
+def test_main_directions_of_one_update_and_of_zero_updates() -> None:
+    assert along_main_directions(np.array([[9.0]])) == pytest.approx([1])
+    assert along_main_directions(np.zeros((2, 2))).tolist() == [0, 0]

@@ -326,3 +326,9 @@ def test_errors(make, net, message):
 def test_activation_checkpointing_is_rejected(reentrant):
     with pytest.raises(RuntimeError, match="without the client's mask"):
         fit(DynamicReductionStrategy(num_clients=N), around(Recomputed(reentrant)))
+
+
+def test_a_transposed_convolution_has_its_output_channels_second():
+    strategy = HeteroFLStrategy(num_clients=N)
+    fit(strategy, nn.Sequential(nn.ConvTranspose2d(2, 2, 1), nn.Flatten(), nn.Linear(32, CLASSES)))
+    assert strategy.parameters_in(strategy.select(1).sent)["net.0.weight"].squeeze().tolist() == [[True, False]] * 2

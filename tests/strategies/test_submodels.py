@@ -7,10 +7,12 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+from single_fit import check_fit
 
 from lightning_fed import DynamicReductionStrategy, FedP3Strategy, HeteroFLStrategy, InCoStrategy
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation
 from lightning_fed.strategies.submodels.inco import cross_layer
+from lightning_fed.strategies.submodels.sizes import kept
 from lightning_fed.testing.check import SEED
 from lightning_fed.testing.problem import BATCH, CLASSES, FEATURES, HIDDEN, batch_statistics
 
@@ -18,7 +20,7 @@ SIZES = (1.0, 0.6, 0.25)
 ENDS = np.cumsum([HIDDEN * FEATURES, HIDDEN, CLASSES * HIDDEN])
 
 
-def masked_training(problem, gains, is_static=False):
+def masked_training(problem, gains, is_static=False, by_samples=False):
     """``gains(problem, x, client, round)`` is 0 for what a client lacks, and else the factor of its weight."""
     x, y, seen = problem.initial, [problem.initial] * problem.num_clients, []
     for round in range(problem.rounds):
@@ -30,7 +32,8 @@ def masked_training(problem, gains, is_static=False):
                 return a * problem.gradient(a * w, (problem.normalized(minibatch[0]), minibatch[1]))
 
             y[i] = problem.train(y[i].receive(x), i, round, gradient=gradient)
-        holders, total = sum(a[i] > 0 for i in S), sum((a[i] > 0) * y[i].weights for i in S)
+        n = {i: (a[i] > 0) * (problem.sizes[i] if by_samples else 1) for i in S}
+        holders, total = sum(n.values()), sum(n[i] * y[i].weights for i in S)
         statistics = np.mean([y[i].statistics for i in S], axis=0)
         if is_static and problem.norm:
             chunks = [c for i in S for c in np.split(problem.samples(i)[0], range(BATCH, problem.sizes[i], BATCH))]
@@ -138,3 +141,12 @@ def test_cross_layer_update(g, rule, expected):
     np.testing.assert_allclose(
         cross_layer(torch.tensor(g).double(), torch.tensor([1.0, 2, -1]).double(), rule, None), expected, atol=1e-6
     )
+
+
+def test_heterofl_without_a_scaler_and_weighted_by_samples():
+    equations = partial(masked_training, gains=lambda *args: narrow(*args) > 0, is_static=True, by_samples=True)
+    check_fit(CASES["heterofl"][0], equations, scaler=False, weighting="samples")
+
+
+def test_sizes_are_rounded_up_but_not_for_a_rounding_error():
+    assert [kept(fraction, 100) for fraction in (1e-12, 0.07, 0.071)] == [1, 7, 8]
