@@ -314,4 +314,5 @@ def test_a_metric_counts_the_updates_of_all_interrupted_ranks():
     metric = SumMetric()
     for total, updates in (3.0, 2), (4.0, 1):
         add_state(metric, {"sum_value": torch.tensor(total), "_update_count": updates})
+        metric.compute()  # caches its result
     assert (metric.compute(), metric.update_count) == (7.0, 3)

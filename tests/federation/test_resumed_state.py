@@ -47,6 +47,14 @@ class Failing(Model):
         return super().training_step(batch, batch_idx) * (torch.nan if fails else 1)
 
 
+class FailingLater(Model):
+    """The loss is NaN in the step after the checkpoint ``WITHIN``."""
+
+    def training_step(self, batch, batch_idx):
+        fails = (self.current_epoch, batch_idx) == (2, 1)
+        return super().training_step(batch, batch_idx) * (torch.nan if fails else 1)
+
+
 def samples(client):
     features = torch.randn(SIZES[client], 4, generator=torch.Generator().manual_seed(client))
     features[:, 0] = client
@@ -189,6 +197,8 @@ OPTIONS = {
     "quantized": ("cdproxsgt", {"compressor": Quantize(2)}),
     "dropped client": ("scaffold", {"on_nonfinite": "drop", "module": Failing}),
     "skipped step": ("econtrol", {"compressor": RandK(0.3), "module": Failing}),
+    "skipped statistics": ("fedecontrol", {"module": partial(FailingLater, norm=True)}),
+    "calibration": ("ccvr", {"calibrate_every": 2, "calibration_epochs": 1, "draws": 2}),
     "grokfast": ("gossip", {"callbacks": [Grokfast(filter="ma", window=3, stop_step=14)]}),
 }
 
@@ -232,3 +242,14 @@ def test_a_cohort_is_chosen_once_in_a_run_that_is_resumed_twice(tmp_path):
     torch.save(once["2.end"]["saved"], tmp_path / "again.ckpt")
     twice = run(tmp_path / "twice", "fedavg", tmp_path / "again.ckpt", **options)
     assert dict(leaves(twice["3.end"])) == dict(leaves(whole["3.end"]))
+
+
+def test_the_conventions_of_an_earlier_release_are_saved_again(tmp_path):
+    checkpoint = run(tmp_path, "modest")[BETWEEN]["saved"]
+    header = checkpoint["lightning_fed"]
+    header.update(legacy_data_order=True, numbers_by_size=True)
+    header["files"]["algorithm.pt"]["models"]["queues_uploads"] = False
+    torch.save(checkpoint, tmp_path / "earlier.ckpt")
+    header = run(tmp_path, "modest", tmp_path / "earlier.ckpt")["3.end"]["saved"]["lightning_fed"]
+    assert header["legacy_data_order"] and header["numbers_by_size"]
+    assert not header["files"]["algorithm.pt"]["models"]["queues_uploads"]

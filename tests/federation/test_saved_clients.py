@@ -10,7 +10,7 @@ import torch
 from federations import Classifier, clients, loaders, silent_trainer
 from torch import nn
 
-from lightning_fed import GossipStrategy, client_models
+from lightning_fed import FedAvgStrategy, GossipStrategy, client_models
 
 
 class CountsFeatures(Classifier):
@@ -58,3 +58,11 @@ def test_they_are_evaluated_as_after_their_fit_and_a_later_fit_begins_anew(tmp_p
     assert second.validate(CountsFeatures(), val, tmp_path / "last.ckpt", verbose=False) == [expected]
     second.fit(CountsFeatures(), train, val)
     assert second.strategy.round == 1
+
+
+def test_sampled_clients_have_their_own_counts_of_batches(tmp_path: Path) -> None:
+    trainer = silent_trainer(FedAvgStrategy(2, num_clients=5, seed=0), max_epochs=1)
+    trainer.fit(Classifier(), loaders(clients(5, smallest=4, step=4))[0])
+    trainer.save_checkpoint(path := tmp_path / "run.ckpt")
+    counts = {client: int(model["net.1.num_batches_tracked"]) for client, model in client_models(path).items()}
+    assert max(counts) > 1 and counts == {client: client + 1 for client in counts}

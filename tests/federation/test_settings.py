@@ -9,11 +9,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from federations import samples
+from federations import FastClassifier, samples, silent_trainer
 from torch.optim.lr_scheduler import LambdaLR, MultiStepLR, SequentialLR, StepLR
 from torch.utils.data import DataLoader
 
-from lightning_fed.data import TemperatureSampler
+from lightning_fed import FedAvgStrategy
+from lightning_fed.data import FederatedDataset, TemperatureSampler
 from lightning_fed.federation.checkpoints.settings import plain
 from lightning_fed.federation.plan.availability import AvailabilityTrace
 from lightning_fed.federation.plan.loader import order_of
@@ -84,3 +85,24 @@ def test_what_a_setting_refers_to_counts(tmp_path: Path) -> None:
     data = samples(24)
     words = {order_of(DataLoader(data, 4, sampler=TemperatureSampler(data, t))) for t in (1.0, 1.0, 5.0)}
     assert len(words) == 2 and order_of(DataLoader(data, 4, shuffle=True)) == ""
+
+
+@pytest.mark.parametrize(
+    ("changed", "words"),
+    [
+        ({"shuffle": True}, "shuffle"),
+        ({"accumulate_grad_batches": 2}, "accumulate_grad_batches"),
+        ({"limit_train_batches": 1}, "limit_train_batches"),
+        ({"boundary": 7}, "partition"),
+    ],
+)
+def test_resuming_with_other_minibatches_is_rejected(changed: dict[str, Any], words: str, tmp_path: Path) -> None:
+    def fit(resume=None, boundary=8, shuffle=False, **settings):
+        data = FederatedDataset(samples(16), np.split(np.arange(16), [boundary]))
+        trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=2 if resume else 1, **settings)
+        trainer.fit(FastClassifier(False), DataLoader(data, 4, shuffle), ckpt_path=resume)
+        return trainer
+
+    fit().save_checkpoint(tmp_path / "run.ckpt")
+    with pytest.raises(ValueError, match=words):
+        fit(tmp_path / "run.ckpt", **changed)
