@@ -52,6 +52,7 @@ class AsynchronousStrategy(ServerStrategy):
 
     shared, own = ("timeline",), ("start", "start_buffers")
     sends: ClassVar[Literal["changes", "models"]] = "changes"
+    _buffers_updates: ClassVar[bool] = False  # so a step is due even if the last arrival is dropped
     timeline: Timeline
     moment: Moment
     start: Tensor
@@ -175,7 +176,7 @@ class AsynchronousStrategy(ServerStrategy):
         messages = rows - self.start if self.sends == "changes" else rows
         for moment in self.timeline.moments(self.round):
             self.moment = moment
-            if len(self.arrived) and not moment.is_midway:
+            if (len(self.arrived) or (self._buffers_updates and moment.is_step)) and not moment.is_midway:
                 with self._step_check.watch(self.server, self.round):
                     self.server_step(messages)
             slots = self._slots()

@@ -29,6 +29,7 @@ class FedBuffStrategy(AsynchronousStrategy):
 
     shared = ("buffer",)
     may_skip_updates = True  # until the buffer is full
+    _buffers_updates = True
     buffer: Tensor
 
     def __init__(

@@ -175,4 +175,4 @@ class Windows(Timeline):
 
     def windows_of(self, client: int) -> int:
         """Windows that end while a client works, the last one with it."""
-        return math.ceil(self.tau[client] / self.window)
+        return math.ceil(self.tau[client] / self.window * (1 - 1e-12))  # 3 * 0.1 is one window of 0.3
