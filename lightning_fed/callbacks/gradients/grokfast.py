@@ -126,7 +126,8 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
         if self.is_stopped or (self.stop_step is not None and trainer.global_step >= self.stop_step):
             memory.clear()
             return
-        found = gradients(optimizer)
+        if not (found := gradients(optimizer)):
+            return
         parts = [self._recall(memory, self._names[w], g) for w, g in found]
         self._update(parts, [g for _, g in found])
         due = [(g, part) for (_, g), part in zip(found, parts) if part["count"] >= self.warmup]

@@ -456,7 +456,7 @@ class SharpnessAware(GradientCallback, EngineCallback):
 
     def state_dict(self) -> dict[str, Any]:
         return {
-            "fallbacks": self.fallbacks,
+            "fallbacks": self.fallbacks + (0 if self._rule is None else self._rule.fallbacks),
             "overflows": self.overflows,
             "orthogonal": dict(self._orthogonal),
             "rho": self._rho_now,
