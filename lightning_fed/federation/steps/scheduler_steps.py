@@ -12,8 +12,8 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
-from lightning_fed._lightning import LightningModule
-from lightning_fed._lightning.patches import Patches
+from lightning_fed._lightning import LightningModule, Trainer
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.step_counts import active_clients
@@ -117,3 +117,10 @@ class SchedulerSteps:
 def is_finished(scheduler: Any) -> bool:
     """Whether a scheduler must not advance; the clients' short last minibatches add steps to ``len(loader)``."""
     return isinstance(scheduler, OneCycleLR) and scheduler.last_epoch >= scheduler.total_steps - 1
+
+
+def update_unfinished(trainer: Trainer, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    """Run Lightning's update of the schedulers without the finished ones."""
+    unfinished = [each for each in trainer.lr_scheduler_configs if not is_finished(each.scheduler)]
+    with Patch(trainer.strategy, "lr_scheduler_configs", unfinished):
+        update(*args, **kwargs)

@@ -9,12 +9,11 @@ from typing import Any
 import numpy as np
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
-from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.checks.optimization_warnings import watch_steps
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.step_counts import steps_per_phase
-from lightning_fed.federation.steps.scheduler_steps import is_finished
+from lightning_fed.federation.steps.scheduler_steps import update_unfinished
 
 
 def adapt_schedules(trainer: Trainer, fit: Fit) -> None:
@@ -46,9 +45,7 @@ def update_per_client(
         update(interval, update_plateau_schedulers)
         return
     for _ in range(fit.joint_step.local.schedulers.repeats):
-        unfinished = [each for each in trainer.lr_scheduler_configs if not is_finished(each.scheduler)]
-        with Patch(trainer.strategy, "lr_scheduler_configs", unfinished):
-            update(interval, False)
+        update_unfinished(trainer, update, interval, False)
 
 
 def count_steps(federation: Federation, epochs: int) -> int:

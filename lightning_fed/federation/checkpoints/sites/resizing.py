@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -14,7 +13,7 @@ from lightning_fed.federation.checkpoints.sites.shared_state import obstacle
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.sources.sizes import ABSENT
-from lightning_fed.federation.steps.scheduler_steps import is_finished
+from lightning_fed.federation.steps.scheduler_steps import update_unfinished
 
 
 def start_of_pass(number: int) -> dict[str, Any]:
@@ -76,12 +75,3 @@ def adapt_trainer(trainer: Trainer, federation: Federation, patches: Patches) ->
             "steps, which may no longer match max_epochs. To avoid this, schedule by epoch or set local_steps."
         )
         patches.wrap(loop, "update_lr_schedulers", partial(update_unfinished, trainer))
-
-
-def update_unfinished(trainer: Trainer, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-    configs = trainer.lr_scheduler_configs
-    trainer.strategy.lr_scheduler_configs = [each for each in configs if not is_finished(each.scheduler)]
-    try:
-        update(*args, **kwargs)
-    finally:
-        trainer.strategy.lr_scheduler_configs = configs
