@@ -89,11 +89,8 @@ class SchedulerSteps:
             step()
             return
         self._asked.append(step)
-        self._is_stepping = True
-        try:
+        with Patch(self, "_is_stepping", True):
             self._take(step)
-        finally:
-            self._is_stepping = False
 
     def _take(self, step: partial[Any]) -> None:
         """Step a scheduler; a step with a metric or an explicit epoch is not repeated."""

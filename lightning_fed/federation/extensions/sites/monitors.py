@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from lightning_fed._lightning import EarlyStopping, ModelCheckpoint, Trainer
-from lightning_fed._lightning.patches import Patches
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.elastic.peers import ElasticRanks
 
 RANKING = ("best_k_models", "best_model_path", "best_model_score", "kth_best_model_path", "kth_value")
@@ -97,8 +97,7 @@ def protect_files(callback: ModelCheckpoint, paths: set[str], patches: Patches) 
         return previous not in paths and original(trainer, previous, current)
 
     def new_path(original: Callable[..., str], metrics: Any, trainer: Trainer, replaced: str | None = None) -> str:
-        with Patches() as naming:
-            naming.set(callback, "_enable_version_counter", True)
+        with Patch(callback, "_enable_version_counter", True):
             return original(metrics, trainer, None if replaced in paths else replaced)
 
     patches.wrap(callback, "_should_remove_checkpoint", should_remove)
