@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import accumulate, chain, groupby, pairwise
+from itertools import accumulate, pairwise
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -18,6 +18,7 @@ from torch.utils._pytree import tree_leaves
 from lightning_fed.checks import first_line
 from lightning_fed.federation.clients.waves import ClientGroups
 from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.steps.gradient_step import runs
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
 from lightning_fed.federation.steps.vectorized.below_vmap import map_tensors
@@ -70,8 +71,10 @@ class VectorizedStep:
         metrics = [metric for owner in self._purity.outside.metrics.values() for metric in metrics_in(owner)]
         keeps_order = bool(metrics) if self._hooks.see_ends else not all(map(only_sums, metrics))
         kinds = [each for alike in stackable_parts(joint) for each in self._update.by_scale(joint.parts, alike)]
+        if keeps_order:
+            kinds = [alike[first:stop] for alike in kinds for first, stop in runs(alike)]
         groups: list[list[int]] = []
-        for alike in chain(*map(consecutive, kinds)) if keeps_order else kinds:
+        for alike in kinds:
             size = 1 if self._needs_own_step(joint, alike[0]) else clients_per_step
             for numbers in (alike[at : at + size] for at in range(0, len(alike), size)):
                 clients = [joint.parts[number].client for number in numbers]
@@ -154,8 +157,3 @@ def any_error_refuses() -> Iterator[None]:
         raise
     except Exception as error:
         raise CannotVectorize(f"the vectorized step fails: {first_line(error)}") from error
-
-
-def consecutive(numbers: list[int]) -> Iterator[list[int]]:
-    for _, run in groupby(enumerate(numbers), key=lambda pair: pair[1] - pair[0]):
-        yield [number for _, number in run]
