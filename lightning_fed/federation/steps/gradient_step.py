@@ -104,11 +104,9 @@ class GradientStep:
         scaler = self.bank.training.scaler
         if scaler is not None and scaler._scale is not None:
             direction_P.mul_(scaler._scale)  # which is going to be divided out again
-        for parameter, view in zip(self.bank.parameters, self._views(direction_P)):
+        views = _unflatten_dense_tensors(direction_P, self.bank.rows.templates)
+        for parameter, view in zip(self.bank.parameters, views):
             parameter.grad = view.to(parameter.dtype)
-
-    def _views(self, vector_P: Tensor) -> tuple[Tensor, ...]:
-        return _unflatten_dense_tensors(vector_P, self.bank.rows.templates)
 
 
 def runs(slots: Sequence[int]) -> Iterator[tuple[int, int]]:
