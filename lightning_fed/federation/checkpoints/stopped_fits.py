@@ -64,15 +64,17 @@ class LastStep:
         return {last_step_name(name): self.files[name] for name in names}
 
 
+def is_stopping(trainer: Trainer) -> bool:
+    return 0 < trainer.max_steps <= trainer.global_step or (trainer.should_stop and trainer.fit_loop._can_stop_early)
+
+
 def stops_within_epoch(trainer: Trainer, federation: Federation, settings: dict[str, Any]) -> bool:
     """Whether the batch that has just ended is the fit's last but not its epoch's, in a mode that can go back to it.
 
     With privacy the early aggregate has been released, and the budget must count it.
     """
     loop = trainer.fit_loop.epoch_loop
-    if not (0 < trainer.max_steps <= trainer.global_step or (trainer.should_stop and trainer.fit_loop._can_stop_early)):
-        return False
-    if federation.extensions or is_private({"settings": settings}):
+    if not is_stopping(trainer) or federation.extensions or is_private({"settings": settings}):
         return False
     is_within = bool(federation.joint_index) or federation.round != federation.epoch_start
     return is_within and not loop.batch_progress.is_last_batch

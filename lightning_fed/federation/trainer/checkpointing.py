@@ -29,6 +29,7 @@ from lightning_fed.federation.checkpoints.stopped_fits import (
     LastStep,
     copy_last_step,
     goes_on_after,
+    is_stopping,
     stops_within_epoch,
 )
 from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
@@ -241,10 +242,6 @@ class Checkpointing:
         known = [writes for folder, writes in self.fit.folders.is_writer.items() if path.is_relative_to(folder)]
         if known[0] if known and (ranks.are_sites or not ranks.is_elastic) else ranks.is_global_zero:
             remove_checkpoint(path, io)
-
-
-def is_stopping(trainer: Trainer) -> bool:
-    return 0 < trainer.max_steps <= trainer.global_step or (trainer.should_stop and trainer.fit_loop._can_stop_early)
 
 
 def warn_of_missing_clients(federation: Federation, resume: FederationCheckpoint) -> None:
