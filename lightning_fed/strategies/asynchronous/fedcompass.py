@@ -25,7 +25,7 @@ class FedCompassStrategy(AsynchronousStrategy):
     """
 
     shared = ("buffer",)
-    may_skip_updates = True  # late updates are buffered
+    may_skip_updates = _buffers_updates = True  # late updates are buffered
     buffer: Tensor  # of changes that came too late for their group
 
     def __init__(
