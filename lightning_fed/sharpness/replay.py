@@ -137,7 +137,7 @@ class Replay:
         for owner in (*self._trainer.strategy._lightning_optimizers, *self._trainer.optimizers):
             snapshot.add_dict(vars(owner))
             for name, value in added_attributes(owner).items():
-                snapshot.add(value, (type(owner), name))
+                snapshot.add(value, ("optimizer", name))
         for optimizer in self._trainer.optimizers:
             for group in optimizer.param_groups:
                 snapshot.add_dict(group)

@@ -44,7 +44,8 @@ class PFedMeStrategy(PersonalizedStrategy):
         if personal_lr * lam >= 2:
             raise ValueError(f"The inner steps diverge with {personal_lr=} and {lam=}. Keep their product below 2.")
         rules = [MoreauRule(self, lam, inner_steps, personal_lr), *listed_rules(personalized.get("local_rule"))]
-        super().__init__(**personalized | {"local_rule": rules})
+        options: dict[str, Any] = personalized | {"local_rule": rules}  # a pickle repeats the unchanged arguments
+        super().__init__(**options)
         self.lam, self.inner_steps, self.personal_lr, self.server_lr = lam, inner_steps, personal_lr, server_lr
 
     def prepare(self, module: nn.Module) -> None:
