@@ -5,8 +5,10 @@ from __future__ import annotations
 import zipfile
 import zlib
 from collections.abc import Mapping
+from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
+from pickle import UnpicklingError
 from typing import Any
 
 import torch
@@ -50,5 +52,6 @@ def is_resaved(path: Path, original_size: int) -> bool:
     content, again = filesystem.cat_file(str(path)), BytesIO()
     if not zipfile.ZipFile(BytesIO(content)).namelist()[0].startswith("archive/"):  # torch names it after a path
         return True
-    torch.save(torch.load(BytesIO(content), map_location="cpu", weights_only=True), again)
+    with suppress(UnpicklingError):
+        torch.save(torch.load(BytesIO(content), map_location="cpu", weights_only=True), again)
     return again.getvalue() == content

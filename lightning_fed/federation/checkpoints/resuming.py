@@ -17,7 +17,12 @@ from lightning_fed.federation.checkpoints.durable_files import DurableCheckpoint
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
 from lightning_fed.federation.checkpoints.manifest import DIRECTORY, MANIFEST, Manifest, has_manifest
 from lightning_fed.federation.checkpoints.references import resolved
-from lightning_fed.federation.checkpoints.resaved_files import WEIGHTS_CHECKSUM, has_intact_records, weights_checksum
+from lightning_fed.federation.checkpoints.resaved_files import (
+    WEIGHTS_CHECKSUM,
+    has_intact_records,
+    is_resaved,
+    weights_checksum,
+)
 from lightning_fed.federation.checkpoints.saving import ALGORITHM, KEY, LAST_STEP, block_name, last_step_name
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.checkpoints.sharded_files import part_of_file, read_shards
@@ -129,7 +134,10 @@ class FederationCheckpoint:
             path = followed(path)
             if directory is None and "files" not in header:
                 directory = path.with_name(str(header.get("directory", f"{path.stem}{DIRECTORY}...")))
-                if isinstance(io, DurableCheckpointIO) and Manifest.read(directory) is not None:
+                manifest = Manifest.read(directory) if isinstance(io, DurableCheckpointIO) else None
+                # Only now is the header known if the file has objects that need weights_only=False.
+                is_intact = manifest and WEIGHTS_CHECKSUM in header and is_resaved(path, manifest.ordinary.size)
+                if manifest and (not is_intact or manifest.damage(directory)):
                     raise ValueError(
                         f"The checkpoint {str(path)!r} is damaged: it does not match the checksum in "
                         f"{directory.name}/{MANIFEST}. Restore it from a backup, or resume from another checkpoint."
