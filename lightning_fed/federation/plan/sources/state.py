@@ -48,7 +48,7 @@ def _content(value: Any, depth: int, seen: dict[int, Any]) -> Iterator[bytes]:
 
 def _children(value: Any) -> list[Any]:
     if isinstance(value, Mapping):  # the order of keys can depend on the process
-        return [value[key] for key in sorted(islice(value, MAX_ITEMS), key=str)]
+        return [child for _, child in sorted(islice(value.items(), MAX_ITEMS), key=lambda item: str(item[0]))]
     if isinstance(value, (list, tuple, deque)):
         return [len(value), *islice(value, MAX_ITEMS)]
     if isinstance(value, (torch.nn.Module, ModuleType, type)) or is_hugging_face_stream(value):
