@@ -1,13 +1,15 @@
 """Patterns of research libraries, on one weight that moves halfway to its client's target in each step."""
 
+from collections import UserDict
 from types import SimpleNamespace
 
 import lightning.pytorch as pl
+import numpy as np
 import pytest
 import torch
 from federations import silent_trainer
 from ranks import run_ranks
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import MeanMetric
 
 from lightning_fed import FedAvgStrategy
@@ -124,3 +126,40 @@ def test_the_isolation_check_passes_a_module_without_an_optimizer():
             self.weight.data.fill_(self.mean.compute())
 
     assert fitted(Mean(), callbacks=(check := IsolationCheck())).weight.item() == 4 and len(check.compared) == 3
+
+
+def test_a_buffer_that_is_the_training_set_gets_a_warning():
+    module = Halfway()
+    module.register_buffer("samples", torch.ones(4))
+    loader = DataLoader(TensorDataset(module.samples), collate_fn=lambda samples: samples[0][0])
+    with pytest.warns(UserWarning, match="'samples' holds the training data"):
+        silent_trainer("fedavg:2", max_epochs=1).fit(module, loader)
+
+
+def test_a_minibatch_may_hold_a_mapping_that_iterates_over_its_values():
+    class View(UserDict):
+        def __iter__(self):
+            return iter(self.data.values())
+
+        def items(self):
+            return self.data.items()
+
+    class Reads(Halfway):
+        def training_step(self, batch, batch_idx):
+            return super().training_step(batch.input["target"], batch_idx)
+
+    def collate(targets):
+        return SimpleNamespace(input=View(target=torch.tensor(targets)))
+
+    loader = DataLoader([2.0, 6.0], batch_sampler=[[0], [1]], collate_fn=collate)
+    silent_trainer("fedavg:2", max_epochs=1).fit(module := Reads(), loader)
+    assert module.weight.item() == 2
+
+
+def test_a_checkpoint_with_an_added_array_resumes(tmp_path):
+    fitted(Halfway()).trainer.save_checkpoint(tmp_path / "a.ckpt")
+    torch.save(torch.load(tmp_path / "a.ckpt") | {"ids": np.array(["pad", 1], dtype=object)}, tmp_path / "b.ckpt")
+    trainer, module = silent_trainer(FedAvgStrategy(optimizer_state="keep")), Halfway()
+    data = DataLoader(FederatedDataset([1.0, 2.0, 9.0], [[0], [1], [2]]))
+    trainer.fit(module, data, ckpt_path=tmp_path / "b.ckpt", weights_only=False)
+    assert module.weight.item() == 3.5

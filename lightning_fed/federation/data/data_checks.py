@@ -93,6 +93,18 @@ def require_same_classes(federation: Federation, loader: Any) -> None:
     compare_samples(federation, loader)
 
 
+def warn_of_data_in_buffers(federation: Federation, loader: Any) -> None:
+    """Warn if a tensor of the training set is also a buffer that clients exchange."""
+    if federation.policy.float_buffers != "mix" or not federation.has_bank or not federation.bank.buffer_layers:
+        return
+    contents = [content for member in members_of(loader) for content in content_of(getattr(member, "dataset", None))]
+    data = {id(each) for content in contents for each in (content if isinstance(content, tuple) else [content])}
+    for layer, buffer in zip(federation.bank.buffer_layers, federation.bank.buffers.tensors):
+        if id(buffer) in data:
+            problem = f"The buffer {layer.name!r} holds the training data, and is sent and averaged with the model."
+            warnings.warn(f"{problem} Register it with persistent=False.", stacklevel=1)
+
+
 def require_same_plan(federation: Federation, settings: dict[str, Any]) -> None:
     """Raise a ValueError if the ranks' loaders lead to different rounds; a collective call."""
     if is_compared(federation):

@@ -16,7 +16,12 @@ from lightning_fed.data.labels import labels_in_batches, labels_of
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
 from lightning_fed.federation.checkpoints.sites.resizing import adapt_to_sizes
-from lightning_fed.federation.data.data_checks import require_common_dataset, require_same_classes, require_same_plan
+from lightning_fed.federation.data.data_checks import (
+    require_common_dataset,
+    require_same_classes,
+    require_same_plan,
+    warn_of_data_in_buffers,
+)
 from lightning_fed.federation.data.full_batch import share_full_batch
 from lightning_fed.federation.data.training_data import SourceSetup, unwrap, uses_indices
 from lightning_fed.federation.extensions.sites.data import site_loaders
@@ -54,6 +59,7 @@ class DataLoading:
             return dataloader
         if trainer.training:
             data = unwrap(dataloader, federation.num_clients, joins=not has_own_data)
+            warn_of_data_in_buffers(federation, data)
             data = site_loaders(data, federation) if has_own_data else data
             plan_rounds: Callable[[], object] = partial(self._training_loader, data, trainer)
             for extension in federation.extensions:
