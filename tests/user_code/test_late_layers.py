@@ -1,4 +1,6 @@
-"""Layers that ``configure_optimizers`` creates or unfreezes are federated like the others."""
+"""Layers that ``configure_optimizers`` or a later hook creates or unfreezes are federated like the others."""
+
+from functools import partial
 
 import pytest
 import torch
@@ -39,3 +41,18 @@ def test_a_late_head_trains_like_one_from_the_constructor(strategy):
         silent_trainer(strategy(num_clients=2), max_epochs=2).fit(module, DataLoader(TensorDataset(x, x[:, :1]), 4))
         states[head] = module.state_dict()
         torch.testing.assert_close(states[head], states["constructed"], rtol=0, atol=0)
+
+
+def test_the_server_does_not_decay_a_layer_for_the_rounds_in_which_it_was_frozen():
+    class Unfreezing(Regression):
+        def on_train_epoch_start(self):
+            self.head.requires_grad_(self.current_epoch >= 2)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=0.0)
+
+    x, module = torch.randn(8, FEATURES), Unfreezing("unfrozen")
+    body, head = module.body.weight.clone(), module.head[1].weight.clone()
+    strategy = FedAvgStrategy(num_clients=2, server_optimizer=partial(torch.optim.SGD, lr=1.0, weight_decay=0.5))
+    silent_trainer(strategy, max_epochs=3).fit(module, DataLoader(TensorDataset(x, x[:, :1]), 4))
+    torch.testing.assert_close([module.body.weight, module.head[1].weight], [body / 8, head / 2])
