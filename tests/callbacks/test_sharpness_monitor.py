@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import lightning.pytorch as pl
@@ -21,6 +22,7 @@ from torchmetrics import CatMetric, Metric
 from lightning_fed import GossipStrategy
 from lightning_fed.callbacks import SharpnessMonitor
 from lightning_fed.callbacks.geometry.loss_monitor import fixed_batches
+from lightning_fed.callbacks.geometry.sharpness_monitor import threshold_of
 from lightning_fed.second_pass import isolated
 
 # Cheap, and on all samples at once.
@@ -144,6 +146,15 @@ def test_the_edge_of_stability_is_known_for_one_sgd_with_one_rate() -> None:
         fit(monitor, module=kind, max_epochs=1)
         found[kind] = last(monitor).get("threshold")
     assert found == {Momentum: pytest.approx(38), Adam: None, Groups: None}
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [({}, 30), ({"nesterov": True}, 15), ({"dampening": 0.5}, None), ({"lr": 0.0}, None)],
+)
+def test_the_edge_of_stability_follows_the_settings_of_sgd(settings: dict[str, Any], expected: float | None) -> None:
+    optimizer = torch.optim.SGD([torch.zeros(1)], **{"lr": 0.1, "momentum": 0.5, **settings})
+    assert threshold_of(SimpleNamespace(optimizers=[optimizer])) == pytest.approx(expected)
 
 
 class Total(Metric):
