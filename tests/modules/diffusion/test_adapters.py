@@ -100,6 +100,8 @@ def test_weights_of_another_adapter_are_refused(tmp_path: Path) -> None:
         ValueError, match="the checkpoint's network has parametrisation='edm', but this network has 'flow'"
     ):
         DiffusionTraining.load_from_checkpoint(tmp_path / "it.ckpt", network=adapted(), parametrisation="flow")
+    with pytest.raises(ValueError, match=r"network has sigma_data=0\.5, but this network has 0\.25"):
+        DiffusionTraining.load_from_checkpoint(tmp_path / "it.ckpt", network=adapted(), sigma_data=0.25)
 
 
 def test_a_student_with_an_adapter(tmp_path: Path) -> None:
