@@ -13,6 +13,7 @@ from data_sources import Numbers, Recorder, fit, loss_of, numbers, stream, table
 from federations import Classifier, samples, silent_trainer
 from gpu.training import BY_FAMILY, Net
 from gpu.training import strategy as named_strategy
+from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.utilities import CombinedLoader
 from marks import ignore_checkpoint_notices
 from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler, WeightedRandomSampler
@@ -312,6 +313,26 @@ def test_a_stateful_stream_resumes_without_replay(tmp_path):
     fit(by_steps(), DataLoader(Resumable(), 2), max_steps=3).save_checkpoint(tmp_path / "after.ckpt")
     resumed = fit(by_steps(), DataLoader(dataset := Resumable(), 2), resume=tmp_path / "after.ckpt")
     assert weights(resumed) == weights(whole) and dataset.reads == 18
+
+
+@pytest.mark.parametrize("step", [6, 7])
+def test_a_resumed_pass_has_the_epoch_that_a_hook_had_set_on_the_dataset(step, tmp_path):
+    class ByEpoch(IterableDataset):
+        epoch = 0
+
+        def set_epoch(self, epoch):
+            self.epoch = epoch
+
+        def __iter__(self):
+            return iter(torch.arange(30.0) + 100 * self.epoch)
+
+    def run(**options):
+        dataset = ByEpoch()
+        hook = LambdaCallback(on_train_epoch_start=lambda trainer, _: dataset.set_epoch(trainer.current_epoch + 1))
+        return fit(by_steps(), DataLoader(dataset, 2), callbacks=[hook], max_epochs=3, **options)
+
+    whole = run(save=tmp_path)
+    assert weights(run(resume=tmp_path / f"step={step}.ckpt")) == weights(whole)
 
 
 @pytest.mark.filterwarnings("ignore:Your `IterableDataset` has")
