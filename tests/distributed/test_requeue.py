@@ -110,6 +110,19 @@ def test_own_disks_resume_from_the_newest_that_all_have(tmp_path):
         assert "No checkpoint is complete on all disks" in results["lost"]
 
 
+def restarts_with_several_in_common(site):
+    root = Path("job").absolute()
+    whole = fit(root, (0, 1, 2), site=site)[0]
+    if site == 1:
+        (root / "hpc_ckpt_3.ckpt").rename(root / "hpc_ckpt_3.ckpt.writing")
+    return whole, fit(root, site=site)
+
+
+def test_own_disks_go_back_no_further_than_they_must(tmp_path):
+    for whole, resumed in run_sites((1, 1), tmp_path, restarts_with_several_in_common):
+        assert resumed == (whole, 2)
+
+
 def restarts_on_one_disk(site, root):
     whole = fit(root, (0, 1), site=site)[0]
     if site == 0:
