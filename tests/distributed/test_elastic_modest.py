@@ -132,6 +132,9 @@ def test_without_failures_it_is_the_simulated_federation() -> None:
     for round, plan in enumerate(strategy.replay(5)):
         trained = sorted(client for result in results.values() for client in result["trained_in"].get(round, []))
         assert trained == sorted(plan.starts)
+    # A client's own rank has its latest count, which may still lack messages of the last of the five rounds.
+    sent = np.max([result["bytes"] for result in results.values()], axis=0)
+    assert sent.sum() == pytest.approx(strategy.exchange.total_bytes, rel=0.25)
 
 
 def fit_again(num_clients: int, epochs: tuple[int, int], settings: dict[str, Any]) -> dict[str, Any]:
