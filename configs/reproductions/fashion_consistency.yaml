@@ -1,11 +1,11 @@
 # A reduced version of improved consistency training (Song and Dhariwal 2024) on Fashion-MNIST, class-conditional and
-# from scratch, for about 20 CPU minutes. The U-Net is that of fashion_teacher.yaml with a smoother time embedding.
+# from scratch, for about 25 CPU minutes. The U-Net is that of fashion_teacher.yaml with a smoother time embedding.
 # Run it from a checkout: python -m benchmarks.diffusion.fashion_mnist --stages consistency
 seed_everything: 0
 trainer:
   accelerator: cpu
   devices: 1
-  max_epochs: 12
+  max_epochs: 16
   limit_train_batches: 500 # a checkpoint every minute or two
   limit_val_batches: 0
   logger:
@@ -35,6 +35,7 @@ model:
     # With the paper's 80 and 1,280 intervals, a short run hardly trains where sampling starts.
     sigma_max: 20.0
     pairs: {name: doubling, smallest: 10, largest: 80}
+    total_steps: 6000 # the last 2,000 updates keep the finest pairs
     lr: 0.0015
     betas: [0.9, 0.99]
     ema_decay: 0.998
