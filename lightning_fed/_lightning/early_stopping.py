@@ -12,7 +12,7 @@ KEY = "checked_round"  # in the callback's state
 
 
 def check_once_per_round(callback: EarlyStopping, position: Callable[[], tuple[int, int]], patches: Patches) -> None:
-    """Skip a check within a round unless a round has ended since the last one.
+    """Skip a check within a round unless a round has ended since the last one, or the metric is one of training.
 
     Args:
         callback: that monitors a model which changes only at the end of a round.
@@ -23,7 +23,9 @@ def check_once_per_round(callback: EarlyStopping, position: Callable[[], tuple[i
 
     def check(method: Callable[[Trainer], None], trainer: Trainer) -> None:
         rounds, steps = position()
-        if not steps or rounds != checked[KEY]:
+        of_training = {result.meta.name for result in trainer.fit_loop.epoch_loop._results.result_metrics}
+        is_live = not of_training.isdisjoint((callback.monitor, callback.monitor.removesuffix("_step")))
+        if is_live or not steps or rounds != checked[KEY]:
             checked[KEY] = rounds
             method(trainer)
 

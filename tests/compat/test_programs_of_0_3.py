@@ -7,7 +7,7 @@ import lightning.pytorch as pl
 import pytest
 import torch
 from federations import FastClassifier, clients, loaders, silent_trainer
-from lightning.pytorch.callbacks import EMAWeightAveraging, LambdaCallback
+from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging, LambdaCallback
 from lightning.pytorch.tuner import Tuner
 
 import lightning_fed as fed
@@ -106,6 +106,16 @@ def test_an_averaging_callback_logs_per_step_in_a_round_that_is_cut():
 
     fitted("fedavg", callbacks=(average := Logs()), max_steps=5, limit_val_batches=0)
     assert average._average_model.n_averaged == 5
+
+
+def test_early_stopping_follows_a_training_metric_within_a_round():
+    class Stalls(FastClassifier):
+        def training_step(self, batch, batch_idx):
+            self.log("score", 1.0)
+            return super().training_step(batch, batch_idx)
+
+    stop = EarlyStopping("score", patience=1, check_on_train_epoch_end=False)
+    assert fitted("fedavg", Stalls, callbacks=stop, val_check_interval=1).global_step == 2
 
 
 class Halved(LocalRule):
