@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -85,6 +86,9 @@ def label_position(columns: Sequence[Any], source: str) -> int:
             f"{source}: the last of a sample's {len(columns)} elements is an index or a name, and it is not clear "
             "which is the class. Pass labels=..., or return samples as mappings with the key 'label'."
         )
+    if -1 in integers:
+        problem = f"{source}: a sample's last element is taken as its class, but never repeats and may be an index."
+        warnings.warn(f"{problem} Pass labels=..., or return samples as mappings with the key 'label'.", stacklevel=2)
     return -1
 
 

@@ -243,3 +243,8 @@ def test_a_graph_has_the_ids_or_numbers_or_names_of_its_own(tmp_path, text, ids)
 def test_a_partial_trace_whose_numbers_look_like_ids_warns(tmp_path):
     with pytest.warns(UserWarning, match="1 stands for client 1, whose id in the data is '2'. A file that omits"):
         fit_with_file(tmp_path, "trace", "client,from,to\n1,0,inf\n2,0,inf", [1, 2, 3])
+
+
+def test_a_class_that_never_repeats_gets_a_warning() -> None:
+    with pytest.warns(UserWarning, match="may be an index"):
+        labels_of(TensorDataset(torch.zeros(6, 2), torch.rand(6, 1), torch.arange(6).flip(0)))
