@@ -105,6 +105,7 @@ def test_heterogeneity_hurts_classic_feedback_and_not_econtrol(monkeypatch):
         (modest, {"method": "FedAvg", "lr": 0.1}, "bytes", 5 * 2 * 13 * 55_050 * 4),
         (sam, {"lr": 0.1, "rho": 0.1, "images": 5000, "epochs": 20}, "step", 1080 // 64),
         (sam_noise, {"lr": 0.1, "rho": 0.1}, "step", 1080 // 64),
+        (sam_noise, {"lr": 0.03, "rho": 0.45, "dataset": "MNIST"}, "step", 2000 // 64),
         (neural_collapse, {"weight_decay": 5e-3}, "step", 9),
     ],
 )

@@ -28,7 +28,7 @@ from benchmarks.papers.runs import Runs
 DOCS = Path(__file__).parents[2] / "docs"
 PICTURE = "images/headline-methods.png"
 # Three panels to a row, and the samples below them.
-PANELS = ("grokfast", "econtrol", "dfedsam", "modest", "sam_noise", "neural_collapse", *SAMPLES)
+PANELS = ("grokfast", "econtrol", "dfedsam", "modest", "sam_mnist", "neural_collapse", *SAMPLES)
 GENERATORS = "fashion_generators"
 TABLE = re.compile(r"<!-- results: (\w+) -->\n(?:.+\n)*")
 

@@ -92,4 +92,5 @@ def report(
         print_row(name, describe(settings), spread(results[name]), gain)
     labels = [name.replace(" ", "\n") for name in methods]
     axes.plot(labels, [*results.values()], "o-", color="C0", linewidth=1)
-    axes.set(title="SAM, 40 % wrong labels", ylabel="test accuracy (%)", xmargin=0.1)
+    dataset = protocol.get("dataset", "Fashion-MNIST")
+    axes.set(title=f"SAM, 40 % wrong {dataset} labels", ylabel="test accuracy (%)", xmargin=0.1)
