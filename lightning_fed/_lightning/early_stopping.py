@@ -25,7 +25,8 @@ def check_once_per_round(callback: EarlyStopping, position: Callable[[], tuple[i
         rounds, steps = position()
         of_training = {result.meta.name for result in trainer.fit_loop.epoch_loop._results.result_metrics}
         is_live = not of_training.isdisjoint((callback.monitor, callback.monitor.removesuffix("_step")))
-        if is_live or not steps or rounds != checked[KEY]:
+        is_due = is_live or rounds != checked[KEY]  # may differ at a site that has just joined
+        if not steps or trainer.strategy.reduce_boolean_decision(is_due, all=False):
             checked[KEY] = rounds
             method(trainer)
 
