@@ -163,3 +163,11 @@ def test_a_checkpoint_with_an_added_array_resumes(tmp_path):
     data = DataLoader(FederatedDataset([1.0, 2.0, 9.0], [[0], [1], [2]]))
     trainer.fit(module, data, ckpt_path=tmp_path / "b.ckpt", weights_only=False)
     assert module.weight.item() == 3.5
+
+
+def test_masks_of_the_weights_are_not_averaged():
+    class Masked(Halfway):
+        def on_train_batch_start(self, batch, batch_idx):
+            self.masks = {"weight": (batch < 2).float().view(1, 1)}
+
+    assert fitted(Masked()).masks["weight"].item() == 1

@@ -30,9 +30,13 @@ class WeightCopies:
         parts = [*entries_of(value).values()] if id(value) not in self._common and depth <= DEPTH else []
         tensors = [each for each in parts if type(each) is Tensor and each.layout == strided]
         if any(each.dim() > 1 for each in tensors) and len(tensors) >= min(2, self._shapes.total()):
-            if Counter(each.shape for each in tensors) <= self._shapes:
+            if Counter(each.shape for each in tensors) <= self._shapes and not all(map(is_mask, tensors)):
                 floats = (each for each in tensors if each.is_floating_point())
                 yield from ((f"{path}#{number}{[*each.shape]}", each) for number, each in enumerate(floats))
         elif isinstance(value, dict) or is_object(value) or len(parts) <= DEPTH:  # not a replay buffer's entries
             for number, inner in enumerate(parts):
                 yield from self.find(f"{path}.{number}", inner, depth + 1)
+
+
+def is_mask(tensor: Tensor) -> bool:
+    return bool(((tensor == 0) | (tensor == 1)).all())
