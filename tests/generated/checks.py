@@ -107,7 +107,8 @@ class Trial:
         run = self.run
         if not all(value.isfinite().all() for value in run.weights.values()):
             raise Wrong("weights are not finite")
-        is_personal = run.evaluate == "personal" or self.p["strategy"] in ("fedins", "fedproto")  # no weight is shared
+        shares_no_weight = self.p["strategy"] in ("fedins", "fedproto", "local")
+        is_personal = run.evaluate == "personal" or shares_no_weight
         has_no_round = any("ended within round 0" in text for text in run.warnings)
         if largest_difference(run.weights, run.initial_weights)[0] == 0 and not (is_personal or has_no_round):
             raise Wrong("weights are untrained", f"after {run.global_step} steps")
