@@ -45,6 +45,8 @@ class Plan:
         full = [count * (self.accumulate if self.local_steps else n) for count, n in zip(units, self.per_pass)]
         longest = max(units) * (self.accumulate if self.local_steps else max(self.per_pass))
         rounds = p.get("rounds_per_epoch", "pass" if p["strategy"] == "econtrol" else 1)
+        is_counted = rounds == "pass" and p.get("data") == "loaders"  # a reloaded loader then starts a new pass
+        self.restart_every = p.get("reload_dataloaders_every_n_epochs", math.inf) if is_counted else math.inf
         if rounds == "pass":
             rounds = math.ceil(max(self.per_pass) / longest)
         limit = p.get("overfit_batches", p.get("limit_train_batches", 1.0))
@@ -71,7 +73,7 @@ class Minibatches:
         self.shards, (self.x, self.y) = problem.shards(p), problem.training_samples(p)
         self.number_of = {tuple(row): number for number, row in enumerate(self.x.tolist())}
         self.owners, self.seen = {}, defaultdict(set)
-        self.turns = [0] * len(self.shards)
+        self.turns, self.skipped, self.loads = ([0] * len(self.shards) for _ in range(3))
 
     def cohort(self, epoch, at):
         p, n = self.p, len(self.shards)
@@ -87,7 +89,11 @@ class Minibatches:
             raise Wrong("a minibatch is missing", f"at {key}")
         step = self.unused.pop(key)
         numbers = [self.number_of[tuple(row)] for row in step.x.to(self.x.dtype).tolist()]
-        lap, position = divmod(self.turns[client] * self.plan.stride[client] + index, self.plan.per_pass[client])
+        taken, per_pass = self.turns[client] * self.plan.stride[client] + index, self.plan.per_pass[client]
+        if self.loads[client] != (load := epoch // self.plan.restart_every):
+            self.loads[client] = load
+            self.skipped[client] += -(taken + self.skipped[client]) % per_pass
+        lap, position = divmod(taken + self.skipped[client], per_pass)
         in_order = self.shards[client][position * BATCH : (position + 1) * BATCH]
         is_right = len(numbers) == len(in_order) and self.seen[client, lap].isdisjoint(numbers)
         if p.get("data") == "unpartitioned":

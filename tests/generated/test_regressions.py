@@ -51,6 +51,10 @@ PROGRAMS = {
         "ranks",
         {"strategy": "fedavg", "evaluate": "both", "lazy_hook": True, "num_sanity_val_steps": 2},
     ),
+    "a reloaded loader starts a new pass": (
+        "reference",
+        {"strategy": "econtrol", "data": "loaders", "unequal": 18, "reload_dataloaders_every_n_epochs": 1},
+    ),
     "weight averaging with FedIns's pool": ("resume", {"strategy": "fedins", "batchnorm": True, "averaging": "ema"}),
     "one sample in a client's own loader": (
         "runs",
