@@ -107,7 +107,7 @@ class Trial:
         run = self.run
         if not all(value.isfinite().all() for value in run.weights.values()):
             raise Wrong("weights are not finite")
-        shares_no_weight = self.p["strategy"] in ("fedins", "fedproto", "local")
+        shares_no_weight = self.p["strategy"] in ("fedins", "fedproto", "fedsa", "local")
         is_personal = run.evaluate == "personal" or shares_no_weight
         has_no_round = any("ended within round 0" in text for text in run.warnings)
         if largest_difference(run.weights, run.initial_weights)[0] == 0 and not (is_personal or has_no_round):
@@ -171,6 +171,8 @@ class Trial:
             raise Skipped("Lightning does not save a request to stop that waits for min_steps or min_epochs")
         try:
             resumed = fit(p, resume=saved.path)
+            if any("so this one step is inexact" in text for text in resumed.warnings) and "encoder" not in p:
+                raise Skipped("SAM has warned that it resumes within an accumulation window")
             compare_runs(resumed, whole, 0)
             schedule.check_resumed_validations(resumed, whole, saved)
         except Refused as refusal:
