@@ -90,6 +90,18 @@ def test_what_a_flag_records_happens_once_and_outlasts_resuming(set_up, tmp_path
     assert_like_plain(once(set_up), tmp_path)
 
 
+def test_a_flag_beside_an_unrelated_function_is_saved(tmp_path):
+    class Warms(FastClassifier):
+        is_warm = False
+
+        def training_step(self, batch, batch_idx):
+            self.describe = lambda: batch_idx
+            self.is_warm |= self.global_step == 0
+            return super().training_step(batch, batch_idx) * (1 + self.is_warm)
+
+    assert_like_plain(Warms, tmp_path)
+
+
 def test_saving_warns_if_a_number_may_record_a_hook(tmp_path):
     kind = once(lambda net: net.register_forward_hook(lambda *_: None), done=1)
     with pytest.warns(UserWarning, match=r"If one of \['is_done'\] records that"):

@@ -105,9 +105,7 @@ class ChangeDetector:
         changes = [*self.graph.changes()]
         olds = {place.id: old for place, old in changes}
         found = [place for place, old in changes if self._is_state(place, old)]
-        # If a flag records a new function, or it wraps a layer, each client would wrap the previous client's.
-        has_flag = any(type(place.stored) is bool for place in found)
-        found[:0] = [place for place, _ in changes if is_function(place) and (has_flag or place.key == "forward")]
+        found[:0] = [place for place, _ in changes if wraps_layer(place)]  # else clients wrap each other's wrappers
         baselines = {key: watch.baseline for key, watch in self.leaves.watches.items() if watch.has_copy}
         for place in (*found, *(place for watch in written for place in watch.places)):
             old = olds.get(place.id, place.get() if place.key is None else place.stored)
@@ -133,9 +131,10 @@ class ChangeDetector:
         return not is_same and is_data(old, self.common) and is_data(new, self.common)
 
 
-def is_function(place: Place) -> bool:
-    """Whether user code has put a function there."""
-    return isinstance(place.stored, (FunctionType, MethodType, partial)) and (id(place.owner), place.key) not in ACTIVE
+def wraps_layer(place: Place) -> bool:
+    """Whether user code has replaced a layer's ``forward`` there."""
+    is_function = isinstance(place.stored, (FunctionType, MethodType, partial))
+    return place.key == "forward" and is_function and (id(place.owner), place.key) not in ACTIVE
 
 
 def is_data(value: Any, common: Container[int]) -> bool:

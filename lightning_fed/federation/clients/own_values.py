@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.callback_numbers import INITIAL, OUTSIDE, locate
-from lightning_fed.federation.clients.change_detector import ChangeDetector, is_function
+from lightning_fed.federation.clients.change_detector import ChangeDetector, wraps_layer
 from lightning_fed.federation.clients.placement import host_mask, moved
 from lightning_fed.federation.clients.places import CONTENTS, Place, detached_places
 from lightning_fed.federation.clients.plain_form import MissingObject, is_short_data, restored, to_plain
@@ -189,13 +189,13 @@ class OwnValues:
     # ------------------------------------------------------------------------------------------------------ comparing
 
     def _find(self, client: int, had_turn: bool) -> None:
-        sets_function = False  # functions come first
+        has_wrapper = False  # wrappers come first
         for place, old, begin in self.detector.new_state(self.looks, had_turn):
             self._add(place, begin)
             warn_of_weight_views(self._module, [(place.name.removesuffix(CONTENTS), place.stored)])
-            sets_function |= is_function(place)
-            if sets_function or self.hooks.are_new_in(place.owner):
-                is_flag = self.hooks.link(place.get) or type(place.stored) is bool or is_function(place)
+            has_wrapper |= wraps_layer(place)
+            if has_wrapper or self.hooks.are_new_in(place.owner):
+                is_flag = self.hooks.link(place.get) or type(place.stored) is bool or wraps_layer(place)
                 (self._hook_flags if is_flag else self._beside_hooks).add(place.name)
             self._results.begin_turn(place.name, old, place.stored if place.key is None else old)
             self._of.setdefault(client, {})[place.name] = self._take(place, None, had_turn)
