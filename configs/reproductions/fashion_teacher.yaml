@@ -1,11 +1,11 @@
-# A reduced version of class-conditional EDM (Karras et al. 2022) on Fashion-MNIST, for about 17 CPU minutes.
+# A reduced version of class-conditional EDM (Karras et al. 2022) on Fashion-MNIST, for about 30 CPU minutes.
 # The U-Net has 0.27 million parameters and sees each 28 x 28 image as four channels of 14 x 14.
 # Run it from a checkout: python -m benchmarks.diffusion.fashion_mnist --stages teacher
 seed_everything: 0
 trainer:
   accelerator: cpu
   devices: 1
-  max_epochs: 15
+  max_epochs: 28
   limit_train_batches: 500 # a checkpoint every minute or two
   limit_val_batches: 0
   logger:
@@ -36,7 +36,7 @@ model:
     lr: 0.002
     betas: [0.9, 0.99]
     warmup_steps: 100
-    ema_decay: 0.998
+    ema_decay: 0.999
 data:
   class_path: benchmarks.diffusion.fashion_mnist.UnshuffledImages
   init_args:
