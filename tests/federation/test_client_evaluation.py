@@ -198,3 +198,11 @@ def test_the_monitor_saves_the_matrix_and_held_out_clients(tmp_path):
     assert summary.client_metrics["error/clients_mean"] == {"1": 0, "2": 0}
     assert summary.held_out_metrics["error/clients_mean"] == {"d": 16}
     assert (tmp_path / "matrix.png").exists()
+
+
+@pytest.mark.parametrize(("limit", "omitted"), [(1, 2), (4, 1), (0.5, 1), (5, 0), (1.0, 0)])
+def test_a_limit_of_batches_says_how_many_clients_it_omits(limit, omitted, recwarn):
+    trainer = fit(FedAvgStrategy(evaluate="personal"), sites("abc"), limit_val_batches=limit)
+    warned = [str(each.message) for each in recwarn if "can omit" in str(each.message)]
+    assert [f"last {omitted} of its 3" in text for text in {*warned}] == [True] * bool(omitted)
+    assert len(trainer.strategy.client_metrics()["error"]) == 3 - omitted

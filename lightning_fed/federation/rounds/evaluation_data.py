@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import deque
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Any
 
 import torch
@@ -87,6 +88,17 @@ class HostedLoaders:
         with isolate_rng(include_cuda=False):
             seed_generators(derive_seed(Stream.SPLIT, self._seed, client, 0), CPU)  # as for training
             return self.data.loader(self._places[client], optional=True)
+
+    def warn_of_limit(self, option: str, limit: float) -> None:
+        """Lightning counts a limit of batches over all clients of a rank, so it may end before the later ones."""
+        lengths = [self.lengths[client] or limit for client in self.loaders]
+        batches = limit if isinstance(limit, int) else int(limit * sum(lengths))
+        if left_out := sum(start >= batches for start in accumulate(lengths[:-1])):
+            warnings.warn(
+                f"{option}={limit} counts the minibatches of a rank's clients in sequence, so the metrics can omit the "
+                f"last {left_out} of its {len(lengths)} clients. Remove it, and shorten each client's data instead.",
+                stacklevel=1,
+            )
 
     def minibatches_of(self, client: int) -> Iterator[Any]:
         """One pass over the data of a client of any rank."""

@@ -66,6 +66,10 @@ class DataLoading:
                 plan_rounds = partial(extension.training_loader, data, plan_rounds)
             return plan_rounds()
         if (of_clients := self.fit.evaluation_data.loaders(dataloader, self.dataset)) is not None:
+            stage = "predict" if trainer.predicting else "test" if trainer.testing else "val"
+            option = "overfit_batches" if stage == "val" and trainer.overfit_batches else f"limit_{stage}_batches"
+            if not trainer.fast_dev_run:  # type: ignore[attr-defined]
+                of_clients.warn_of_limit(option, getattr(trainer, option))
             return of_clients
         if isinstance(dataloader, DataLoader) and has_plain_order(dataloader):
             if len({*site.gather_plain(len(dataloader.dataset))}) > 1:  # type: ignore[arg-type]
