@@ -71,6 +71,36 @@ def test_a_resumed_fit_installs_the_hooks_again(tmp_path):
     assert_same(run(resume=tmp_path / "a.ckpt"), whole, 0)
 
 
+def test_a_checkpoint_warns_of_a_hooks_object_that_it_omits(tmp_path):
+    class Records(Net):
+        def training_step(self, batch, batch_idx):
+            if not hasattr(self, "peak"):
+                self.peak = peak = {"top": 0.0}
+                self.net[0].register_forward_hook(lambda _, __, y: peak.update(top=max(peak["top"], y.max().item())))
+            return super().training_step(batch, batch_idx)
+
+    with pytest.warns(UserWarning, match=r"A resumed fit installs it again, and so resets \['peak'\]"):
+        fit(Records, GossipStrategy(num_clients=2), callbacks=[SaveAfter(tmp_path / "a.ckpt")])
+
+
+def test_a_method_that_the_first_step_wraps_is_wrapped_once():
+    class Halves(Net):
+        is_wrapped = False
+
+        def factor(self):
+            return 1.0
+
+        def wrap(self):
+            if not self.is_wrapped:
+                self.is_wrapped, self.factor = True, lambda inner=self.factor: inner() / 2
+            return self
+
+        def training_step(self, batch, batch_idx):
+            return self.wrap().factor() * super().training_step(batch, batch_idx)
+
+    assert_same(*(fit(make, FedAvgStrategy(num_clients=4)) for make in (Halves, lambda: Halves().wrap())))
+
+
 def test_the_second_pass_of_sam_alone_installs_no_further_hook():
     module = fit(lambda: Hooked("flag"), "auto", callbacks=[SharpnessAware()], max_epochs=1)
     assert len(module.net[0]._forward_hooks) == 2

@@ -132,9 +132,10 @@ class ChangeDetector:
 
 
 def wraps_layer(place: Place) -> bool:
-    """Whether user code has replaced a layer's ``forward`` there."""
+    """Whether user code has replaced a method there, such as a layer's ``forward``."""
     is_function = isinstance(place.stored, (FunctionType, MethodType, partial))
-    return place.key == "forward" and is_function and (id(place.owner), place.key) not in ACTIVE
+    is_method = isinstance(getattr(type(place.owner), place.key or "", None), FunctionType)
+    return is_method and is_function and (id(place.owner), place.key) not in ACTIVE
 
 
 def is_data(value: Any, common: Container[int]) -> bool:

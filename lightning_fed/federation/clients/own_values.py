@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.callback_numbers import INITIAL, OUTSIDE, locate
 from lightning_fed.federation.clients.change_detector import ChangeDetector, wraps_layer
+from lightning_fed.federation.clients.hook_values import HookValues
 from lightning_fed.federation.clients.placement import host_mask, moved
 from lightning_fed.federation.clients.places import CONTENTS, Place, detached_places
 from lightning_fed.federation.clients.plain_form import MissingObject, is_short_data, restored, to_plain
@@ -82,8 +83,7 @@ class OwnValues:
         self._client: int | None = None
         self._is_training = self._is_in_step = self.has_turn = self._is_due = self.looks = False
         self.keeps, self.hooks = True, InstalledHooks()
-        self._hook_flags: set[str] = set()  # not saved, so that a resumed fit installs the hooks again
-        self._beside_hooks: set[str] = set()  # other values that the same step has changed
+        self._hook_values = HookValues()
         self.detector = ChangeDetector(module, in_rows, width, shared, self.places, self._drop_replaced)
         self._shared_writes = SharedWrites(module, num_clients)
         self._results = Results(self.detector.common)
@@ -195,8 +195,7 @@ class OwnValues:
             warn_of_weight_views(self._module, [(place.name.removesuffix(CONTENTS), place.stored)])
             has_wrapper |= wraps_layer(place)
             if has_wrapper or self.hooks.are_new_in(place.owner):
-                is_flag = self.hooks.link(place.get) or type(place.stored) is bool or wraps_layer(place)
-                (self._hook_flags if is_flag else self._beside_hooks).add(place.name)
+                self._hook_values.add(place, self.hooks.link(place.get))
             self._results.begin_turn(place.name, old, place.stored if place.key is None else old)
             self._of.setdefault(client, {})[place.name] = self._take(place, None, had_turn)
             place.put(begin)
@@ -394,12 +393,7 @@ class OwnValues:
     def state_of(self, client: int) -> dict[str, Any]:
         """A client's values, by name, as plain values. Long lists of results and flags of hooks are left out."""
         self.take_written()
-        if self._beside_hooks and not self._hook_flags:
-            rank_zero_warn(
-                "A training step has installed a hook or a function, which checkpoints cannot hold. If one of "
-                f"{sorted(self._beside_hooks)} records that, a resumed fit omits it. Record it in a bool instead."
-            )
-            self._beside_hooks.clear()
+        self._hook_values.warn()
         state = dict(self._pending[client][0]) if client in self._pending else {}
         for name, value in self._values_of(client).items():
             place, is_results = self.places[name], name in self._results
@@ -422,7 +416,8 @@ class OwnValues:
         own = self._of.get(client, {})
         if client == self._client and self.keeps:
             own = own | {name: place.get() for name, place in self.places.items() if name not in self._shown}
-        return {name: value for name, value in own.items() if value is not ABSENT and name not in self._hook_flags}
+        omitted = self._hook_values.omitted
+        return {name: value for name, value in own.items() if value is not ABSENT and name not in omitted}
 
     def host_masks(self, client: int) -> dict[str, Any]:
         """Which parts of a client's attributes are on the host. Buffers and parameters always follow the module."""
