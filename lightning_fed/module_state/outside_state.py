@@ -39,13 +39,14 @@ class OutsideState:
         known: the ids of containers and attribute dictionaries to leave out.
 
     Attributes:
+        seen: all that was reached, by id.
         watches: of all but the following, whose changes cannot be undone cheaply.
         tensors: by id. ``metrics`` and ``files`` likewise.
         iterators: the names of those that the module can reach.
     """
 
     def __init__(self, module: object, others: Iterable[object], known: Container[int]) -> None:
-        self._known, self._seen = known, dict[int, Any]()
+        self._known, self.seen = known, dict[int, Any]()
         self.watches: list[Watch] = []
         self.tensors: dict[int, Tensor] = {}
         self.metrics: dict[int, Any] = {}
@@ -73,7 +74,7 @@ class OutsideState:
             self.tensors[id(value)] = value
         elif isinstance(value, (Metric, MetricCollection)):
             self.metrics[id(value)] = value
-            self._seen |= {id(state): state for state in vars(value).values()}
+            self.seen |= {id(state): state for state in vars(value).values()}
         elif isinstance(value, io.IOBase):
             self.files[id(value)] = value
         elif isinstance(value, Iterator):
@@ -99,8 +100,8 @@ class OutsideState:
                     self.watches.append(Watch(name, partial(contents_of_cell, cell), partial(undo_in_cell, cell)))
 
     def _claim(self, value: Any) -> bool:
-        is_new = id(value) not in self._seen and id(value) not in self._known
-        self._seen[id(value)] = value
+        is_new = id(value) not in self.seen and id(value) not in self._known
+        self.seen[id(value)] = value
         return is_new
 
 

@@ -190,6 +190,19 @@ def test_parameters_keep_their_class_and_tags(vectorized):
     assert sum(vectorized) == 20
 
 
+@pytest.mark.parametrize(("kind", "key"), [(set, lambda each: each), (dict.fromkeys, id), (list, id)])
+def test_a_step_that_can_look_up_parameters_runs_sequentially(kind, key):
+    class Decays(Program):
+        def setup(self, stage):
+            self.decayed = kind([key(self.weights[0])])
+
+    def body(self, loss, *_):
+        return loss + sum(each.square().sum() for each in self.parameters() if key(each) in self.decayed)
+
+    with falls_back("look up parameters by identity"):
+        assert_as_sequential(partial(later, body), module=Decays)
+
+
 def test_a_second_pass_does_not_count(vectorized):
     assert_as_sequential(metric_objects, make=partial(DFedSAMStrategy, rho=0.05), max_epochs=1)
     assert sum(vectorized) == 10

@@ -21,7 +21,7 @@ from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.vectorized.pure_functions import PureFunctions
 from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize
 from lightning_fed.module_state.interception import forbid_lasting_hooks, forbid_output
-from lightning_fed.module_state.outside_state import OutsideState, Watch, watch_of_names
+from lightning_fed.module_state.outside_state import LARGE, OutsideState, Watch, watch_of_names
 
 MT19937_BYTES = 4 * 625  # 624 words and a position
 
@@ -69,9 +69,17 @@ class Purity:
             others = [*trainer.callbacks, trainer.datamodule]  # type: ignore[attr-defined]
             outside = OutsideState(module, others, known)
             outside.include(graph.nodes.values(), [(place.name, leaf) for place, leaf in graph.leaves])
+            self._check_lookups([*graph.nodes.values(), *outside.seen.values()])
             self._found = graph, trainer.current_epoch, outside
         if self.outside.iterators:
             raise CannotVectorize(f"the step can advance the iterator `{self.outside.iterators[0]}`")
+
+    def _check_lookups(self, values: list[Any]) -> None:
+        """Under vmap the step sees other objects than the parameters, so it would not find them in a collection."""
+        ids = {*map(id, self._local.bank.parameters)}
+        for value in (each for each in values if isinstance(each, (dict, set, frozenset, list)) and len(each) <= LARGE):
+            if any(key in ids if type(key) is int else id(key) in ids and not isinstance(value, list) for key in value):
+                raise CannotVectorize(f"the step can look up parameters by identity in a {type(value).__name__}")
 
     def shared_tensors(self) -> list[Any]:
         """The tensors that clients share, among other values."""
