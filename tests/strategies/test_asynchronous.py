@@ -21,9 +21,11 @@ from strategies.test_four_clients import A, B, Quadratic
 from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import (
+    IDA,
     AsynchronousStrategy,
     FedASMUStrategy,
     FedAsyncStrategy,
+    FedAU,
     FedBuffStrategy,
     FedCompassStrategy,
     FedFixStrategy,
@@ -406,6 +408,19 @@ def test_fedasmu_by_hand() -> None:
     np.testing.assert_allclose(versions[:4], expected, rtol=0, atol=6e-7)
     y = refreshed(np.array([0.19, 0, -0.19]), np.array([0.2, 0.1, 0.3]), g=4, o=1)
     np.testing.assert_allclose(y, [0.192727, 0.027273, -0.056364], rtol=0, atol=6e-7)
+
+
+@pytest.mark.parametrize("weighting", [FedAU, IDA])
+def test_weights_of_synchronous_rounds_are_refused_before_a_step(weighting) -> None:
+    strategy = FedBuffStrategy(num_clients=4, weighting=weighting(), clock=clock(1, 1, 1, 9))
+    with pytest.raises(ValueError, match="needs synchronous rounds"):
+        fit(strategy)
+    assert strategy.lightning_module.global_step == 0
+
+
+def test_a_fit_that_ends_before_the_buffer_is_full_warns() -> None:
+    with pytest.warns(UserWarning, match="before the server's first update"):
+        fit(FedBuffStrategy(100, num_clients=4, clock=clock(1, 1, 1, 1)))
 
 
 def test_fedasmu_uploads_and_arrives_only_after_its_second_half() -> None:

@@ -16,6 +16,7 @@ import numpy as np
 from torch import Tensor
 from typing_extensions import override
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.algorithm import Algorithm, Arrival, RoundFacts
 from lightning_fed.federation.checks.settings import check_undecided
@@ -25,6 +26,8 @@ from lightning_fed.federation.plan.participation import Participation
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.strategies.asynchronous.timeline import Moment, Timeline
 from lightning_fed.strategies.server.server import ServerStrategy
+from lightning_fed.strategies.weights.fedau import FedAU
+from lightning_fed.strategies.weights.ida import IDA
 
 COHORTS_BY_ARRIVAL = {"uniform_cohorts": "leave out {it}"}
 
@@ -156,6 +159,9 @@ class AsynchronousStrategy(ServerStrategy):
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         """Restore each client's starting model, which may be stale."""
+        weights = self.client_weights
+        if isinstance(weights, FedAU) or (isinstance(weights, IDA) and len(self.cohort) < self.num_clients):
+            raise ValueError(f"weighting={weights!r} needs synchronous rounds. Use weighting='samples' or 'uniform'.")
         self.timeline.forget_before(self.round - 1)
         exchange.server_bytes += len(self.cohort) * exchange.message_bytes(rows)
         slots = self.federation.contributing_slots
@@ -193,6 +199,12 @@ class AsynchronousStrategy(ServerStrategy):
             else:
                 self.server_buffers = self.server_buffers + self.collect(changes, self.p).to(buffers)
                 self.start_buffers[slots] = self.server_buffers
+
+    @override
+    def on_train_end(self) -> None:
+        super().on_train_end()
+        if hasattr(self, "moment") and not (self.moment.version or self.moment.is_step):
+            rank_zero_warn("The fit ended before the server's first update, so the model is untrained. Train longer.")
 
     def _slots(self) -> list[int]:
         """The rows of those clients of this rank that have arrived."""
