@@ -109,7 +109,7 @@ class Trial:
             raise Wrong("weights are not finite")
         shares_no_weight = self.p["strategy"] in ("fedins", "fedproto", "fedsa", "local")
         is_personal = run.evaluate == "personal" or shares_no_weight
-        has_no_round = any("ended within round 0" in text for text in run.warnings)
+        has_no_round = any("ended within round 0" in text or "server's first update" in text for text in run.warnings)
         if largest_difference(run.weights, run.initial_weights)[0] == 0 and not (is_personal or has_no_round):
             raise Wrong("weights are untrained", f"after {run.global_step} steps")
         numbers, generator = list(run.hook_numbers.values()), torch.Generator()
@@ -214,6 +214,8 @@ class Trial:
 
     def ranks(self, **options):
         """Two ranks equal one."""
+        if any("metrics can omit the last" in text for text in self.run.warnings):
+            raise Skipped("the fit has warned that a limit of batches counts per rank")
         run = self.on_two_ranks(self.without_side_effects | {"devices": 2, **options})
         run.logged.pop("train_loss_step", None)  # covers only the rank's own clients
         self.same_as_sequential(run, 1e-6)

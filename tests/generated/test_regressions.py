@@ -56,6 +56,8 @@ PROGRAMS = {
         {"strategy": "econtrol", "data": "loaders", "unequal": 18, "reload_dataloaders_every_n_epochs": 1},
     ),
     "weight averaging with FedIns's pool": ("resume", {"strategy": "fedins", "batchnorm": True, "averaging": "ema"}),
+    "evaluation of idle clients": ("observers", {"strategy": "fedavg", "evaluate": "both", "cohort_size": 3}),
+    "a fit that ends before any upload": ("runs", {"strategy": "fedasmu", "unequal": 56, "max_steps": 4}),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

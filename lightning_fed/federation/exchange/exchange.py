@@ -364,6 +364,8 @@ class Exchange(ABC):
         """What this rank adds to a weighted sum."""
         local = weights_N[self.present]
         chosen = np.flatnonzero(local)
+        if 0 < len(chosen) < len(local) and dtype == rows_CP.dtype == torch.float64:  # as if idle clients had no rows
+            rows_CP, local = rows_CP[chosen.tolist()], local[chosen]
         if len(chosen) == len(local) and dtype == rows_CP.dtype:
             with full_precision_matmul(rows_CP.device):
                 total = torch.mv(rows_CP.t(), torch.from_numpy(local).to(rows_CP))
