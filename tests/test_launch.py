@@ -49,9 +49,9 @@ if "LOCAL_RANK" in os.environ and "idle" in sys.argv:  # a further rank that onl
     sys.exit()
 
 from lightning.fabric.plugins.environments import LightningEnvironment
-from lightning_fed.federation.extensions.fault_tolerance.launcher import ElasticScriptLauncher
-from lightning_fed.federation.elastic.network import PeerNetwork
-from lightning_fed.federation.elastic.store import store_address
+from lightning_fed.features.fault_tolerance.launcher import ElasticScriptLauncher
+from lightning_fed.features.fault_tolerance.network.network import PeerNetwork
+from lightning_fed.features.sites.store.store import store_address
 
 def train():
     rank = int(os.environ.get("LOCAL_RANK", 0))

@@ -57,9 +57,9 @@ from lightning_fed.configuration.strategy_names import (
 from lightning_fed.configuration.subcommands import OWN_SUBCOMMANDS
 from lightning_fed.configuration.unknown_options import with_suggestion
 from lightning_fed.data import ClientDataModule
+from lightning_fed.features.sites.metrics_file import metrics_path
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import peek
-from lightning_fed.federation.extensions.sites.metrics_file import metrics_path
 from lightning_fed.federation.strategy import FederatedStrategy
 
 SHORT_NAME_PACKAGES = (

@@ -18,13 +18,13 @@ import torch
 from torch import Tensor
 
 from lightning_fed.compression import Layer
+from lightning_fed.features.fault_tolerance.network.peers import Peers
+from lightning_fed.features.sharding.checks import ShardChecks
+from lightning_fed.features.sharding.shards import Sharding
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
-from lightning_fed.federation.clients.shard_checks import ShardChecks
-from lightning_fed.federation.clients.sharding import Sharding
 from lightning_fed.federation.clients.state import DeclaredState
-from lightning_fed.federation.elastic.peers import Peers
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.extension import Extension

@@ -28,6 +28,12 @@ from lightning_fed._lightning import (
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_known, given
 from lightning_fed.constraints import OptionConstraints, check_constraints, members_of, with_cohorts_of_phases
+from lightning_fed.features.fault_tolerance.extension import FaultTolerance
+from lightning_fed.features.hub_transport.masking_checks import check_masked_run, check_masked_strategy
+from lightning_fed.features.sample_privacy.dp_sgd import DPSGD
+from lightning_fed.features.sample_privacy.setting import SampleLevelPrivacy
+from lightning_fed.features.sharding.extension import ShardedClients
+from lightning_fed.features.sites.extension import FaultTolerantSites, Sites
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import (
@@ -36,15 +42,9 @@ from lightning_fed.federation.checkpoints.settings import (
     plain,
     running_constructors,
 )
-from lightning_fed.federation.checks.secure_aggregation import check_masked_run, check_masked_strategy
 from lightning_fed.federation.checks.settings import check_sharding, listed_patterns, listed_rules
 from lightning_fed.federation.clients.state import DeclaredState, declared
 from lightning_fed.federation.extension import Extension
-from lightning_fed.federation.extensions.fault_tolerance.extension import FaultTolerance
-from lightning_fed.federation.extensions.sample_privacy.dp_sgd import DPSGD
-from lightning_fed.federation.extensions.sample_privacy.setting import SampleLevelPrivacy
-from lightning_fed.federation.extensions.sharding.extension import ShardedClients
-from lightning_fed.federation.extensions.sites.extension import FaultTolerantSites, Sites
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.launch.ddp_arguments import COMPONENTS, reject_wrapper_arguments

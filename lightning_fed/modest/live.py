@@ -1,6 +1,6 @@
 """The protocol between real processes: each rank runs its own nodes, and other ranks may die at any moment.
 
-Everything about nodes happens on one thread (:class:`~lightning_fed.federation.elastic.events.PeerEvents`), while the
+Everything about nodes happens on one thread (:class:`~lightning_fed.features.fault_tolerance.network.events.PeerEvents`), while the
 main thread trains. Between them there are tasks (train this client from this model) and what has come out. A model is
 one CPU vector: parameters, then float buffers.
 """
@@ -18,10 +18,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed.federation.elastic.links import are_alike, are_counts
-from lightning_fed.federation.elastic.network import Received
-from lightning_fed.federation.elastic.peers import Peers
-from lightning_fed.federation.elastic.secret import MOST_COUNT, integer
+from lightning_fed.features.fault_tolerance.network.links import are_alike, are_counts
+from lightning_fed.features.fault_tolerance.network.network import Received
+from lightning_fed.features.fault_tolerance.network.peers import Peers
+from lightning_fed.features.sites.store.secret import MOST_COUNT, integer
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.modest.environment import Environment, Timer
 from lightning_fed.modest.membership import View, hash_order

@@ -20,10 +20,11 @@ from exchange_contract import TOLERANCE, check_mixing, check_server
 from marks import each_value
 from torch import Tensor
 
-from lightning_fed.federation.elastic.exchange import ElasticExchange
-from lightning_fed.federation.elastic.network import PeerLost, PeerNetwork
-from lightning_fed.federation.elastic.peers import Peers
-from lightning_fed.federation.elastic.store import connect_store, store_address
+from lightning_fed.features.fault_tolerance.network.exchange import ElasticExchange
+from lightning_fed.features.fault_tolerance.network.links import PeerLost
+from lightning_fed.features.fault_tolerance.network.network import PeerNetwork
+from lightning_fed.features.fault_tolerance.network.peers import Peers
+from lightning_fed.features.sites.store.store import connect_store, store_address
 from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.exchange.mixing import COLUMNS_PER_BLOCK
 from lightning_fed.federation.plan.layout import Layout

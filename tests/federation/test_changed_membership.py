@@ -12,9 +12,9 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 import lightning_fed as fed
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.federation.checkpoints.sites.matching import renumber
-from lightning_fed.federation.checkpoints.sites.scores import forget_scores
-from lightning_fed.federation.checkpoints.sites.shared_state import obstacle, recompute_means
+from lightning_fed.features.sites.changes.matching import renumber
+from lightning_fed.features.sites.changes.scores import forget_scores
+from lightning_fed.features.sites.changes.shared_state import obstacle, recompute_means
 
 
 @pytest.mark.parametrize(

@@ -16,8 +16,8 @@ from vectorized_runs import CALLBACKS, OPTIMIZERS, STRATEGIES, Logging, falls_ba
 
 from lightning_fed import GossipStrategy, ScaffoldStrategy
 from lightning_fed.data import FederatedDataset
-from lightning_fed.federation.steps.vectorized.compiled import step as compiled_step
-from lightning_fed.federation.steps.vectorized.compiled import update
+from lightning_fed.features.vectorized.compiled import step as compiled_step
+from lightning_fed.features.vectorized.compiled import update
 from lightning_fed.isolation.check import IsolationCheck
 
 pytestmark = pytest.mark.integration

@@ -9,7 +9,7 @@ import time
 import pytest
 from elastic_ranks import ElasticRanks
 
-from lightning_fed.federation.elastic.store import connect_store, next_fit_name, store_address
+from lightning_fed.features.sites.store.store import connect_store, next_fit_name, store_address
 
 pytestmark = pytest.mark.integration
 

@@ -7,8 +7,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.quiet import QUIET
 from lightning_fed import FedAvgStrategy
-from lightning_fed.federation.steps.vectorized import clients_per_step
-from lightning_fed.federation.steps.vectorized.step import VectorizedStep
+from lightning_fed.features.vectorized import clients_per_step
+from lightning_fed.features.vectorized.step import VectorizedStep
 from lightning_fed.modules import ImageClassifier
 from lightning_fed.privacy import SampleLevelPrivacy
 

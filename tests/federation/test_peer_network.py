@@ -19,9 +19,9 @@ import torch
 from elastic_ranks import DEADLINE, ElasticRanks, wait_until
 from torch import Tensor
 
-from lightning_fed.federation.elastic.links import Parcel
-from lightning_fed.federation.elastic.network import PeerLost, PeerNetwork, Received
-from lightning_fed.federation.elastic.store import store_address
+from lightning_fed.features.fault_tolerance.network.links import Parcel, PeerLost
+from lightning_fed.features.fault_tolerance.network.network import PeerNetwork, Received
+from lightning_fed.features.sites.store.store import store_address
 
 # Seconds: a timeout that a test waits for, and one that outlasts every test.
 SHORT, NEVER = 3.0, 10 * DEADLINE

@@ -22,10 +22,9 @@ from ranks import run_ranks
 
 from lightning_fed import GossipStrategy
 from lightning_fed.cli import main
-from lightning_fed.federation.checks.settings import check_transport
-from lightning_fed.federation.elastic.links import AddressStore
-from lightning_fed.federation.elastic.network import PeerLost, PeerNetwork, Received
-from lightning_fed.federation.elastic.secret import (
+from lightning_fed.features.fault_tolerance.network.links import AddressStore, PeerLost
+from lightning_fed.features.fault_tolerance.network.network import PeerNetwork, Received
+from lightning_fed.features.sites.store.secret import (
     SECRET_FILE_VARIABLE,
     SECRET_VARIABLE,
     Signatures,
@@ -34,6 +33,7 @@ from lightning_fed.federation.elastic.secret import (
     integer,
     secret_of_run,
 )
+from lightning_fed.federation.checks.settings import check_transport
 
 SECRET = "correct horse battery staple"
 NUM_RANKS, NUM_CLIENTS, EPOCHS = 3, 6, 4

@@ -11,8 +11,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from lightning_fed.federation.steps.vectorized.below_vmap import for_each_client
-from lightning_fed.federation.steps.vectorized.stacked_functions import ClientGenerators, StackedFunctions
+from lightning_fed.features.vectorized.below_vmap import for_each_client
+from lightning_fed.features.vectorized.stacked_functions import ClientGenerators, StackedFunctions
 
 SEEDS = [11, 22, 33]
 

@@ -15,9 +15,9 @@ from torch import Tensor, nn
 from vectorized_runs import falls_back
 
 from lightning_fed import GossipStrategy
+from lightning_fed.features.vectorized.clients_per_step import CANDIDATES, ClientsPerStep
+from lightning_fed.features.vectorized.refusals import CannotVectorize, check_optimizer
 from lightning_fed.federation.steps.rules import LocalRule
-from lightning_fed.federation.steps.vectorized.clients_per_step import CANDIDATES, ClientsPerStep
-from lightning_fed.federation.steps.vectorized.refusals import CannotVectorize, check_optimizer
 
 
 class Plain(pl.LightningModule):

@@ -21,9 +21,9 @@ from lightning_fed import (
     GossipStrategy,
 )
 from lightning_fed.compression import TopK
+from lightning_fed.features.vectorized.step import VectorizedStep
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.steps.rules import LocalRule, SharpnessAwareRule
-from lightning_fed.federation.steps.vectorized.step import VectorizedStep
 from lightning_fed.federation.strategy import FederatedStrategy
 
 

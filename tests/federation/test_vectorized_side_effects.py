@@ -22,7 +22,7 @@ from vectorized_runs import falls_back
 
 from lightning_fed import DFedSAMStrategy, DSGTStrategy, GossipStrategy
 from lightning_fed.data import FederatedDataset
-from lightning_fed.federation.steps.vectorized.step import VectorizedStep
+from lightning_fed.features.vectorized.step import VectorizedStep
 
 TASK = {"task": "multiclass", "num_classes": CLASSES}
 SIZES = [8, 8, 6, 12, 12]  # the third client's last minibatch cannot join its neighbors'

@@ -26,8 +26,8 @@ from wandb_files import OfflineRun, offline_runs, quiet_environment
 from lightning_fed import FedAvgStrategy, GossipStrategy
 from lightning_fed.cli import FederatedCLI
 from lightning_fed.data import ClientDataModule
-from lightning_fed.federation.wandb_logging import clients as client_table
-from lightning_fed.federation.wandb_logging.config import without_secrets
+from lightning_fed.features.wandb_logging import clients as client_table
+from lightning_fed.features.wandb_logging.config import without_secrets
 from lightning_fed.partition import Dirichlet
 from lightning_fed.privacy import UserLevelPrivacy
 

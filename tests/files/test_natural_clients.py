@@ -18,8 +18,8 @@ from lightning_fed.callbacks import FederationMonitor
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
 from lightning_fed.data import ClientDataModule, ClientLoaders, FederatedDataset, LabelFlip, labels_of
 from lightning_fed.data.labels import labels_in_batches
+from lightning_fed.features.wandb_logging.clients import client_table
 from lightning_fed.federation.checkpoints import saving
-from lightning_fed.federation.wandb_logging.clients import client_table
 from lightning_fed.partition import ByAttribute
 from lightning_fed.report.run_page import federation_sections
 from lightning_fed.topology import GraphFile

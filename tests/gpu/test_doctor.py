@@ -68,7 +68,7 @@ def test_noise_from_the_host_fails_the_upload_check():
 def check_two_ranks():
     cluster = replace(launched_cluster(), accelerator="cuda", backend="nccl")
     findings = {name: check.run(cluster) for name, check in CHECKS.items() if check.ranks == 2}
-    through_the_gpu = patch("lightning_fed.federation.clients.sharding.Sharding.on_host", lambda self: self)
+    through_the_gpu = patch("lightning_fed.features.sharding.shards.Sharding.on_host", lambda self: self)
     with through_the_gpu, pytest.raises(AssertionError, match="saving takes"):
         CHECKS["sharded saving"].run(cluster)
     return findings

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, default_collate
 from torchmetrics import MeanMetric
 
 from lightning_fed import FedAvgStrategy, SampleLevelPrivacy
-from lightning_fed.federation.extensions.sample_privacy.independence import Trial
+from lightning_fed.features.sample_privacy.independence import Trial
 
 CLIP, WIDTH = 0.1, 4
 

@@ -22,17 +22,17 @@ from hypothesis import strategies as st
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
 from lightning_fed import GossipStrategy, newest_complete_checkpoint
+from lightning_fed.features.fault_tolerance.network.exchange import ElasticExchange
+from lightning_fed.features.fault_tolerance.network.links import DTYPES, pack, unpack
+from lightning_fed.features.fault_tolerance.network.mail import PairRecord
+from lightning_fed.features.fault_tolerance.network.network import PeerNetwork
+from lightning_fed.features.fault_tolerance.network.peers import Peers
+from lightning_fed.features.sites.store.secret import MOST_COUNT
+from lightning_fed.features.sites.store.store import STORE_VARIABLE
 from lightning_fed.federation.checkpoints import restoring
 from lightning_fed.federation.checkpoints.durable_files import Digest, DurableCheckpointIO
 from lightning_fed.federation.checkpoints.manifest import MANIFEST, examine, hash_of
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
-from lightning_fed.federation.elastic.exchange import ElasticExchange
-from lightning_fed.federation.elastic.links import DTYPES, pack, unpack
-from lightning_fed.federation.elastic.mail import PairRecord
-from lightning_fed.federation.elastic.network import PeerNetwork
-from lightning_fed.federation.elastic.peers import Peers
-from lightning_fed.federation.elastic.secret import MOST_COUNT
-from lightning_fed.federation.elastic.store import STORE_VARIABLE
 from lightning_fed.federation.plan.layout import Layout
 
 pytestmark = pytest.mark.integration

@@ -12,12 +12,12 @@ import torch
 from elastic_ranks import DEADLINE, wait_until
 from hubs import Proxy, running_hub
 
-from lightning_fed.federation.elastic.events import PeerEvents
-from lightning_fed.federation.elastic.links import DTYPES, PeerLost
-from lightning_fed.federation.elastic.through_hub import clock as hub_clock
-from lightning_fed.federation.elastic.through_hub import program as hub_program
-from lightning_fed.federation.elastic.through_hub.network import HubNetwork
-from lightning_fed.federation.elastic.through_hub.program import HubProgram
+from lightning_fed.features.fault_tolerance.network.events import PeerEvents
+from lightning_fed.features.fault_tolerance.network.links import DTYPES, PeerLost
+from lightning_fed.features.fault_tolerance.network.through_hub import clock as hub_clock
+from lightning_fed.features.fault_tolerance.network.through_hub import program as hub_program
+from lightning_fed.features.fault_tolerance.network.through_hub.network import HubNetwork
+from lightning_fed.features.fault_tolerance.network.through_hub.program import HubProgram
 from lightning_fed.hub.errors import HubError
 
 pytestmark = pytest.mark.integration

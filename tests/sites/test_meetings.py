@@ -2,10 +2,10 @@
 
 from contextlib import closing
 
-from lightning_fed.federation.elastic.evaluations import Evaluations
-from lightning_fed.federation.elastic.meetings import Meetings
-from lightning_fed.federation.elastic.network import PeerNetwork
-from lightning_fed.federation.elastic.store_host import host_store, listen
+from lightning_fed.features.fault_tolerance.network.evaluations import Evaluations
+from lightning_fed.features.fault_tolerance.network.meetings import Meetings
+from lightning_fed.features.fault_tolerance.network.network import PeerNetwork
+from lightning_fed.features.sites.store.store_host import host_store, listen
 
 
 def test_a_late_site_does_not_change_the_outcome():

@@ -28,7 +28,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
 from lightning_fed.data import ClientLoaders
-from lightning_fed.federation.elastic.snapshots import Snapshots
+from lightning_fed.features.fault_tolerance.network.snapshots import Snapshots
 from lightning_fed.federation.plan.participation import Participation
 
 pytestmark = pytest.mark.integration

@@ -15,8 +15,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from site_runs import Net, Sites, distance, error_of, named, run_sites, trainer_of, training_loader, weights_of
 
 from lightning_fed import SampleLevelPrivacy
-from lightning_fed.federation.elastic.exchange import ElasticExchange
-from lightning_fed.federation.extensions.sample_privacy import ledger
+from lightning_fed.features.fault_tolerance.network.exchange import ElasticExchange
+from lightning_fed.features.sample_privacy import ledger
 from lightning_fed.federation.plan.secret import Secret
 
 accountants = pytest.importorskip("opacus.accountants")

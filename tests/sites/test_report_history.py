@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from lightning_fed.federation.elastic.peers import ElasticRanks
-from lightning_fed.federation.elastic.report_history import ReportHistory
-from lightning_fed.federation.extensions.sites import extension
+from lightning_fed.features.fault_tolerance.network.peers import ElasticRanks
+from lightning_fed.features.sites import extension
+from lightning_fed.features.sites.report_history import ReportHistory
 
 
 @pytest.mark.parametrize("later", ["abc", "ab", "abcd", "abd", "bac"])

@@ -15,7 +15,7 @@ from torchmetrics import classification
 
 from lightning_fed import ChocoStrategy, EControlStrategy, FedAvgStrategy, GossipStrategy, MoDeSTStrategy
 from lightning_fed.compression import LowRank, RandK
-from lightning_fed.federation.elastic.exchange import ElasticExchange
+from lightning_fed.features.fault_tolerance.network.exchange import ElasticExchange
 from lightning_fed.modest.live import LiveFederation
 from lightning_fed.watched_metrics import needs_pooling
 

@@ -23,7 +23,7 @@ from site_runs import (
 
 from lightning_fed import IDA, FedAvgStrategy, FedCE, FedNova, GeometricMedian, SampleLevelPrivacy, SignFlip
 from lightning_fed.callbacks import FederationMonitor
-from lightning_fed.federation.exchange.masks import PairwiseMasks, from_limbs, highest_limb, rounded, to_limbs
+from lightning_fed.features.hub_transport.masks import PairwiseMasks, from_limbs, highest_limb, rounded, to_limbs
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.strategies import SHORT_NAMES
 

@@ -14,13 +14,13 @@ from torch._utils import _unflatten_dense_tensors
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.compat.storage import federation_migrations, upgrade_checkpoint
+from lightning_fed.features.sharding.files import read_shards, row_of
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, path_of, read_mapped
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
 from lightning_fed.federation.checkpoints.manifest import directories_for, examine, peek
 from lightning_fed.federation.checkpoints.references import resolved
 from lightning_fed.federation.checkpoints.saving import KEY, block_name
-from lightning_fed.federation.checkpoints.sharded_files import read_shards, row_of
 from lightning_fed.federation.clients.stacked_states import parts_of
 
 

@@ -20,7 +20,7 @@ import torch.distributed as dist
 
 from lightning_fed._lightning import Trainer, rank_zero_info
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.federation.exchange.hub_backend.group import hub_group
+from lightning_fed.features.hub_transport.backend.group import hub_group
 from lightning_fed.federation.federation import Federation
 
 # How long a rank that has failed waits for the others to fail at the same place.

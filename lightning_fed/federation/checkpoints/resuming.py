@@ -13,6 +13,8 @@ from torch import Tensor
 
 from lightning_fed._lightning import CheckpointIO, Strategy, rank_zero_warn
 from lightning_fed.compat.storage import federation_migrations
+from lightning_fed.features.sharding.files import part_of_file, read_shards
+from lightning_fed.features.sharding.shards import Sharding
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, read_mapped
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
 from lightning_fed.federation.checkpoints.manifest import DIRECTORY, MANIFEST, Manifest, has_manifest
@@ -25,7 +27,6 @@ from lightning_fed.federation.checkpoints.resaved_files import (
 )
 from lightning_fed.federation.checkpoints.saving import ALGORITHM, KEY, LAST_STEP, block_name, last_step_name
 from lightning_fed.federation.checkpoints.settings import require_equal
-from lightning_fed.federation.checkpoints.sharded_files import part_of_file, read_shards
 from lightning_fed.federation.checkpoints.single_file import (
     STATELESS,
     can_restart_clients,
@@ -33,7 +34,6 @@ from lightning_fed.federation.checkpoints.single_file import (
     require_directory,
 )
 from lightning_fed.federation.clients.placement import is_device_error
-from lightning_fed.federation.clients.sharding import Sharding
 from lightning_fed.federation.clients.values import copied
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.plan.phases import MAIN

@@ -31,6 +31,7 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from lightning_fed._lightning import CheckpointIO, get_filesystem, rank_zero_warn
 from lightning_fed.compat.storage import NewerFormatError, versioned
+from lightning_fed.features.sharding.files import write_shards
 from lightning_fed.federation.checkpoints.disks import Disk
 from lightning_fed.federation.checkpoints.durable_files import (
     Digest,
@@ -55,7 +56,6 @@ from lightning_fed.federation.checkpoints.manifest import (
 from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.references import with_references
 from lightning_fed.federation.checkpoints.resaved_files import WEIGHTS_CHECKSUM, weights_checksum
-from lightning_fed.federation.checkpoints.sharded_files import write_shards
 from lightning_fed.federation.checkpoints.single_file import STATELESS, stateless_client_files
 from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.stacked_states import on_host, stacked

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lightning_fed.features.sharding.shards import Sharding
 from lightning_fed.federation.clients.optimizer_state import (
     ADDED,
     Entries,
@@ -23,7 +24,6 @@ from lightning_fed.federation.clients.optimizer_state import (
     with_inner,
 )
 from lightning_fed.federation.clients.placement import Placement, moved
-from lightning_fed.federation.clients.sharding import Sharding
 from lightning_fed.federation.clients.stacked_states import parts_of
 from lightning_fed.federation.plan.phases import MAIN
 

@@ -14,10 +14,10 @@ from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler
 from lightning_fed._lightning import CombinedLoader, Trainer, isolate_rng, rank_zero_warn
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.federated_dataset import FederatedDataset
+from lightning_fed.features.sites.data import sizes_of_sites
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.data.data_checks import compare_samples, require_common_dataset, require_same_classes
 from lightning_fed.federation.data.full_batch import share_full_batch
-from lightning_fed.federation.extensions.sites.data import sizes_of_sites
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import JointDataset, is_indexed
 from lightning_fed.federation.plan.local_work import LocalWork

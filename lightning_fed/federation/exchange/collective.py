@@ -10,8 +10,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from lightning_fed.features.hub_transport.backend.group import sending
 from lightning_fed.federation.exchange.exchange import Exchange, SharedMessages
-from lightning_fed.federation.exchange.hub_backend.group import sending
 from lightning_fed.federation.exchange.mixing import MixingPlan, columns_per_block, summed_columns
 from lightning_fed.federation.exchange.process_groups import background_group, communication_device
 from lightning_fed.federation.exchange.ranks import all_gather_single

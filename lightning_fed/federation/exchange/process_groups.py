@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
-from lightning_fed.federation.exchange.hub_backend.group import BACKEND, hub_group
+from lightning_fed.features.hub_transport.backend.group import BACKEND, hub_group
 from lightning_fed.federation.plan.layout import Layout
 
 FOREVER = timedelta(days=3650)

@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from lightning_fed.features.hub_transport.backend.group import hub_group, sending
 from lightning_fed.federation.clients.logs import LogEntry, Logs
-from lightning_fed.federation.exchange.hub_backend.group import hub_group, sending
 from lightning_fed.federation.exchange.process_groups import FOREVER, SiteGroups, communication_device
 from lightning_fed.federation.exchange.waiting import blocked
 from lightning_fed.hub.membership import site_name

@@ -9,9 +9,9 @@ from itertools import chain
 from operator import itemgetter
 from typing import Any
 
+from lightning_fed.features.sites.logs import SiteLogs
 from lightning_fed.federation.rounds.client_metrics import ClientValues, personal_summary
 from lightning_fed.federation.rounds.client_steps import ClientSteps
-from lightning_fed.federation.rounds.site_logs import SiteLogs
 
 
 class ClientResults:

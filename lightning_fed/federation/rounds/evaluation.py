@@ -17,6 +17,8 @@ from torch.utils._pytree import tree_map_only
 
 from lightning_fed._lightning import LightningModule, is_param_in_hook_signature, isolate_rng, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
+from lightning_fed.features.sharding.lockstep import Lockstep
+from lightning_fed.features.sites.logs import SiteLogs
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import JointDataset
@@ -26,8 +28,6 @@ from lightning_fed.federation.rounds.client_steps import ClientSteps
 from lightning_fed.federation.rounds.collected_outputs import CollectedOutputs
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
 from lightning_fed.federation.rounds.global_model_values import GlobalModelValues
-from lightning_fed.federation.rounds.lockstep import Lockstep
-from lightning_fed.federation.rounds.site_logs import SiteLogs
 from lightning_fed.second_pass import isolated, unlogged
 
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch._utils import _unflatten_dense_tensors
 from torch.autograd import Variable
 
-from lightning_fed.federation.clients.sharding import Sharding, StepRoot
+from lightning_fed.features.sharding.shards import Sharding, StepRoot
 from lightning_fed.fsdp import sharded_parts
 
 

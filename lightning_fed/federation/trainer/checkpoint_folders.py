@@ -10,6 +10,7 @@ from typing import Any
 
 from lightning_fed._lightning import ModelCheckpoint, Trainer, TrainerFn, get_filesystem
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.features.sites.changes.site_changes import SiteChanges, may_change_sites
 from lightning_fed.federation.checkpoints.disks import find_disk, folder_of_site
 from lightning_fed.federation.checkpoints.durable_files import UrlPath, path_of
 from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
@@ -19,7 +20,6 @@ from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.launch.agreement import refuse
-from lightning_fed.federation.trainer.site_changes import SiteChanges, may_change_sites
 
 
 def adapt_connector(trainer: Trainer, patches: Patches) -> None:

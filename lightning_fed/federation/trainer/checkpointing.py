@@ -12,6 +12,9 @@ from torch.optim import Optimizer
 from lightning_fed._lightning import CheckpointIO, LightningModule, Trainer, TrainerFn, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.compat.storage import upgrade_checkpoint, versioned
+from lightning_fed.features.sharding.module import whole_state
+from lightning_fed.features.sites.changes.matching import SITES_KEY
+from lightning_fed.features.sites.changes.site_changes import SiteChanges, save_membership
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checkpoints.client_models import ClientModels
 from lightning_fed.federation.checkpoints.disks import find_disk
@@ -24,7 +27,6 @@ from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_e
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.saving import CheckpointWriter, remove_checkpoint, remove_replaced
 from lightning_fed.federation.checkpoints.settings import require_equal
-from lightning_fed.federation.checkpoints.sites.matching import SITES_KEY
 from lightning_fed.federation.checkpoints.stopped_fits import (
     LastStep,
     copy_last_step,
@@ -34,7 +36,6 @@ from lightning_fed.federation.checkpoints.stopped_fits import (
 )
 from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
-from lightning_fed.federation.extensions.sharding.module import whole_state
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.module.initial_model import common_tensors
@@ -42,7 +43,6 @@ from lightning_fed.federation.plan.numbering import require_unplanned
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.written import keeping_edits
 from lightning_fed.federation.trainer.data_loading import DataLoading
-from lightning_fed.federation.trainer.site_changes import SiteChanges, save_membership
 
 # A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
 LEFT_OUT = (

@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 
 from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, _optimizers_to_device, rank_zero_warn
+from lightning_fed.features.sites.changes.resizing import adapt_to_sizes
 from lightning_fed.federation.callbacks.probes import early_probes, probe_tensors
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.restoring import restore_clients
-from lightning_fed.federation.checkpoints.sites.resizing import adapt_to_sizes
 from lightning_fed.federation.checks.runtime_checks import new_parameters
 from lightning_fed.federation.checks.settings import rows_include_frozen
 from lightning_fed.federation.clients.bank import ClientBank

@@ -8,6 +8,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_warn
+from lightning_fed.features.wandb_logging.adapter import WandbLogging
 from lightning_fed.federation.callbacks.lightning_callbacks import adapt_callbacks
 from lightning_fed.federation.callbacks.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.checkpoints.preemption import Preemption
@@ -23,7 +24,6 @@ from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.checkpoint_folders import claim_folders, look_on_all_disks
 from lightning_fed.federation.trainer.schedules import adapt_schedules
 from lightning_fed.federation.trainer.validation_times import ValidationTimes
-from lightning_fed.federation.wandb_logging.adapter import WandbLogging
 
 UNFROZEN = "unfrozen_parameters"  # of a checkpoint: those that were added to the rows during the run
 FLAGS = "layer_flags"  # likewise: the modes and requires_grad that steps have set

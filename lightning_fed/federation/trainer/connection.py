@@ -13,20 +13,20 @@ import torch.distributed as dist
 
 from lightning_fed._interrupts import interruptible
 from lightning_fed._lightning import TrainerFn
+from lightning_fed.features.fault_tolerance.network.exchange import ElasticExchange
+from lightning_fed.features.fault_tolerance.network.peers import ElasticRanks, Peers
+from lightning_fed.features.sites.exchange import SiteExchange
+from lightning_fed.features.sites.failures import watch_sites
+from lightning_fed.features.sites.groups import SiteStart
+from lightning_fed.features.sites.progress import SiteProgress
+from lightning_fed.features.sites.store.addresses import gloo_listening_at
+from lightning_fed.features.sites.store.secret import secret_of_run
 from lightning_fed.federation.checks.settings import check_transport
-from lightning_fed.federation.elastic.addresses import gloo_listening_at
-from lightning_fed.federation.elastic.exchange import ElasticExchange
-from lightning_fed.federation.elastic.peers import ElasticRanks, Peers
-from lightning_fed.federation.elastic.secret import secret_of_run
 from lightning_fed.federation.exchange.collective import CollectiveExchange
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.exchange.process_groups import destroy_groups, federation_groups, site_groups
 from lightning_fed.federation.exchange.ranks import Ranks
-from lightning_fed.federation.exchange.site_exchange import SiteExchange
-from lightning_fed.federation.extensions.sites.failures import watch_sites
-from lightning_fed.federation.extensions.sites.groups import SiteStart
-from lightning_fed.federation.extensions.sites.progress import SiteProgress
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.agreement import SAME_PROGRAM, agree_on_seed, program_facts, require_agreement
 from lightning_fed.federation.launch.ray_workers import worker_context
@@ -119,7 +119,7 @@ class Connection:
     def _exchange_class(self) -> type[SiteExchange]:
         if not self.federation.policy.secure_aggregation:
             return SiteExchange
-        from lightning_fed.federation.exchange.masked_exchange import MaskedExchange  # needs the extra `hub`
+        from lightning_fed.features.hub_transport.masked_exchange import MaskedExchange  # needs the extra `hub`
 
         return MaskedExchange
 

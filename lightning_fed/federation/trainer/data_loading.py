@@ -13,9 +13,10 @@ from torch.utils.data import DataLoader
 from lightning_fed._lightning import Trainer, isolate_rng
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.labels import labels_in_batches, labels_of
+from lightning_fed.features.sites.changes.resizing import adapt_to_sizes
+from lightning_fed.features.sites.data import site_loaders
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
-from lightning_fed.federation.checkpoints.sites.resizing import adapt_to_sizes
 from lightning_fed.federation.data.data_checks import (
     require_common_dataset,
     require_same_classes,
@@ -24,7 +25,6 @@ from lightning_fed.federation.data.data_checks import (
 )
 from lightning_fed.federation.data.full_batch import share_full_batch
 from lightning_fed.federation.data.training_data import SourceSetup, unwrap, uses_indices
-from lightning_fed.federation.extensions.sites.data import site_loaders
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.loader import batching_of, check_shards, client_shards, federated_loader, order_of
 from lightning_fed.federation.plan.local_work import LocalWork

@@ -32,16 +32,16 @@ from lightning_fed._lightning import (
 )
 from lightning_fed._version import __version__
 from lightning_fed.checks import check_choice, check_counts, check_num_clients, check_seconds, given
+from lightning_fed.features.fault_tolerance.launcher import ElasticScriptLauncher
+from lightning_fed.features.fault_tolerance.network.peers import START_TIMEOUT, Peers
+from lightning_fed.features.sites.groups import SITES_VARIABLE, devices_of_site
+from lightning_fed.features.sites.store.store import required_store_address
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
 from lightning_fed.federation.checks.settings import check_backend
-from lightning_fed.federation.elastic.peers import START_TIMEOUT, Peers
-from lightning_fed.federation.elastic.store import required_store_address
 from lightning_fed.federation.exchange.mixing import full_precision_matmul
 from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
 from lightning_fed.federation.exchange.single_rank_group import has_single_rank_group
 from lightning_fed.federation.exchange.waiting import blocked
-from lightning_fed.federation.extensions.fault_tolerance.launcher import ElasticScriptLauncher
-from lightning_fed.federation.extensions.sites.groups import SITES_VARIABLE, devices_of_site
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.ddp_arguments import check_components
 from lightning_fed.federation.launch.parent_script import part_from_parent

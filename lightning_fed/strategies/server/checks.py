@@ -8,8 +8,8 @@ import torch
 
 from lightning_fed._lightning import Trainer
 from lightning_fed.checks import check_counts, check_numbers, given
-from lightning_fed.federation.extensions.sample_privacy.checks import reject
-from lightning_fed.federation.extensions.sharding.module import check_optimizers
+from lightning_fed.features.sample_privacy.checks import reject
+from lightning_fed.features.sharding.module import check_optimizers
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
 from lightning_fed.federation.rounds.momentum import check_sgd
 from lightning_fed.privacy import UserLevelPrivacy, announce, check_buffers, check_frozen, check_schedulers

@@ -1,0 +1,1 @@
+"""What fault tolerance adds to sites."""

@@ -1,0 +1,69 @@
+"""The state through which one call of ``training_step`` could pass data to the next."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+from lightning_fed._lightning import LightningModule
+from lightning_fed.features.sample_privacy.checks import reject
+from lightning_fed.federation.plan.data_generators import seeded
+from lightning_fed.federation.plan.randomness import seed_generators
+from lightning_fed.module_state.checksums import mark
+from lightning_fed.module_state.objects import LIBRARIES
+from lightning_fed.module_state.snapshot import Snapshot, Usage
+
+
+class StepState(Snapshot):
+    """A snapshot of the module without its parameters, the user's callbacks and the data module's attributes.
+
+    Attributes:
+        generators: the random generators among them, and the given ones.
+        was_changed: a block under :meth:`undone` has had side effects.
+    """
+
+    def __init__(self, module: LightningModule, usage: Usage, generators: Sequence[Any] = ()) -> None:
+        trainer: Any = module.trainer
+        super().__init__({id(trainer.strategy), id(trainer.strategy.federation)}, usage)
+        self.add(module)
+        for callback in trainer.callbacks:
+            if type(callback).__module__.partition(".")[0] not in LIBRARIES:
+                self.add_attributes(callback)
+        if trainer.datamodule is not None:
+            self.add_dict(vars(trainer.datamodule))
+        self.generators = [*generators, *(generator for generator, _ in self._generators)]
+        self.was_changed, self._device = False, module.device
+        self._marks = [mark(tensor) for tensor, *_ in self._tensors]
+
+    def differs(self) -> bool:
+        """Whether something has changed since the snapshot; never waits for a GPU."""
+        return (
+            not self.is_current()
+            or self._marks != [mark(tensor) for tensor, *_ in self._tensors]
+            or any(old is not None and old.is_cpu and not torch.equal(now, old) for _, now, old, _ in self._tensors)
+            or any(now.tobytes() != old.tobytes() for now, old, _ in self._arrays)
+        )
+
+    @contextmanager
+    def undone(self, seed: int) -> Iterator[None]:
+        """Run a block with all generators seeded, and restore the state afterwards."""
+        seed_generators(seed, self._device)
+        try:
+            with seeded(self.generators, seed):
+                yield
+        finally:
+            self.was_changed = self.was_changed or self.differs()
+            lost = self.learn()
+            self.restore()
+            reject((lost, "a training_step that writes a large tensor for some samples only", "Keep it constant"))
+
+
+def host_random_state() -> tuple[Any, ...]:
+    """A comparable state of the global generators of Python, NumPy and torch's CPU backend."""
+    numpy: Any = np.random.get_state()
+    return random.getstate(), numpy[1].tobytes(), numpy[2:], torch.get_rng_state().numpy().tobytes()

@@ -1,0 +1,241 @@
+"""The extension for ``data="own"``: each site has its own checkpoint folder, evaluation loaders and metrics."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import warnings
+import zlib
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from fnmatch import fnmatchcase
+from functools import partial
+from typing import Any
+
+from torchmetrics import Metric
+
+from lightning_fed._lightning import Trainer, TrainerFn
+from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.features.fault_tolerance.network.evaluations import current_evaluations
+from lightning_fed.features.fault_tolerance.network.peers import ElasticRanks
+from lightning_fed.features.fault_tolerance.sites.fast_forward import FastForward
+from lightning_fed.features.fault_tolerance.sites.fit_end import FitEnd
+from lightning_fed.features.fault_tolerance.sites.monitors import Monitors
+from lightning_fed.features.sites.changes.matching import SITES_KEY, copied_checkpoint
+from lightning_fed.features.sites.evaluation_loop import SiteEvaluationLoop
+from lightning_fed.features.sites.failures import failure_of, name_failed_site
+from lightning_fed.features.sites.logs import SiteLogs
+from lightning_fed.features.sites.metrics_file import MetricsFile
+from lightning_fed.features.sites.report_history import ReportHistory
+from lightning_fed.federation.checkpoints.disks import folder_of_site
+from lightning_fed.federation.checkpoints.durable_files import path_of
+from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
+from lightning_fed.federation.checkpoints.manifest import KEY
+from lightning_fed.federation.exchange.process_groups import abort_groups
+from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.extension import Extension
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.sources.state import digest
+from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.hub.membership import site_name
+from lightning_fed.watched_metrics import SiteMeanWarning, watch_compute
+
+HISTORY_KEY = "site_reports"
+
+
+class Sites(Extension):
+    """Serves one Trainer call at a site.
+
+    Args:
+        federation: of the call.
+        evaluation_logs: returns what combines the sites' evaluation metrics.
+    """
+
+    def __init__(self, federation: Federation, evaluation_logs: Callable[[], SiteLogs]) -> None:
+        self.federation, self._evaluation_logs = federation, evaluation_logs
+        self._has_trained = False  # in this epoch
+
+    def setup(self, trainer: Trainer, patches: Patches) -> None:
+        module, ranks = trainer.lightning_module, self.federation.ranks
+        atexit.unregister(abort_groups)  # the program has recovered from an earlier failure
+        self._logs = SiteLogs(self.federation, module, "training")
+        patches.enter_context(metrics_within(ranks.site))
+        self._means = SiteMeanWarning(applies=len({*ranks.site_of}) > 1)
+        patches.enter_context(watch_compute(self._means.check_metric))
+        patches.wrap(module, "on_train_epoch_end", self._end_training_epoch)
+        if not trainer.predicting:
+            SiteEvaluationLoop(self.federation, trainer, patches).install()
+        for hook in ("on_validation_epoch_end", "on_test_epoch_end"):
+            patches.wrap(module, hook, self._end_evaluation)
+        if ranks.site.is_global_zero and not trainer.fast_dev_run:  # type: ignore[attr-defined]
+            patches.wrap(trainer._logger_connector, "log_metrics", MetricsFile(self.federation, trainer).log_metrics)
+        for callback in saving_callbacks(trainer):
+            patches.wrap(callback, "setup", self._keep_own_folder)
+
+    def start_training(self, local: LocalStep, stack: ExitStack) -> None:
+        self._step_logs = local.logs
+
+    def end_batch(self) -> None:
+        self._has_trained |= bool(self.federation.joint_batch.parts)
+
+    def end_epoch(self, trainer: Trainer) -> None:
+        """Log what the steps of all sites have logged."""
+        federation = self.federation
+        samples = sum(len(federation.shards[client]) for client in federation.exchange.clients)
+        samples *= federation.ranks.site.is_global_zero
+        has_missed = federation.first_round >= max(federation.round, 1) and not self._has_trained
+        self._logs.publish(self._step_logs, samples, samples, has_missed_epoch=has_missed)
+
+    def on_exception(self, exception: BaseException) -> None:
+        ranks = self.federation.ranks
+        if ranks.replicas is not None and ranks.device.type == "cuda":
+            # The site's other ranks may be in an NCCL collective, and the launcher acts only when a process has ended.
+            atexit.register(abort_groups)
+        self._report_failure(exception)
+
+    def _report_failure(self, exception: BaseException) -> None:
+        name_failed_site(self.federation.ranks, exception)
+
+    def _keep_own_folder(self, setup: Any, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
+        """Set up a ``ModelCheckpoint``, for which Lightning would broadcast the folder of rank 0."""
+        callback, ranks = setup.__self__, self.federation.ranks
+        is_default = callback.dirpath is None
+        with Patch(trainer.strategy, "broadcast", lambda value, src=0: value):
+            setup(trainer, *args, **kwargs)
+        # Below the site's own root, the logger's name and version are those of rank 0, the only rank that logs.
+        root = str(next((logger.save_dir for logger in trainer.loggers[:1]), None) or trainer.default_root_dir)
+        below = ranks.gather_plain(str(callback.dirpath).removeprefix(root).lstrip("/") if is_default else "")[0]
+        if is_default and below:
+            callback.dirpath = os.path.join(root, below)
+
+    def _end_training_epoch(self, hook: Callable[[], None]) -> None:
+        """The module's hook is the last one before callbacks read what they monitor."""
+        try:
+            hook()
+        except Exception as error:
+            if self._has_trained:
+                raise
+            # Hooks often stack the outputs of the epoch's steps. It still runs, since it may also step a scheduler.
+            warnings.warn(f"Ignoring {error!r} of on_train_epoch_end at a site that took no step.", stacklevel=2)
+        self._logs.combine_hooks(contributes=self._has_trained and self.federation.local_privacy is None)
+        self._has_trained = False
+
+    def _end_evaluation(self, hook: Callable[[], None]) -> None:
+        hook()
+        self._means.check_names(self._evaluation_logs().combine_hooks())
+        if self._logs.module.trainer.state.fn != TrainerFn.FITTING and self.federation.policy.evaluate != "personal":
+            self._compare_models()
+
+    def _compare_models(self) -> None:
+        """Warn if the sites' calls of ``validate`` or ``test`` have evaluated different global models."""
+        own = self.federation.policy.own_parameters
+        trained = {name: each for name, each in self._logs.module.named_parameters() if each.requires_grad}
+        shared = [digest(each) for name, each in trained.items() if not any(fnmatchcase(name, p) for p in own)]
+        checksum = zlib.crc32("".join(shared).encode())
+        if len({*self.federation.ranks.gather_sites("model", checksum).values()}) > 1:
+            warnings.warn(
+                "The sites have evaluated different models, and the results are the mean over them. Make the same "
+                "calls in the same order at every site, with checkpoints of the same round.",
+                stacklevel=1,
+            )
+
+
+class FaultTolerantSites(Sites):
+    """Sites with ``on_peer_loss="drop"``, which cannot rely on collective calls with the others."""
+
+    _has_failed = False
+
+    def setup(self, trainer: Trainer, patches: Patches) -> None:
+        if trainer.evaluating:
+            self._meet_for_evaluation(trainer)
+        super().setup(trainer, patches)
+        if trainer.state.fn != TrainerFn.FITTING:
+            return
+        if not trainer.global_step:
+            self._ranks.history = ReportHistory()
+        Monitors(self._ranks, trainer).install(patches)
+        self._end = FitEnd(self.federation, trainer)
+        self._end.install(patches)
+        self._fast_forward = FastForward(self.federation, trainer)
+        patches.wrap(trainer.fit_loop, "run", self._fast_forward.run)
+
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        saved = checkpoint.get(HISTORY_KEY, {})
+        is_valid = saved.get("sites") == self._names
+        self._ranks.history = ReportHistory(saved["latest"], saved["outages"]) if is_valid else ReportHistory()
+        if self.federation.peers is not None:
+            self._fast_forward.offer(checkpoint, checkpoint[SITES_KEY]["longest"])
+            if directory := checkpoint[KEY].get("directory"):
+                site, name = self.federation.exchange.host, f"owner of {directory} {checkpoint[SITES_KEY]['origin']}"
+                if (first := self.federation.peers.first_to_tell(name, site)[1]) != site:
+                    raise copied_checkpoint(first, site)
+
+    def training_loader(self, data: Any, plan_rounds: Callable[[], object]) -> object:
+        federation = self.federation
+        is_first, loader = not federation.has_met_peers, plan_rounds()
+        if not is_first:
+            return loader
+        is_personal = federation.policy.own_parameters or federation.algorithm.extra_models
+        if is_personal and federation.first_round and not (federation.round or federation.joint_index):
+            warnings.warn(
+                f"{site_name(federation.exchange.host)} joins in round {federation.first_round} without a checkpoint, "
+                "so its personal model is untrained. If it has taken part before, restart it with its ckpt_path.",
+                stacklevel=2,
+            )
+        self._fast_forward.skip_rounds()
+        return loader
+
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        history = self._ranks.history
+        checkpoint[HISTORY_KEY] = {"sites": self._names, "latest": history.latest, "outages": history.outages}
+
+    def end_training(self, trainer: Trainer) -> None:
+        self._end.meet()
+
+    def teardown(self) -> None:
+        ranks = self.federation.ranks
+        if isinstance(ranks, ElasticRanks) and ranks.evaluations is not None:
+            ranks.evaluations.end(self._has_failed)
+            ranks.evaluations = None
+        super().teardown()
+
+    @property
+    def _ranks(self) -> ElasticRanks:
+        assert isinstance(self.federation.ranks, ElasticRanks)
+        return self.federation.ranks
+
+    @property
+    def _names(self) -> list[str]:
+        return [*map(site_name, range(self.federation.layout.num_hosts))]
+
+    def _meet_for_evaluation(self, trainer: Trainer) -> None:
+        evaluations = current_evaluations()
+        if evaluations is not None and evaluations.network.num_ranks == self.federation.layout.num_hosts:
+            strategy: Any = trainer.strategy
+            self._ranks.evaluations = evaluations
+            evaluations.begin("test" if trainer.testing else "validate", strategy.start_timeout)
+
+    def _report_failure(self, exception: BaseException) -> None:
+        self._has_failed = True
+        if (peers := self.federation.peers) is not None and not peers.has_started:
+            with suppress(RuntimeError):  # the store may be gone
+                peers.object_to(failure_of(self.federation.ranks, exception))
+
+    def _keep_own_folder(self, setup: Any, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
+        setup(trainer, *args, **kwargs)
+        if saves(callback := setup.__self__):
+            claim = partial(folder_of_site, path_of(callback.dirpath), self.federation.exchange.host, claims=True)
+            callback.dirpath = self.federation.ranks.site.of_first(lambda: str(claim()))
+
+
+def metrics_within(site: Ranks) -> Patch:
+    """Inside, torchmetrics synchronizes a metric's state, which may list each sample, only within the site."""
+    sync = Metric.sync
+
+    def sync_within_site(
+        self: Metric, dist_sync_fn: Any = None, process_group: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        if site.world_size > 1:
+            sync(self, dist_sync_fn, site.group, *args, **kwargs)
+
+    return Patch(Metric, "sync", sync_within_site)

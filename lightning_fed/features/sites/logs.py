@@ -1,0 +1,126 @@
+"""Epoch metrics of sites: each site computes its own, and only these numbers and their weights leave it."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import replace
+from functools import partial
+from operator import attrgetter
+from typing import Any
+
+from torch import Tensor
+from torchmetrics import MaxMetric, Metric, MinMetric, SumMetric
+
+from lightning_fed._lightning import LightningModule
+from lightning_fed.features.sites.reports import SiteReports
+from lightning_fed.federation.clients.logs import REDUCTIONS, ClientLogs, LogEntry, Logs, merge_logs
+from lightning_fed.federation.federation import Federation
+
+REDUCTION_OF = {SumMetric: "sum", MaxMetric: "max", MinMetric: "min"}
+
+
+class SiteLogs:
+    """Logs each value as the mean over sites, weighted by samples, and beside it as ``<name>/site_<k>``.
+
+    Values of steps are combined before the epoch-end hooks, which may read them, and those of the hooks afterwards.
+
+    Args:
+        federation: of the sites.
+        module: the user's module, in a Trainer.
+        stage: tells the exchanges of training and evaluation apart.
+    """
+
+    def __init__(self, federation: Federation, module: LightningModule, stage: str) -> None:
+        self.ranks, self.module = federation.ranks, module
+        self.reports = SiteReports(federation, module.trainer, stage)
+        self._samples = 0
+        self._has_missed_epoch = False
+        self._computed: list[Metric] = []
+        self._published: set[str] = set()
+
+    def publish(self, logs: ClientLogs, samples: int, all_samples: int, *, has_missed_epoch: bool = False) -> None:
+        """Log what the steps of all sites have logged; a collective call.
+
+        Args:
+            logs: of this rank's steps.
+            samples: this rank's, by which torchmetrics objects are weighted.
+            all_samples: the same over all loaders, by which the values of hooks are weighted.
+            has_missed_epoch: this site is catching up, and counts as absent.
+        """
+        self._has_missed_epoch = has_missed_epoch
+        earlier = self.logged().keys()
+        counts = self.ranks.site.gather_plain((samples, all_samples))
+        of_loader, self._samples = map(sum, zip(*counts))
+        logs.publish_epoch(partial(self._gather, samples=max(of_loader, 1)))
+        self.mark_combined(self.logged().keys() - earlier)
+
+    def mark_combined(self, names: Iterable[str]) -> None:
+        """Note that these names were logged from the reports gathered last, and must not be averaged again."""
+        names = set(names)
+        self._published |= names
+        self.reports.record_coverage(name for name in names if not re.search(r"/(site|client)_\d+$", name))
+
+    def logged(self) -> dict[str, Any]:
+        """Lightning's record of each value that has been logged for this epoch."""
+        results: Any = self.module.trainer._results
+        return {result.meta.name: result for _, result in results.valid_items() if result.meta.on_epoch}
+
+    def _gather(self, logs: Logs, samples: int) -> list[Logs]:
+        site = self.ranks.site
+        mine = merge_logs(site.gather_logs(logs))
+        for entry in mine.values():
+            if entry.metric_attribute is not None:
+                metric = attrgetter(entry.metric_attribute)(self.module)
+                self._computed.append(metric)
+                if isinstance(value := metric.compute(), Tensor) and value.numel() == 1:
+                    entry.metric_attribute, entry.reduction = None, REDUCTION_OF.get(type(metric), "mean")
+                    entry.add(value.reshape(()).double(), samples)
+        everyone = self._of_sites("steps", mine)
+        return [*everyone.values(), beside(everyone, self.reports.absent)]
+
+    def combine_hooks(self, contributes: bool = True) -> list[str]:
+        """Replace what epoch-end hooks have logged by the sites' mean, and return the names that differ; collective."""
+        results: Any = self.module.trainer._results
+        logged = {name: result for name, result in self.logged().items() if name not in self._published}
+        mine: Logs = {}
+        for name, result in sorted(logged.items()) if contributes and self._samples else ():
+            value = results._get_cache(result, on_step=False)
+            if not name.startswith("fed/") and value.numel() == 1:
+                reduction = result.meta.reduce_fx.__name__ if result.is_tensor else REDUCTION_OF.get(type(result.value))
+                mine[name] = LogEntry(
+                    reduction if reduction in REDUCTIONS else "mean", result.meta.prog_bar, result.meta.logger, False
+                )
+                mine[name].add(value.reshape(()).double(), self._samples / self.ranks.site.world_size)
+        everyone = self._of_sites("hooks", merge_logs(self.ranks.site.gather_logs(mine)))
+        each, merged = beside(everyone, self.reports.absent), merge_logs(everyone.values())
+        self.mark_combined(merged)
+        for name, entry in merged.items():
+            if name in logged:
+                logged[name]._computed = entry.result().float().to(self.module.device)
+            else:
+                each[name] = entry
+        for name, entry in each.items():
+            logger = None if entry.logger else False
+            self.module.log(name, entry.result().float(), logger=logger, add_dataloader_idx=False, batch_size=1)
+        for metric in self._computed:  # as Lightning does with metrics that it computes
+            metric.reset()
+        self._computed, self._published = [], set()
+        values = [(name, entry.result().float().item()) for logs in everyone.values() for name, entry in logs.items()]
+        return [name for name, count in Counter(name for name, _ in sorted({*values})).items() if count > 1]
+
+    def _of_sites(self, source: str, logs: Logs) -> dict[int, Logs]:
+        plain = {name: entry.to_plain() for name, entry in logs.items() if entry.value is not None}
+        sites = self.reports.gather(source, None if self._has_missed_epoch else plain)
+        return {site: {name: LogEntry.from_plain(each) for name, each in sites[site].items()} for site in sites}
+
+
+def beside(everyone: dict[int, Logs], absent: set[int]) -> Logs:
+    """The values of each site that is present, under names of their own."""
+    return {
+        f"{name}/site_{site}": replace(entry, prog_bar=False, also_on_step=False)
+        for site, logs in everyone.items()
+        for name, entry in logs.items()
+        if site not in absent and not re.search(r"/client_\d+$", name)
+    }

@@ -1,1 +1,0 @@
-"""Optional modes of the engine."""
