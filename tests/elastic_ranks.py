@@ -15,7 +15,7 @@ import psutil
 import torch.distributed as dist
 from ranks import context, leave_fork_server
 
-from lightning_fed.features.sites.store.store import STORE_VARIABLE
+from lightning_fed.federation.launch.environment import STORE_VARIABLE
 
 # What the keys of the first fit on a store begin with.
 FIRST_FIT = "lightning_fed/run/0/0"

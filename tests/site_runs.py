@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_fed.features.sites.groups import SITES_VARIABLE
+from lightning_fed.federation.launch.environment import SITES_VARIABLE
 
 SAMPLES = (12, 20, 36)
 SMALL = {

@@ -80,7 +80,7 @@ DEFECTS = {
     "replaced storage": (f"{ENGINE}.clients.rows.Rows.has_replaced_storage", lambda self: False),
     "W&B resume": (f"{ENGINE}.wandb_logging.identity.RunIdentity._stored", lambda *_: None),
     "skipped layers": (f"{ENGINE}.steps.backward.average_over_replicas", lambda *_: None),
-    "sharded bf16-mixed": (f"{ENGINE}.clients.sharding.FreeAutocastCopies", nullcontext),
+    "sharded bf16-mixed": ("lightning_fed.features.sharding.shards.FreeAutocastCopies", nullcontext),
     "sharded timeout": (
         "lightning_fed.cli.doctor.cluster.Cluster.strategy",
         lambda self, *args, make=Cluster.strategy, **options: make(replace(self, timeout=99), *args, **options),

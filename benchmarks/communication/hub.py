@@ -30,8 +30,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from benchmarks.communication.wide_area import WideArea, address_of, sent_bytes
 from benchmarks.quiet import QUIET, quieten
 from lightning_fed import FedAvgStrategy
-from lightning_fed.features.sites.groups import SITES_VARIABLE
-from lightning_fed.features.sites.store.store import STORE_VARIABLE
+from lightning_fed.federation.launch.environment import SITES_VARIABLE, STORE_VARIABLE
 from lightning_fed.hub.identity import create_identity
 from lightning_fed.hub.membership import read_membership
 from lightning_fed.modules.networks import resnet18_cifar

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from lightning_fed.features.sites.store.store import STORE_VARIABLE
+from lightning_fed.federation.launch.environment import STORE_VARIABLE
 
 NEW_NETWORK = 0x40000000  # CLONE_NEWNET
 # The same list as the tests have, whose server this is in a test.

@@ -29,11 +29,11 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_known, given
 from lightning_fed.constraints import OptionConstraints, check_constraints, members_of, with_cohorts_of_phases
 from lightning_fed.features.fault_tolerance.extension import FaultTolerance
+from lightning_fed.features.fault_tolerance.sites.extension import FaultTolerantSites
 from lightning_fed.features.hub_transport.masking_checks import check_masked_run, check_masked_strategy
 from lightning_fed.features.sample_privacy.dp_sgd import DPSGD
-from lightning_fed.features.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.features.sharding.extension import ShardedClients
-from lightning_fed.features.sites.extension import FaultTolerantSites, Sites
+from lightning_fed.features.sites.extension import Sites
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import (
@@ -55,6 +55,7 @@ from lightning_fed.federation.plan.participation import FullParticipation, Parti
 from lightning_fed.federation.plan.phases import check_phases
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
+from lightning_fed.federation.privacy_options import SampleLevelPrivacy
 from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.federation.trainer.checkpointing import Checkpointing
 from lightning_fed.federation.trainer.client_count import ClientCount

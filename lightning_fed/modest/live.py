@@ -1,6 +1,6 @@
 """The protocol between real processes: each rank runs its own nodes, and other ranks may die at any moment.
 
-Everything about nodes happens on one thread (:class:`~lightning_fed.features.fault_tolerance.network.events.PeerEvents`), while the
+Everything about nodes happens on one thread (``PeerEvents``), while the
 main thread trains. Between them there are tasks (train this client from this model) and what has come out. A model is
 one CPU vector: parameters, then float buffers.
 """

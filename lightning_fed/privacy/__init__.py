@@ -20,12 +20,12 @@ from torch import nn
 from lightning_fed._lightning import LRSchedulerConfig, rank_zero_info, rank_zero_warn
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_numbers, given
 from lightning_fed.constraints import OptionConstraints
-from lightning_fed.features.sample_privacy.setting import SampleLevelPrivacy as SampleLevelPrivacy
 from lightning_fed.federation.exchange.update_clipping import Clipping
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.plan.randomness import Stream
 from lightning_fed.federation.plan.secret import SECRET_BYTES as SECRET_BYTES
 from lightning_fed.federation.plan.secret import Secret as Secret
+from lightning_fed.federation.privacy_options import SampleLevelPrivacy as SampleLevelPrivacy
 from lightning_fed.privacy.adaptive_clipping import AdaptiveClipping as AdaptiveClipping
 
 

@@ -16,9 +16,9 @@ from lightning_fed.features.fault_tolerance.network import peers as elastic
 from lightning_fed.features.fault_tolerance.network.network import PeerNetwork
 from lightning_fed.features.fault_tolerance.network.peers import Peers
 from lightning_fed.features.fault_tolerance.network.survivors import Survivors
-from lightning_fed.features.sites.store.store import STORE_VARIABLE
 from lightning_fed.federation.clients.logs import LogEntry
 from lightning_fed.federation.federation import Federation, Policy
+from lightning_fed.federation.launch.environment import STORE_VARIABLE
 from lightning_fed.federation.module.initial_model import start_alike
 from lightning_fed.federation.plan.participation import FullParticipation
 

@@ -16,8 +16,9 @@ from vectorized_runs import falls_back
 
 from lightning_fed import GossipStrategy
 from lightning_fed.features.vectorized.clients_per_step import CANDIDATES, ClientsPerStep
-from lightning_fed.features.vectorized.refusals import CannotVectorize, check_optimizer
+from lightning_fed.features.vectorized.refusals import check_optimizer
 from lightning_fed.federation.steps.rules import LocalRule
+from lightning_fed.federation.steps.vectorizable import CannotVectorize
 
 
 class Plain(pl.LightningModule):

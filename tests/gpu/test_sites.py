@@ -11,7 +11,7 @@ from gpu.processes import emulate, needs_emulation
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from site_runs import Net, distance, named, run_sites, trainer_of, training_loader, validation_loader, weights_of
 
-from lightning_fed.federation.exchange.process_groups import abort_groups
+from lightning_fed.features.sites.subgroups import abort_groups
 
 pytestmark = pytest.mark.gpu
 NAMES = {"raise": ["fedavg", "gossip", "econtrol", "co2"], "drop": ["diloco", "gossip", "modest"]}

@@ -28,11 +28,11 @@ from lightning_fed.features.fault_tolerance.network.mail import PairRecord
 from lightning_fed.features.fault_tolerance.network.network import PeerNetwork
 from lightning_fed.features.fault_tolerance.network.peers import Peers
 from lightning_fed.features.sites.store.secret import MOST_COUNT
-from lightning_fed.features.sites.store.store import STORE_VARIABLE
 from lightning_fed.federation.checkpoints import restoring
 from lightning_fed.federation.checkpoints.durable_files import Digest, DurableCheckpointIO
 from lightning_fed.federation.checkpoints.manifest import MANIFEST, examine, hash_of
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
+from lightning_fed.federation.launch.environment import STORE_VARIABLE
 from lightning_fed.federation.plan.layout import Layout
 
 pytestmark = pytest.mark.integration

@@ -28,7 +28,7 @@ from site_runs import (
 from lightning_fed import newest_complete_checkpoint
 from lightning_fed.data import ClientLoaders
 from lightning_fed.features.fault_tolerance.network.exchange import ElasticExchange
-from lightning_fed.federation.exchange import waiting
+from lightning_fed.features.sites import waiting
 
 pytestmark = pytest.mark.integration
 

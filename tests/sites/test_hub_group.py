@@ -24,7 +24,7 @@ from site_runs import (
 )
 
 from lightning_fed.cli.launch import parse
-from lightning_fed.features.hub_transport.backend.group import sending
+from lightning_fed.federation.exchange.waiting import sending
 
 pytestmark = pytest.mark.integration
 SITES = {"north": 1, "south": 2, "west": 1}

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from lightning_fed.features.fault_tolerance.network.peers import ElasticRanks
-from lightning_fed.features.sites import extension
+from lightning_fed.features.fault_tolerance.sites import extension
 from lightning_fed.features.sites.report_history import ReportHistory
 
 

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from elastic_ranks import ElasticRanks
 from site_runs import error_of
 
-from lightning_fed.federation.exchange.process_groups import site_groups
+from lightning_fed.features.sites.subgroups import site_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.plan.layout import Layout
 

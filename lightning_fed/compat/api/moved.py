@@ -75,6 +75,7 @@ MOVED = {
     "federation.exchange.masks": "features.hub_transport.masks",
     "federation.exchange.site_exchange": "features.sites.exchange",
     "federation.extensions": "features",
+    "federation.extensions.sample_privacy.setting": "federation.privacy_options",
     "federation.extensions.sites.early_stops": "features.hub_transport.early_stops",
     "federation.extensions.sites.fast_forward": "features.fault_tolerance.sites.fast_forward",
     "federation.extensions.sites.fit_end": "features.fault_tolerance.sites.fit_end",
@@ -112,6 +113,7 @@ MOVED = {
     "federation.rows": "federation.clients.rows",
     "federation.running_values": "federation.checkpoints.running_values",
     "federation.sample_privacy": "features.sample_privacy",
+    "federation.sample_privacy.setting": "federation.privacy_options",
     "federation.sampler": (
         "compat.api.engine federation.plan.sampler federation.plan.loader federation.plan.joint_batch "
         "federation.plan.local_work"

@@ -10,8 +10,8 @@ from typing import Any
 
 from lightning_fed._version import __version__
 from lightning_fed.compat.api.deprecation import attach
-from lightning_fed.features.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
+from lightning_fed.federation.privacy_options import SampleLevelPrivacy
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.strategies.personalized.head import Head
 

@@ -19,7 +19,7 @@ from lightning_fed._lightning import (
 )
 from lightning_fed.features.sites.store import store_host
 from lightning_fed.features.sites.store.secret import drawn_secret
-from lightning_fed.features.sites.store.store import STORE_VARIABLE
+from lightning_fed.federation.launch.environment import STORE_VARIABLE
 
 
 class ElasticScriptLauncher(_SubprocessScriptLauncher):

@@ -11,13 +11,13 @@ import torch
 from torch import Tensor
 from torch.distributed import ProcessGroup
 
-from lightning_fed.features.hub_transport.backend.group import sending
 from lightning_fed.features.hub_transport.masks import PairwiseMasks, from_limbs, highest_limb, rounded, to_limbs
 from lightning_fed.features.sites.exchange import SiteExchange
 from lightning_fed.federation.exchange.collective import REMOTE_BLOCK_BYTES, CollectiveExchange
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.mixing import summed_columns
 from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.exchange.waiting import sending
 
 MAX_FLAGS = 8
 

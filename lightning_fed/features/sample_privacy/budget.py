@@ -11,10 +11,10 @@ import numpy as np
 
 from lightning_fed._lightning import Trainer, rank_zero_info, rank_zero_warn
 from lightning_fed.features.sample_privacy.accountants import Accountants
-from lightning_fed.features.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.step_counts import steps_per_phase
+from lightning_fed.federation.privacy_options import SampleLevelPrivacy
 
 
 class Budget:

@@ -10,8 +10,8 @@ from torch import nn
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.constraints import shown
-from lightning_fed.features.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.privacy_options import SampleLevelPrivacy
 
 
 def reject(*rules: tuple[object, str, str]) -> None:

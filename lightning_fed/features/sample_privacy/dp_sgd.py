@@ -41,7 +41,6 @@ from lightning_fed.features.sample_privacy.poisson import (
     loader_problem,
     poisson_loader,
 )
-from lightning_fed.features.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.features.sample_privacy.step_state import StepState
 from lightning_fed.federation.clients.values import marks_of
 from lightning_fed.federation.extension import Extension
@@ -50,6 +49,7 @@ from lightning_fed.federation.plan.data_generators import DataGenerators
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.secret import Secret
+from lightning_fed.federation.privacy_options import SampleLevelPrivacy
 from lightning_fed.federation.steps.hooks_in_use import has_transfer_hooks
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.module_state.snapshot import Usage, tensors_in

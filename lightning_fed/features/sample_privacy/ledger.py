@@ -18,12 +18,12 @@ from typing import Any
 
 from lightning_fed._lightning import Trainer, get_filesystem
 from lightning_fed.features.sample_privacy.accountants import Accountants
-from lightning_fed.features.sample_privacy.setting import SampleLevelPrivacy
 from lightning_fed.features.sites.changes.matching import SITES_KEY, roster_names
 from lightning_fed.federation.checkpoints.durable_files import StagedFile, UrlPath, path_of
 from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import KEY, files_in
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.privacy_options import SampleLevelPrivacy
 from lightning_fed.hub.membership import site_name
 
 FOLDER = "privacy-ledger"

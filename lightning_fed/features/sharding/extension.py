@@ -7,8 +7,7 @@ from typing import Any
 
 from lightning_fed._lightning import LightningModule, _augment_message
 from lightning_fed.features.sharding.module import check_optimizers, check_shardable, sharded
-from lightning_fed.features.sharding.shards import Sharding
-from lightning_fed.federation.exchange.process_groups import client_mesh
+from lightning_fed.features.sharding.shards import Sharding, client_mesh
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.local_step import LocalStep

@@ -5,18 +5,19 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
 
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.autocast_copies import FreeAutocastCopies
+from lightning_fed.federation.exchange.process_groups import own_subgroup
+from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.fsdp import sharded_parts
-
-if TYPE_CHECKING:
-    from torch.distributed.device_mesh import DeviceMesh
 
 Shape = Sequence[int]
 
@@ -103,3 +104,12 @@ class Sharding:
         local = [*map(self.local_shape, shapes)]
         parts = row.split([shape.numel() for shape in local])
         return [self.distributed(part.view(mine), shape) for part, mine, shape in zip(parts, local, shapes)]
+
+
+def client_mesh(layout: Layout, device: torch.device, timeout: timedelta | None) -> DeviceMesh:
+    """The groups of :func:`federation_groups` as a mesh with ``ModelParallelStrategy``'s dimensions; collective."""
+    ranks = torch.arange(layout.num_ranks).view(layout.num_hosts, -1, 1)
+    groups = [own_subgroup(ranks.movedim(dim, -1).flatten(0, 1).tolist(), timeout) for dim in range(3)]
+    return DeviceMesh.from_group(
+        groups, device.type, ranks, mesh_dim_names=("client", "data_parallel", "tensor_parallel")
+    )

@@ -11,8 +11,9 @@ import torch.distributed as dist
 
 from lightning_fed.features.hub_transport.backend.group import hub_group
 from lightning_fed.features.sites.heartbeats import Heartbeats
+from lightning_fed.features.sites.waiting import names_of, timeout_message
 from lightning_fed.federation.exchange.ranks import Ranks
-from lightning_fed.federation.exchange.waiting import activity, names_of, timeout_message
+from lightning_fed.federation.exchange.waiting import activity
 
 FAILURE_KEY = "lightning_fed/first failure"
 STORE_SECONDS = 10.0

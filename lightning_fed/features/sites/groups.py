@@ -9,7 +9,6 @@ from datetime import timedelta
 from typing import Any
 from weakref import WeakKeyDictionary
 
-import torch
 import torch.distributed as dist
 from torch.distributed.constants import default_pg_timeout
 
@@ -20,10 +19,10 @@ from lightning_fed.features.sites.store.addresses import gloo_listening_at, own_
 from lightning_fed.features.sites.store.rendezvous import Rendezvous, rendezvous
 from lightning_fed.features.sites.store.secret import SECRET_VARIABLE
 from lightning_fed.features.sites.store.store import connect_store, is_loopback, store_address
-from lightning_fed.federation.exchange.process_groups import SiteGroups, destroy_groups, groups_of_single_site
+from lightning_fed.features.sites.subgroups import SiteGroups, groups_of_single_site
+from lightning_fed.federation.exchange.process_groups import destroy_groups
+from lightning_fed.federation.launch.environment import SITES_VARIABLE
 from lightning_fed.hub.membership import current_membership
-
-SITES_VARIABLE = "LIGHTNING_FED_SITES"  # the number of ranks of each site, such as "1,1,2"
 
 # The global ranks of each default process group made here: those of all sites or, with fault tolerance, of one.
 _members: WeakKeyDictionary[dist.ProcessGroup, range] = WeakKeyDictionary()
@@ -39,22 +38,6 @@ def parse_sites(text: str) -> tuple[int, ...]:
     if not all(part.isdecimal() and int(part) for part in parts):
         raise ValueError(f"{text!r} must list the number of ranks of each site, such as 1,1,2.")
     return tuple(map(int, parts))
-
-
-def devices_of_site(devices: list[torch.device], num_ranks: int) -> list[torch.device]:
-    """One device for each rank that the launcher has started here, so that all sites can run the same program.
-
-    Raises:
-        ValueError: if there are too few GPUs.
-    """
-    if devices[0].type == "cpu":
-        return devices[:1] * num_ranks
-    if len(devices) < num_ranks:
-        raise ValueError(
-            f"This site was launched with {num_ranks} ranks, but its Trainer has {len(devices)} devices. Set "
-            "devices='auto', or launch fewer ranks."
-        )
-    return devices[:num_ranks]
 
 
 class SiteStart:

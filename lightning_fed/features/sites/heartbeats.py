@@ -10,7 +10,8 @@ from contextlib import suppress
 
 import torch.distributed as dist
 
-from lightning_fed.federation.exchange.waiting import WaitReporter, activity
+from lightning_fed.features.sites.waiting import WaitReporter
+from lightning_fed.federation.exchange.waiting import activity
 
 BEAT_SECONDS = 0.5
 SILENT_SECONDS = 3.0

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.features.sites.failures import stop_watching
-from lightning_fed.federation.exchange.waiting import activity, report_round, say
+from lightning_fed.features.sites.waiting import report_round, say
+from lightning_fed.federation.exchange.waiting import activity
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
 from lightning_fed.hub.membership import report_status

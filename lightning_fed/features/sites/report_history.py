@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+HISTORY_KEY = "site_reports"
+
 
 class Coverage(NamedTuple):
     """The sites whose current results are in a value, and those whose results are outdated or lacking."""

@@ -13,9 +13,9 @@ from torchmetrics import Metric
 
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.features.vectorized.purity import Unreadable
-from lightning_fed.features.vectorized.refusals import CannotVectorize
 from lightning_fed.federation.clients.values import is_constant
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.vectorizable import CannotVectorize
 from lightning_fed.second_pass import logging_by
 
 Place = tuple[dict[str, Any], str]  # where a module holds a tensor: a dictionary and a name in it

@@ -11,16 +11,13 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import rank_zero_info, rank_zero_warn
-from lightning_fed.features.vectorized.refusals import CannotVectorize, check_step_settings
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.vectorizable import SMALL_MODEL
 
 CANDIDATES = (1, 8, 32, 128)
 # Joint steps for each candidate, the first of which warms up and is not counted.
 JOINT_STEPS_TO_MEASURE = 4
 MARGIN = 0.9  # of the sequential time, which a candidate must reach: a smaller gain may be noise
-# A sequential fit suggests vectorization after this many joint steps of many clients with small models.
-HINT_STEPS, HINT_CLIENTS = 100, 8
-SMALL_MODEL = 100_000  # parameters
 # The largest group of "heuristic": in clients, and in elements of all their minibatches, which bounds its memory.
 HEURISTIC_CLIENTS, HEURISTIC_ELEMENTS = 32, 2**17
 
@@ -121,27 +118,3 @@ class HeuristicClientsPerStep(ClientsPerStep):
 def clients_per_step_for(local: LocalStep) -> ClientsPerStep:
     setting = local.federation.policy.clients_per_step
     return HeuristicClientsPerStep(local) if setting == "heuristic" else ClientsPerStep(setting, local.device)
-
-
-class VectorizationHint:
-    """Tells a sequential fit once that it would probably gain from ``clients_per_step``."""
-
-    def __init__(self, local: LocalStep) -> None:
-        self._local, self._steps = local, 0
-
-    def count_step(self, num_parts: int) -> None:
-        if num_parts < HINT_CLIENTS:
-            return
-        self._steps += 1
-        if self._steps == HINT_STEPS and self._would_gain():
-            rank_zero_info('Small models often train faster with clients_per_step="auto" in the strategy.')
-
-    def _would_gain(self) -> bool:
-        federation = self._local.federation
-        if federation.policy.clients_per_step != 1 or federation.local_privacy is not None:
-            return False
-        try:
-            check_step_settings(self._local)
-        except CannotVectorize:
-            return False
-        return federation.bank.rows.width <= SMALL_MODEL

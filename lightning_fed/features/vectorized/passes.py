@@ -20,12 +20,12 @@ from lightning_fed.features.vectorized.compiled.step import CompiledStep
 from lightning_fed.features.vectorized.metrics import MetricCalls
 from lightning_fed.features.vectorized.pure_functions import PureFunctions
 from lightning_fed.features.vectorized.purity import Purity
-from lightning_fed.features.vectorized.refusals import CannotVectorize
 from lightning_fed.features.vectorized.stacked_functions import ClientGenerators
 from lightning_fed.features.vectorized.update import scaled
 from lightning_fed.federation.clients.values import is_constant
 from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.steps.direct_calls import backpropagate, loss_and_extra
+from lightning_fed.federation.steps.vectorizable import CannotVectorize
 
 
 class Evaluated(NamedTuple):

@@ -12,8 +12,8 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_fed.checks import first_line
 from lightning_fed.features.vectorized.below_vmap import Below, _functorch, batched, current_vmap
-from lightning_fed.features.vectorized.refusals import CannotVectorize
 from lightning_fed.features.vectorized.stacked_functions import ClientGenerators, StackedFunctions
+from lightning_fed.federation.steps.vectorizable import CannotVectorize
 
 AUTOGRAD = {
     *("requires_grad", "requires_grad_", "grad", "_grad", "grad_fn", "is_leaf", "output_nr", "_version", "backward"),

@@ -14,12 +14,12 @@ import torch
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import first_line
 from lightning_fed.features.vectorized.pure_functions import PureFunctions
-from lightning_fed.features.vectorized.refusals import CannotVectorize
 from lightning_fed.federation.clients.callback_numbers import PREFIX
 from lightning_fed.federation.clients.object_graph import ObjectGraph
 from lightning_fed.federation.clients.places import CONTENTS
 from lightning_fed.federation.clients.values import equal, is_stable_key
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.vectorizable import CannotVectorize
 from lightning_fed.module_state.interception import forbid_lasting_hooks, forbid_output
 from lightning_fed.module_state.outside_state import LARGE, OutsideState, Watch, watch_of_names
 

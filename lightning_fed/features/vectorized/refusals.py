@@ -17,15 +17,12 @@ from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.steps.direct_calls import loss_and_extra
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.optimizer_trials import stacking_problem
+from lightning_fed.federation.steps.vectorizable import CannotVectorize, check_step_settings
 from lightning_fed.module_state.snapshot import Snapshot
 
 TF32_EPS = 2.0**-10
 # Other rounding may flip one ReLU or pooling index among a CNN's many, which changes a gradient by less than this.
 FLIP_DISTANCE = 0.03
-
-
-class CannotVectorize(RuntimeError):
-    """A wave of clients cannot be trained in one step; the message says why, and ends without a full stop."""
 
 
 # ------------------------------------------------------------------------------------------------------ the settings
@@ -40,31 +37,6 @@ def check_vectorized(local_step: LocalStep) -> None:
     check_step_settings(local_step)
     if local_step.gradient_step is None:
         check_optimizer(local_step.bank.training.optimizers[0])
-
-
-def check_step_settings(local_step: LocalStep) -> None:
-    """The part of :func:`check_vectorized` that runs no user code."""
-    federation, module = local_step.federation, local_step.module
-    ranks_per_client = len(federation.layout.ranks_of(federation.exchange.host))
-    if not module.automatic_optimization:
-        raise CannotVectorize(f"{type(module).__name__} has automatic_optimization=False, which cannot be vectorized")
-    if getattr(module, "_compiler_ctx", None) is not None:
-        raise CannotVectorize(f"{type(module).__name__} is compiled, and vmap does not support compiled code")
-    if ranks_per_client > 1:
-        raise CannotVectorize(f"ranks_per_client={ranks_per_client} trains one client on several ranks")
-    if local_step.hooks_in_use:
-        raise CannotVectorize(f"{local_step.hooks_in_use[0]} needs access to the local step of a single client")
-    for rule in federation.rules:
-        if not rule.is_vectorizable:
-            raise CannotVectorize(f"{type(rule).__name__} is a local rule for single clients (works_on_waves=False)")
-        if rule.takes_second_pass and module.trainer.accumulate_grad_batches > 1:
-            raise CannotVectorize(f"{type(rule).__name__} takes its second pass over accumulated minibatches")
-    if any(each._backward_hooks or each._post_accumulate_grad_hooks for each in federation.bank.parameters):
-        raise CannotVectorize("a parameter has a hook, which would get the gradients of several clients")
-    if local_step.gradient_step is None:
-        optimizer = federation.bank.training.optimizers[0]
-        if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
-            raise CannotVectorize(f"the optimizer {type(optimizer).__name__} has hooks on the steps of single clients")
 
 
 def check_optimizer(optimizer: Optimizer) -> None:

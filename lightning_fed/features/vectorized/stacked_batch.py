@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_map
 
-from lightning_fed.features.vectorized.refusals import CannotVectorize
 from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.steps.vectorizable import CannotVectorize
 
 
 def stackable_parts(joint: JointBatch) -> list[list[int]]:

@@ -23,13 +23,14 @@ from lightning_fed.features.vectorized.groups import ClientGroups
 from lightning_fed.features.vectorized.metrics import MetricCalls, metrics_in, only_sums
 from lightning_fed.features.vectorized.passes import GroupPasses
 from lightning_fed.features.vectorized.purity import Purity
-from lightning_fed.features.vectorized.refusals import CannotVectorize, Trial, check_step_settings
+from lightning_fed.features.vectorized.refusals import Trial
 from lightning_fed.features.vectorized.stacked_batch import stackable_parts, stacked_batch
 from lightning_fed.features.vectorized.update import GroupUpdate
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.steps.gradient_step import runs
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
+from lightning_fed.federation.steps.vectorizable import CannotVectorize, check_step_settings
 
 
 class GroupResult(NamedTuple):

@@ -10,12 +10,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lightning_fed.features.hub_transport.backend.group import sending
 from lightning_fed.federation.exchange.exchange import Exchange, SharedMessages
 from lightning_fed.federation.exchange.mixing import MixingPlan, columns_per_block, summed_columns
 from lightning_fed.federation.exchange.process_groups import background_group, communication_device
 from lightning_fed.federation.exchange.ranks import all_gather_single
-from lightning_fed.federation.exchange.waiting import blocked
+from lightning_fed.federation.exchange.waiting import blocked, sending
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.topology.mixing_matrix import Matrix
 

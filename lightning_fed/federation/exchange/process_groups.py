@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-from torch.distributed.device_mesh import DeviceMesh
 
-from lightning_fed.features.hub_transport.backend.group import BACKEND, hub_group
+from lightning_fed.features.hub_transport.backend.group import hub_group
 from lightning_fed.federation.plan.layout import Layout
 
 FOREVER = timedelta(days=3650)
 
 # Each NCCL communicator holds GPU memory, so all Trainers of a process share their subgroups. Keyed by the default
 # group, with which `destroy_process_group` destroys them.
-_subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[object, dist.ProcessGroup]] = WeakKeyDictionary()
+subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[object, dist.ProcessGroup]] = WeakKeyDictionary()
 
 
 def communication_device(device: torch.device, group: dist.ProcessGroup | None = None) -> torch.device:
@@ -36,60 +34,13 @@ def federation_groups(
 ) -> tuple[dist.ProcessGroup, dist.ProcessGroup | None]:
     """This rank's group across hosts, and its group within the host (None with one rank per client); collective."""
     ranks, size = list(range(layout.num_ranks)), layout.ranks_per_client
-    hosts, replicas = _default_group(), None
+    hosts, replicas = default_group(), None
     if size > 1:
-        hosts = _own_subgroup([ranks[replica::size] for replica in range(size)], timeout)
-        replicas = _own_subgroup([ranks[first : first + size] for first in ranks[::size]], timeout)
+        hosts = own_subgroup([ranks[replica::size] for replica in range(size)], timeout)
+        replicas = own_subgroup([ranks[first : first + size] for first in ranks[::size]], timeout)
     # The first operation on an NCCL group must involve all its ranks. Gossip may involve only some of them.
     dist.all_reduce(torch.zeros(1, device=communication_device(device, hosts)), group=hosts)
     return hosts, replicas
-
-
-def client_mesh(layout: Layout, device: torch.device, timeout: timedelta | None) -> DeviceMesh:
-    """The groups of :func:`federation_groups` as a mesh with ``ModelParallelStrategy``'s dimensions; collective."""
-    ranks = torch.arange(layout.num_ranks).view(layout.num_hosts, -1, 1)
-    groups = [_own_subgroup(ranks.movedim(dim, -1).flatten(0, 1).tolist(), timeout) for dim in range(3)]
-    return DeviceMesh.from_group(
-        groups, device.type, ranks, mesh_dim_names=("client", "data_parallel", "tensor_parallel")
-    )
-
-
-class SiteGroups(NamedTuple):
-    """Two process groups of a site's ranks.
-
-    Attributes:
-        training: for gradients and metrics; usually NCCL on GPUs.
-        relay: a gloo group in which they wait for what the first rank receives from other sites. NCCL is unsuitable:
-            its watchdog ends a process that waits longer than the timeout, and it may not notice a dead rank before.
-    """
-
-    training: dist.ProcessGroup
-    relay: dist.ProcessGroup
-
-
-def site_groups(layout: Layout, backend: str, timeout: timedelta | None) -> tuple[dist.ProcessGroup, SiteGroups]:
-    """The group of the sites' first ranks, and the groups of this rank's site, which trains on ``backend``; collective.
-
-    Only first ranks may use the former.
-    """
-    sites = [list(layout.ranks_of(site)) for site in range(layout.num_hosts)]
-    known, key = _subgroups.setdefault(_default_group(), {}), ("first ranks", layout.site_ranks, timeout)
-    between_sites, relay_backend = "gloo" if hub_group() is None else BACKEND, "gloo"
-    if between_sites == BACKEND and [dist.get_rank()] in sites:
-        backend = relay_backend = BACKEND  # gloo would listen on a port even for a single rank
-    if key not in known:
-        group = dist.new_group([ranks[0] for ranks in sites], timeout=timeout, backend=between_sites)
-        known[key] = cast(dist.ProcessGroup, group)
-    training, relay = _own_subgroup(sites, timeout, backend), _own_subgroup(sites, timeout, relay_backend, "relay")
-    return known[key], SiteGroups(training, relay)
-
-
-def groups_of_single_site(timeout: timedelta) -> SiteGroups:
-    """The groups of a site whose ranks form the default process group, and which last as long; collective."""
-    known = _subgroups.setdefault(_default_group(), {})
-    if "relay" not in known:
-        known["relay"] = cast(dist.ProcessGroup, dist.new_group(timeout=timeout, backend="gloo"))
-    return SiteGroups(_default_group(), known["relay"])
 
 
 def background_group(group: dist.ProcessGroup, timeout: timedelta | None) -> dist.ProcessGroup:
@@ -99,7 +50,7 @@ def background_group(group: dist.ProcessGroup, timeout: timedelta | None) -> dis
     logging, validation and checkpoints use the default group meanwhile.
     """
     ranks = dist.get_process_group_ranks(group)
-    known, key = _subgroups.setdefault(_default_group(), {}), ("background", *ranks, timeout)
+    known, key = subgroups.setdefault(default_group(), {}), ("background", *ranks, timeout)
     if key not in known:
         created = dist.new_group(ranks, timeout=timeout, backend="gloo", use_local_synchronization=True)
         assert isinstance(created, dist.ProcessGroup)
@@ -113,13 +64,7 @@ def destroy_groups() -> None:
         dist.destroy_process_group()
 
 
-def abort_groups() -> None:
-    """End all process groups without the other ranks, for which NCCL's orderly shutdown would wait."""
-    if dist.is_initialized():
-        dist.distributed_c10d._abort_process_group()
-
-
-def _own_subgroup(
+def own_subgroup(
     partition: list[list[int]], timeout: timedelta | None, backend: str | None = None, purpose: str = ""
 ) -> dist.ProcessGroup:
     """Create one group per part and return this rank's.
@@ -127,13 +72,13 @@ def _own_subgroup(
     Every rank creates every group, in the same order: Lightning binds the default group to a device, so NCCL splits
     its communicator, which is collective. Subgroups inherit that device, but not the timeout.
     """
-    known, key = _subgroups.setdefault(_default_group(), {}), (purpose, *map(tuple, partition), timeout)
+    known, key = subgroups.setdefault(default_group(), {}), (purpose, *map(tuple, partition), timeout)
     if key not in known:
         groups = [dist.new_group(ranks, timeout=timeout, backend=backend) for ranks in partition]
         known[key] = next(group for group in groups if isinstance(group, dist.ProcessGroup))
     return known[key]
 
 
-def _default_group() -> dist.ProcessGroup:
+def default_group() -> dist.ProcessGroup:
     assert dist.group.WORLD is not None
     return dist.group.WORLD

@@ -10,11 +10,13 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torchmetrics import Metric
 
-from lightning_fed.features.hub_transport.backend.group import hub_group, sending
+from lightning_fed._lightning.patches import Patch
+from lightning_fed.features.hub_transport.backend.group import hub_group
 from lightning_fed.federation.clients.logs import LogEntry, Logs
-from lightning_fed.federation.exchange.process_groups import FOREVER, SiteGroups, communication_device
-from lightning_fed.federation.exchange.waiting import blocked
+from lightning_fed.federation.exchange.process_groups import FOREVER, communication_device
+from lightning_fed.federation.exchange.waiting import blocked, sending
 from lightning_fed.hub.membership import site_name
 
 Result = TypeVar("Result")
@@ -63,7 +65,9 @@ class Ranks:
         self.machine_of: Sequence[int] = [0] * world_size
         self._site: Ranks | None = None
 
-    def divide_into_sites(self, site_of: Sequence[int], groups: SiteGroups | None) -> None:
+    def divide_into_sites(
+        self, site_of: Sequence[int], groups: tuple[dist.ProcessGroup, dist.ProcessGroup] | None
+    ) -> None:
         """Make the ranks members of sites; ``groups`` are those of this rank's site."""
         group, relay = groups or (None, None)
         first, size = site_of.index(site_of[self.global_rank]), site_of.count(site_of[self.global_rank])
@@ -220,3 +224,16 @@ def encode(value: Any) -> bytes:
 def decode(content: bytes) -> Any:
     """Inverse of :func:`encode` for tensors and plain values; it runs no code of the sender."""
     return torch.load(BytesIO(content), map_location="cpu", weights_only=True)
+
+
+def metrics_within(site: Ranks) -> Patch:
+    """Inside, torchmetrics synchronizes a metric's state, which may list each sample, only within the site."""
+    sync = Metric.sync
+
+    def sync_within_site(
+        self: Metric, dist_sync_fn: Any = None, process_group: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        if site.world_size > 1:
+            sync(self, dist_sync_fn, site.group, *args, **kwargs)
+
+    return Patch(Metric, "sync", sync_within_site)

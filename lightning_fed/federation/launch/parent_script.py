@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from lightning_fed.features.sites.store.store import STORE_VARIABLE
+from lightning_fed.federation.launch.environment import STORE_VARIABLE
 
 PARENT_VARIABLE = "LIGHTNING_FED_PARENT"  # the process that starts the ranks of a script, itself rank 0
 

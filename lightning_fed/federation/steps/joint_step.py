@@ -13,8 +13,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import Closure, ClosureResult, LightningModule, PassThroughProfiler, WarningCache
-from lightning_fed.features.vectorized.clients_per_step import VectorizationHint, clients_per_step_for
-from lightning_fed.features.vectorized.refusals import CannotVectorize, check_vectorized
+from lightning_fed.features.vectorized.clients_per_step import clients_per_step_for
+from lightning_fed.features.vectorized.refusals import check_vectorized
 from lightning_fed.features.vectorized.step import GroupResult, VectorizedStep
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
@@ -25,6 +25,7 @@ from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
 from lightning_fed.federation.steps.phase_settings import PhaseSettings
+from lightning_fed.federation.steps.vectorizable import CannotVectorize, VectorizationHint
 from lightning_fed.sharpness.batch_graph import first_pass_options
 
 COUNTERS = "ready", "completed"  # of optimizer steps; the latter is `global_step`

@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import LightningModule, is_param_in_hook_signature
+from lightning_fed.features.sharding.gradients import weigh_loss
 from lightning_fed.features.sharding.shards import Sharding
 from lightning_fed.federation.algorithm import Algorithm, Local
 from lightning_fed.federation.clients.logs import ClientLogs
@@ -26,7 +27,6 @@ from lightning_fed.federation.steps.gradient_rows import GradientRows
 from lightning_fed.federation.steps.gradient_step import GradientStep
 from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback, hooks_of_a_step, precision_context_is_empty
 from lightning_fed.federation.steps.optimizer_trials import parameters_of
-from lightning_fed.federation.steps.replicas import weigh_loss
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
 from lightning_fed.federation.steps.single_samples import unsynchronized_norms, with_running_statistics
 from lightning_fed.module_state.layer_flags import LayerFlags

@@ -10,8 +10,8 @@ from typing import Any
 
 from lightning_fed._lightning import Trainer, _LoggerConnector, convert_tensors_to_scalars
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.features.vectorized.refusals import CannotVectorize
 from lightning_fed.federation.clients.logs import ClientLogs, forked
+from lightning_fed.federation.steps.vectorizable import CannotVectorize
 
 PROPERTIES = "callback_metrics", "logged_metrics", "progress_bar_metrics"
 

@@ -11,7 +11,8 @@ from typing import Any
 from lightning_fed._lightning import ModelCheckpoint, Trainer, TrainerFn, get_filesystem
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.features.sites.changes.site_changes import SiteChanges, may_change_sites
-from lightning_fed.federation.checkpoints.disks import find_disk, folder_of_site
+from lightning_fed.features.sites.folders import folder_of_site
+from lightning_fed.federation.checkpoints.disks import find_disk
 from lightning_fed.federation.checkpoints.durable_files import UrlPath, path_of
 from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import files_in, newest_complete_checkpoint

@@ -21,11 +21,12 @@ from lightning_fed.features.sites.groups import SiteStart
 from lightning_fed.features.sites.progress import SiteProgress
 from lightning_fed.features.sites.store.addresses import gloo_listening_at
 from lightning_fed.features.sites.store.secret import secret_of_run
+from lightning_fed.features.sites.subgroups import site_groups
 from lightning_fed.federation.checks.settings import check_transport
 from lightning_fed.federation.exchange.collective import CollectiveExchange
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.loopback import LoopbackExchange
-from lightning_fed.federation.exchange.process_groups import destroy_groups, federation_groups, site_groups
+from lightning_fed.federation.exchange.process_groups import destroy_groups, federation_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.agreement import SAME_PROGRAM, agree_on_seed, program_facts, require_agreement

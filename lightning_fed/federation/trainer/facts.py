@@ -15,7 +15,6 @@ import torch
 from torch import Tensor
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed.features.vectorized.refusals import CannotVectorize
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.federation.clients.bank import ClientBank
@@ -33,6 +32,7 @@ from lightning_fed.federation.rounds.consensus import consensus_distance, refres
 from lightning_fed.federation.rounds.ends import hold_rows
 from lightning_fed.federation.steps.replicas import MeanOverReplicas
 from lightning_fed.federation.steps.rules import LocalRule
+from lightning_fed.federation.steps.vectorizable import CannotVectorize
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.processes import FederationProcesses
 

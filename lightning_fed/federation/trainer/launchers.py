@@ -15,9 +15,8 @@ from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.features.hub_transport.backend.group import hub_group
 from lightning_fed.features.hub_transport.early_stops import remember_early_stop
 from lightning_fed.features.hub_transport.start import unlimited_barrier
-from lightning_fed.features.sites.extension import metrics_within
 from lightning_fed.federation.exchange.process_groups import destroy_groups
-from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.exchange.ranks import Ranks, metrics_within
 from lightning_fed.federation.exchange.single_rank_group import has_single_rank_group, init_single_rank_group
 from lightning_fed.federation.trainer.checkpoint_folders import adapt_connector
 from lightning_fed.hub.membership import current_membership

@@ -34,7 +34,6 @@ from lightning_fed._version import __version__
 from lightning_fed.checks import check_choice, check_counts, check_num_clients, check_seconds, given
 from lightning_fed.features.fault_tolerance.launcher import ElasticScriptLauncher
 from lightning_fed.features.fault_tolerance.network.peers import START_TIMEOUT, Peers
-from lightning_fed.features.sites.groups import SITES_VARIABLE, devices_of_site
 from lightning_fed.features.sites.store.store import required_store_address
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
 from lightning_fed.federation.checks.settings import check_backend
@@ -44,6 +43,7 @@ from lightning_fed.federation.exchange.single_rank_group import has_single_rank_
 from lightning_fed.federation.exchange.waiting import blocked
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.launch.ddp_arguments import check_components
+from lightning_fed.federation.launch.environment import SITES_VARIABLE, devices_of_site
 from lightning_fed.federation.launch.parent_script import part_from_parent
 from lightning_fed.federation.launch.ray_workers import join_ray
 from lightning_fed.federation.plan.layout import Layout

@@ -16,10 +16,10 @@ from lightning_fed._lightning import (
     TrainerFn,
 )
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.features.sharding.gradients import weigh_loss
 from lightning_fed.features.sharding.module import sharded_state
 from lightning_fed.features.sites.changes.resizing import adapt_trainer
 from lightning_fed.features.sites.changes.scores import forget_scores
-from lightning_fed.features.sites.store.store import expect_return
 from lightning_fed.federation.checkpoints.choosing import choose_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
@@ -28,8 +28,8 @@ from lightning_fed.federation.checks.error_hints import add_hints
 from lightning_fed.federation.checks.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
 from lightning_fed.federation.checks.running_sums import warn_of_summed_buffers
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
+from lightning_fed.federation.launch.environment import expect_return
 from lightning_fed.federation.plan.joint_batch import JointBatch
-from lightning_fed.federation.steps.replicas import weigh_loss
 from lightning_fed.federation.trainer.callback_roles import assign_roles
 from lightning_fed.federation.trainer.checkpointing import Checkpointing
 from lightning_fed.federation.trainer.facts import FederationFacts

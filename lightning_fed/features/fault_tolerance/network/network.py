@@ -1,7 +1,7 @@
 """The transport of a fault-tolerant federation: any rank may fail, stop or be slow, and the others go on.
 
 Everything rests on a ``TCPStore`` that no rank hosts. Small notes are queues in the store; tensors travel over
-:mod:`links <lightning_fed.features.fault_tolerance.network.links>` between two ranks, which are made when first used and made anew
+links (``links.py``) between two ranks, which are made when first used and made anew
 after a loss. There is no default process group and no collective, so nobody ever waits for everybody.
 
 A rank that died is noticed when its connections close: at once, or, if it had forked data loader workers, when those

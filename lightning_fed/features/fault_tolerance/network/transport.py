@@ -16,7 +16,7 @@ from torch import Tensor
 
 from lightning_fed.features.fault_tolerance.network.links import Inbox
 from lightning_fed.features.sites.store.secret import Signatures
-from lightning_fed.federation.exchange.waiting import WaitReporter
+from lightning_fed.features.sites.waiting import WaitReporter
 
 T = TypeVar("T")
 Report = Callable[[Iterable[int]], None]

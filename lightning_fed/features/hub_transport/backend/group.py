@@ -11,8 +11,6 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager
-from contextvars import ContextVar
 from datetime import timedelta
 from typing import Any
 
@@ -23,20 +21,9 @@ from torch import Tensor
 from lightning_fed.features.hub_transport.backend.collectives import Collective
 from lightning_fed.features.hub_transport.backend.router import Router
 from lightning_fed.federation.exchange.single_rank_group import completed, leaves
+from lightning_fed.federation.exchange.waiting import message_kind
 
 BACKEND = "hub"
-
-_kind: ContextVar[str] = ContextVar("kind", default="")
-
-
-@contextmanager
-def sending(kind: str) -> Iterator[None]:
-    """Name what is sent inside, for the audit log. The outermost name counts."""
-    token = _kind.set(_kind.get() or kind)
-    try:
-        yield
-    finally:
-        _kind.reset(token)
 
 
 class PendingWork(dist.Work):
@@ -124,7 +111,7 @@ class HubGroup(dist.ProcessGroup):
         """The next operation of a sequence, which all its ranks must begin in the same order."""
         key = f"{self._name}/{sequence}/{next(self._counters[sequence])}"
         timeout = self.router.timeout if self._is_default else self._timeout
-        return Collective(self.router, self._ranks, key, _kind.get() or kind, timeout)
+        return Collective(self.router, self._ranks, key, message_kind.get() or kind, timeout)
 
     def shutdown(self) -> None:
         if self._is_default:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from lightning_fed.features.hub_transport.backend.frames import CLOSED, pack
-from lightning_fed.federation.exchange.waiting import WaitReporter, names_of
+from lightning_fed.features.sites.waiting import WaitReporter, names_of
 
 if TYPE_CHECKING:
     from lightning_fed.hub.connection import Connection

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NoReturn
 from lightning_fed.features.hub_transport.backend.frames import CLOSED, Buffer, Frame, pack, unpack
 from lightning_fed.features.hub_transport.backend.local_links import LocalLink
 from lightning_fed.features.hub_transport.backend.rendezvous import POLL_SECONDS, Run, is_running
-from lightning_fed.federation.exchange.waiting import WaitReporter, timeout_message
+from lightning_fed.features.sites.waiting import WaitReporter, timeout_message
 from lightning_fed.hub.errors import HubError
 from lightning_fed.hub.membership import site_name
 

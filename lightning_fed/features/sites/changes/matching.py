@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from lightning_fed.federation.checkpoints.disks import is_common_folder
+from lightning_fed.features.sites.folders import is_common_folder
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.federation import Federation
 from lightning_fed.hub.membership import current_membership, site_name

@@ -24,7 +24,7 @@ from lightning_fed.features.sites.changes.shared_state import (
     recompute_means,
     state_for_others,
 )
-from lightning_fed.features.sites.extension import HISTORY_KEY
+from lightning_fed.features.sites.report_history import HISTORY_KEY
 from lightning_fed.federation.checkpoints.optimizer_states import guard
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.exchange.ranks import Ranks, decode, encode

@@ -11,7 +11,6 @@ import atexit
 import ipaddress
 import itertools
 import os
-import sys
 import threading
 import time
 from contextlib import suppress
@@ -21,13 +20,11 @@ from functools import cache
 import torch.distributed as dist
 
 from lightning_fed.features.sites.store.secret import MOST_COUNT, SharedValue, Signatures, SignedStore, flag, integer
+from lightning_fed.federation.launch.environment import STORE_VARIABLE, is_ending_normally
 
-STORE_VARIABLE = "LIGHTNING_FED_STORE"
 SECONDS_BETWEEN_BEATS = 0.5
 # Without a beat for so long no process of a program lives; generous, for machines that are busy.
 SECONDS_TO_LISTEN = 5.0
-
-_interrupted: set[int] = set()  # process ids, since a fork inherits it
 
 
 def store_address() -> tuple[str, int] | None:
@@ -86,16 +83,6 @@ def connect_store(host: str, port: int, timeout: float) -> dist.TCPStore:
         return dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=timeout))
     except RuntimeError as error:
         raise ConnectionError(f"Cannot reach the federation's store at {host}:{port}: {error}") from error
-
-
-def expect_return() -> None:
-    """This process is ending early, as after SIGTERM, so the next process of its rank continues the same program."""
-    _interrupted.add(os.getpid())
-
-
-def is_ending_normally() -> bool:
-    """At exit: whether neither an exception nor a signal has ended the program."""
-    return not hasattr(sys, "last_value") and os.getpid() not in _interrupted
 
 
 def next_fit_name(host: str, port: int, rank: int) -> str:

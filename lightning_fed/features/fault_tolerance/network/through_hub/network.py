@@ -37,7 +37,7 @@ JOIN, LEAVE, DROPPED = "join", "leave", "dropped"
 
 
 class HubNetwork(Network):
-    """See :class:`~lightning_fed.features.fault_tolerance.network.transport.Network`. ``name`` is its channel and key prefix."""
+    """See ``Network``. ``name`` is its channel and key prefix."""
 
     def __init__(self, connection: Connection, name: str, send_timeout: float) -> None:
         super().__init__(connection.site, len(connection.roster.sites), send_timeout, RECONNECT_SECONDS + 10)

@@ -16,7 +16,7 @@ from functools import cache
 from typing import NamedTuple
 
 from lightning_fed.features.fault_tolerance.network.through_hub.clock import RECONNECT_SECONDS
-from lightning_fed.features.sites.store.store import is_ending_normally
+from lightning_fed.federation.launch.environment import is_ending_normally
 from lightning_fed.hub.connection import Connection
 from lightning_fed.hub.errors import HubError
 

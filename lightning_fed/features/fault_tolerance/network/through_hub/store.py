@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class HubStore:
-    """A thread-safe :class:`~lightning_fed.features.fault_tolerance.network.transport.Store`. ``refuse`` reports invalid values."""
+    """A thread-safe ``Store``. ``refuse`` reports invalid values."""
 
     def __init__(self, connection: Connection, prefix: str, refuse: Callable[[str], None]) -> None:
         self.connection, self.prefix, self.refuse = connection, prefix, refuse
