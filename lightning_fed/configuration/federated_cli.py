@@ -57,9 +57,9 @@ from lightning_fed.configuration.strategy_names import (
 from lightning_fed.configuration.subcommands import OWN_SUBCOMMANDS
 from lightning_fed.configuration.unknown_options import with_suggestion
 from lightning_fed.data import ClientDataModule
-from lightning_fed.features.sites.metrics_file import metrics_path
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import peek
+from lightning_fed.federation.selection import load
 from lightning_fed.federation.strategy import FederatedStrategy
 
 SHORT_NAME_PACKAGES = (
@@ -334,7 +334,7 @@ def results(trainer: Trainer) -> Iterator[tuple[str, str]]:
             yield "logs", folder
     ranks = trainer.strategy.federation.ranks if isinstance(trainer.strategy, FederatedStrategy) else None
     if ranks is not None and ranks.are_sites and ranks.site.is_global_zero:
-        yield "metrics", metrics_path(trainer, ranks.site_of[ranks.global_rank])
+        yield "metrics", load("sites.metrics_file").metrics_path(trainer, ranks.site_of[ranks.global_rank])
     elif not trainer.is_global_zero:
         return
     for callback in trainer.checkpoint_callbacks:

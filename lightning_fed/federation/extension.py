@@ -16,6 +16,8 @@ class Extension:
     They are listed in the order of a fit. What a hook enters on ``stack`` ends with the strategy's teardown.
     """
 
+    fixes_rows = ""  # the name of its option, if that needs a fixed set of trainable parameters
+
     def connect(self, module: LightningModule) -> None:
         """The ranks have connected, and no data has been requested yet."""
 

@@ -1,7 +1,6 @@
 """Shared run state: the clients, the position of the run, and what is derived from them.
 
-It knows no Trainer and no particular strategy. The strategy fills it during setup, and ``rounds/`` advances it. Steps,
-callbacks, extensions and checkpoints also write some fields; several of them set ``consensus_is_stale``.
+It knows no Trainer and no particular strategy. The strategy fills it during setup, and ``rounds/`` advances it.
 
 Shapes: N = clients, C = clients on this rank that have rows at present, P = numbers in a row.
 """
@@ -11,26 +10,22 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from lightning_fed.compression import Layer
-from lightning_fed.features.fault_tolerance.network.peers import Peers
-from lightning_fed.features.sharding.checks import ShardChecks
-from lightning_fed.features.sharding.shards import Sharding
 from lightning_fed.federation.algorithm import Algorithm
-from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.state import DeclaredState
+from lightning_fed.federation.clients.unsharded import Unsharded
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.options import Policy
 from lightning_fed.federation.plan.client_options import ClientOptions
-from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.local_privacy import LocalPrivacy
 from lightning_fed.federation.plan.participation import Participation
@@ -38,11 +33,29 @@ from lightning_fed.federation.plan.phases import Phase, as_phase, counted_turns
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.sources.client_sources import ClientSources
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
+from lightning_fed.federation.position import Position, RoundStatus
 from lightning_fed.federation.required import Required
 
+if TYPE_CHECKING:
+    from lightning_fed.federation.rounds.consensus import Consensus
 
-def no_clients() -> np.ndarray:
-    return np.array([], dtype=np.int64)
+Part = TypeVar("Part")
+
+
+@dataclass(eq=False, repr=False)
+class Partitioning:
+    """How the training data is divided among the clients."""
+
+    shards: list[np.ndarray] = field(default_factory=list)  # each client's sample indices; ranges without a dataset
+    ids: list[str] | None = None  # of the clients, if the training data has any
+    shares_full_batch: bool = False  # the training data is one batch, which every client gets
+    legacy_data_order: bool = False  # as in checkpoint format 1: the IID split is unsorted, idle clients count a turn
+    numbers_by_size: bool = False  # the run began when natural clients were numbered by size, and keeps that order
+
+
+def view(path: str) -> Any:
+    """A read-only property for a field of one of the federation's parts."""
+    return property(attrgetter(path))
 
 
 @dataclass(eq=False, repr=False)
@@ -60,18 +73,15 @@ class Federation:
     client_options: ClientOptions = field(default_factory=ClientOptions)
 
     # Set at the start of each Trainer call.
+    overrides: list[type] = field(default_factory=list)  # of the selected features
     extensions: list[Extension] = field(default_factory=list)
     ranks: Ranks = field(default_factory=Ranks)
     exchange = Required[Exchange](
         "The exchange exists only in ranks that have started. After a fit in forked or spawned ranks, read "
         "trainer.callback_metrics['fed/bytes_sent']."
     )
-    sharding: Sharding | None = None  # this rank's part of each of its clients
-    shard_checks: ShardChecks | None = None
-    is_seeded_alike: bool = False  # all ranks have called seed_everything with the same seed
-    has_met_peers: bool = False  # a fault-tolerant fit has started
+    sharding: Unsharded = field(default_factory=Unsharded)  # this rank's part of each of its clients
     is_set_aside: bool = False  # the module has other weights than the clients left in it, and is only evaluated
-    shares_full_batch: bool = False  # the training data is one batch, which every client gets
     agree_on_rows: Callable[[bool], object] = bool  # see `GrowingRows.agree`; this default does nothing
     single_step_required_by: str | None = None  # what needs one optimizer step per minibatch, such as SCAFFOLD
 
@@ -79,42 +89,38 @@ class Federation:
     bank = Required[ClientBank]("The clients' rows exist from the setup of `fit` on.")
     state = Required[DeclaredState]("The algorithm's state exists from the setup of `fit` on.")
     sampler = Required[ClientBatchSampler]("Rounds are planned from the first training loader on.")
-    shards: list[np.ndarray] = field(default_factory=list)  # each client's sample indices; ranges without a dataset
+    data: Partitioning = field(default_factory=Partitioning)
     sources: ClientSources | None = None  # of the minibatches, if the training data is iterated instead of indexed
-    training_ids: list[str] | None = None  # of the clients, if the training data has any
-    legacy_data_order: bool = False  # as in checkpoint format 1: the IID split is unsorted, idle clients count a turn
-    numbers_by_size: bool = False  # the run began when natural clients were numbered by size, and keeps that order
 
-    # The position of the run.
-    round: int = 0  # completed rounds
-    joint_index: int = 0  # completed joint steps of the current round
-    epoch_start: int = 0  # the first round of the current epoch
-    is_resized: bool = False  # the sites or their numbers of minibatches have changed during the run
-    first_round: int = 0  # a fault-tolerant rank skips earlier rounds, since it has the state that they lead to
-    turns: np.ndarray = field(default_factory=no_clients)  # [N], before this round; usually one per phase and round
-    consensus_is_stale: bool = False  # rows have changed since the consensus model was computed
-    consensus_is_shown: bool = True  # the module is that model on all ranks, and user code may have written into it
-
-    # The current round.
-    joint_batch: JointBatch = field(default_factory=lambda: JointBatch(0, 0, False, []))  # the newest one
-    applied_rates: AppliedRates = field(default_factory=AppliedRates)
-    most_steps: int | None = None  # the local steps after which it has ended early
-    dropped: np.ndarray = field(default_factory=no_clients)  # clients that were left out because they were not finite
-    buffers_before: Tensor = field(default_factory=lambda: torch.empty(0))  # float buffers, if steps may be undone
-    requests: dict[str, bool] = field(default_factory=dict)  # of this rank to all, such as to stop after a signal
-    status: dict[str, bool] | None = None  # whether any rank has each request, or "own values"; None if not exchanged
-    looks_at_updates: bool = False  # a callback wants to know the update coherence
-    update_coherence: float | None = None  # of the last round, see rounds/consensus.py
+    # They change as the run advances.
+    position: Position = field(default_factory=Position)
+    consensus: Consensus = field(init=False)
+    status: RoundStatus = field(default_factory=RoundStatus)
     _cohorts: dict[tuple[int, int, int], list[np.ndarray]] = field(default_factory=dict)  # of each phase
+
+    round: ClassVar[int] = view("position.round")
+    joint_index: ClassVar[int] = view("position.joint_index")
+    epoch_start: ClassVar[int] = view("position.epoch_start")
+    turns: ClassVar[np.ndarray] = view("position.turns")
+    dropped: ClassVar[np.ndarray] = view("position.dropped")
+    shards: ClassVar[list[np.ndarray]] = view("data.shards")
+
+    def class_for(self, base: type[Part]) -> type[Part]:
+        """The subclass by which a selected feature replaces a class, or else that class."""
+        return next((each for each in self.overrides if issubclass(each, base)), base)
+
+    @property
+    def is_private(self) -> bool:
+        """Whether differential privacy protects clients or samples."""
+        return bool(self.algorithm.hides_clients or self.local_privacy)
 
     def start_over(self, bank: ClientBank) -> None:
         """Return to the time before the first round, with new clients; the algorithm's state is created next."""
         self.bank = bank
         vars(self).pop("state", None)  # which would keep the earlier clients in memory
-        self.round = self.joint_index = self.epoch_start = self.first_round = 0
-        self.is_resized = False
-        self.turns, self.applied_rates = np.zeros(self.num_clients, dtype=np.int64), AppliedRates()
-        self.consensus_is_shown, self.legacy_data_order, self.numbers_by_size = True, False, False
+        self.position = Position(np.zeros(self.num_clients, dtype=np.int64))
+        self.data.legacy_data_order = self.data.numbers_by_size = False
+        self.consensus.show()
         self.set_cohorts()
 
     @property
@@ -144,9 +150,9 @@ class Federation:
         return self.exchange.layout
 
     @property
-    def peers(self) -> Peers | None:
-        """The other ranks of an elastic federation, during a fit, and at sites on their first ranks; else None."""
-        return getattr(self.ranks, "peers", None)
+    def peers(self) -> Any:
+        """See ``Ranks.peers``."""
+        return self.ranks.peers
 
     @property
     def num_clients(self) -> int:
@@ -156,7 +162,7 @@ class Federation:
     @property
     def client_ids(self) -> list[str] | None:
         """The ids of natural clients, unless they equal the clients' numbers."""
-        ids = self.training_ids
+        ids = self.data.ids
         return None if ids is None or ids == [*map(str, range(len(ids)))] else ids
 
     @property
@@ -320,7 +326,7 @@ class Federation:
             sum(steps_in(self.sampler.sizes[client], of_phase) for of_phase in turns[:, client]) for client in clients
         ]
         steps = np.array(each, dtype=np.int64)
-        return steps if self.most_steps is None else np.minimum(steps, self.most_steps)
+        return steps if (most := self.position.most_steps) is None else np.minimum(steps, most)
 
     @property
     def rows(self) -> Tensor:
@@ -339,12 +345,12 @@ class Federation:
 
     def over_shards(self, tensor: Tensor) -> Tensor:
         """The sum over whole rows of what was summed over this rank's columns; a collective call."""
-        return tensor if self.sharding is None else self.sharding.reduce(tensor)
+        return self.sharding.reduce(tensor)
 
     @property
     def may_have_own_values(self) -> bool:
         """False if it is known that no client of any rank has changed the module outside its rows."""
-        return self.status is None or self.status["own values"]
+        return self.status.of_any is None or self.status.of_any["own values"]
 
     @property
     def may_undo_steps(self) -> bool:

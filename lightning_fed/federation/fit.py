@@ -77,8 +77,10 @@ class Fit:
         self.between_steps = BetweenSteps(federation, module)
         self.joint_step.hooks.install(self.begin_joint_step, self.patches)
         of_probes = probe_tensors(federation, module)
-        self.growing_rows = GrowingRows(federation, module, of_probes, self.begin_algorithm, self._rows_changed)
-        local, is_private = self.joint_step.local, federation.algorithm.hides_clients or federation.local_privacy
+        self.growing_rows = GrowingRows(
+            federation, module, of_probes, self.begin_algorithm, self.joint_step.rows_changed
+        )
+        local, is_private = self.joint_step.local, federation.is_private
         local.follow_changes = self._follow_changes
         federation.bank.reshapes_buffers = not is_private  # no noise would protect a client's own
         federation.bank.own.hooks.follow(self.patches)
@@ -91,29 +93,33 @@ class Fit:
         check_accumulation(self.federation, self.joint_step.module.trainer)
         self.growing_rows.follow()
 
-    def _rows_changed(self) -> None:
-        self.joint_step.rows_changed()
-        self.joint_step.local.rows_changed()
-
     def receive(self, batch: JointBatch, device: torch.device) -> Any:
         """Load and move the minibatches of the next joint step; returns what Lightning sees of them."""
         federation, hooks = self.federation, self.joint_step.hooks
-        if federation.sources is not None and federation.local_privacy is None:
-            federation.sources.load(batch, federation.sampler)
-            batch.replace(self.joint_step.module.trainer.precision_plugin.convert_input, one_by_one=True)
-        if federation.shares_full_batch:
+        self._load(batch)
+        if federation.data.shares_full_batch:
             batch.replace(client_copy, one_by_one=False)
         if device.type != "cpu" and not hooks.transfer.are_in_use:  # else each client's turn moves its minibatch
             batch.replace(lambda data: move_data_to_device(data, device), one_by_one=False)
-        federation.joint_batch = batch
-        if federation.local_privacy is not None:
-            federation.local_privacy.record_minibatches(batch)
-        return hooks.callbacks.show(batch)
+        federation.position.joint_batch = batch
+        return self._show(batch)
+
+    def _load(self, batch: JointBatch) -> None:
+        if (sources := self.federation.sources) is not None:
+            sources.load(batch, self.federation.sampler)
+            batch.replace(self.joint_step.module.trainer.precision_plugin.convert_input, one_by_one=True)
+
+    def _show(self, batch: JointBatch) -> Any:
+        return self.joint_step.hooks.callbacks.show(batch)
+
+    def _transfer(self, batch: JointBatch) -> None:
+        if (transfer := self.joint_step.hooks.transfer).are_in_use:
+            transfer.run(batch)
 
     def begin_joint_step(self, batch_idx: int) -> JointBatch:
         """After all that callbacks do before a batch, which may still have written weights."""
-        federation, batch = self.federation, self.federation.joint_batch
-        hooks, privacy = self.joint_step.hooks, federation.local_privacy
+        federation, batch = self.federation, self.federation.position.joint_batch
+        hooks = self.joint_step.hooks
         self.between_steps.check()
         hooks.callbacks.check_unchanged(batch)
         take_over_written(federation, self.begin_algorithm)
@@ -129,12 +135,7 @@ class Fit:
             start_round(federation)
         if batch.begins_phase and len(federation.algorithm.phases) > 1:
             start_phase(federation, batch.phase)
-        if privacy is not None:
-            privacy.begin_step(batch)
-        if hooks.transfer.are_in_use:
-            hooks.transfer.run(batch)
-        if privacy is not None:
-            privacy.record_minibatches(batch)
+        self._transfer(batch)
         if hooks.transfer.are_in_use:
             hooks.callbacks.after_transfer(batch)
         return batch
@@ -147,6 +148,12 @@ class Fit:
             bank.put_away()
             bank.training.use(module.trainer.optimizers, bank.training.scaler, bank.training.keep_gradients)
             scale_rates(self.federation, module.trainer.optimizers, self.patches)
+
+    def worker_results(self) -> dict[str, Any]:
+        return {"client_metrics": self.client_metrics}
+
+    def take_worker_results(self, trainer: Trainer, results: dict[str, Any]) -> None:
+        self.client_metrics = results["client_metrics"]
 
     @property
     def has_joint_step(self) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from lightning_fed.checks import check_choice, check_counts, check_numbers, given
-from lightning_fed.features.sample_privacy.accountants import MAX_NOISE, epsilon_of
+from lightning_fed.federation.selection import load
 
 
 class SampleLevelPrivacy:
@@ -58,7 +58,7 @@ class SampleLevelPrivacy:
             import opacus  # noqa: F401
         except ImportError:
             raise ImportError("SampleLevelPrivacy needs Opacus: pip install opacus.") from None
-        if target_epsilon is not None and target_epsilon <= (least := epsilon_of(((1, 1),), MAX_NOISE, delta)):
+        if target_epsilon and target_epsilon <= (least := load("sample_privacy.accountants").least_epsilon(delta)):
             raise ValueError(
                 f"target_epsilon={target_epsilon} cannot be reached: at delta={delta}, the accountant reports at least "
                 f"{least:.4g} for any noise. Raise target_epsilon or delta."

@@ -28,12 +28,6 @@ from lightning_fed._lightning import (
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_known, given
 from lightning_fed.constraints import OptionConstraints, check_constraints, members_of, with_cohorts_of_phases
-from lightning_fed.features.fault_tolerance.extension import FaultTolerance
-from lightning_fed.features.fault_tolerance.sites.extension import FaultTolerantSites
-from lightning_fed.features.hub_transport.masking_checks import check_masked_run, check_masked_strategy
-from lightning_fed.features.sample_privacy.dp_sgd import DPSGD
-from lightning_fed.features.sharding.extension import ShardedClients
-from lightning_fed.features.sites.extension import Sites
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import (
@@ -42,9 +36,8 @@ from lightning_fed.federation.checkpoints.settings import (
     plain,
     running_constructors,
 )
-from lightning_fed.federation.checks.settings import check_sharding, listed_patterns, listed_rules
+from lightning_fed.federation.checks.settings import listed_patterns, listed_rules
 from lightning_fed.federation.clients.state import DeclaredState, declared
-from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.launch.ddp_arguments import COMPONENTS, reject_wrapper_arguments
@@ -56,6 +49,8 @@ from lightning_fed.federation.plan.phases import check_phases
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.privacy_options import SampleLevelPrivacy
+from lightning_fed.federation.rounds.consensus import Consensus
+from lightning_fed.federation.selection import call_plugins
 from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.federation.trainer.checkpointing import Checkpointing
 from lightning_fed.federation.trainer.client_count import ClientCount
@@ -63,6 +58,8 @@ from lightning_fed.federation.trainer.client_setup import ClientSetup
 from lightning_fed.federation.trainer.companion import Companion
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.strategy_hooks import StrategyHooks
+
+PARTS: list[type] = [Consensus, Fit, DataLoading, Checkpointing, ClientSetup]  # they outlast a Trainer call
 
 
 class FederatedStrategy(Algorithm, StrategyHooks):
@@ -234,8 +231,6 @@ class FederatedStrategy(Algorithm, StrategyHooks):
             secure_aggregation=secure_aggregation,
         )
         check_counts(0, **given(seed=seed))
-        if shard_client:
-            check_sharding(self, ranks_per_client, data)
         check_kinds(Participation, **given(participation=participation))
         check_kinds(VirtualClock, **given(clock=clock))
         check_choice("on_missing_state", on_missing_state, "raise", "restart")
@@ -270,17 +265,14 @@ class FederatedStrategy(Algorithm, StrategyHooks):
             checkpoint_io=checkpoint_io,
             precision_plugin=precision_plugin,
         )
-        self.fit = Fit(federation, self._begin_algorithm)
-        self._data_loading = DataLoading(self.fit)
-        self._checkpointing = Checkpointing(self.fit, self._data_loading)
-        self._client_setup = ClientSetup(self.fit, self._checkpointing, self._data_loading)
+        self._given_own_parameters = policy.own_parameters
+        self._create_parts()
         self._given_seed = seed
         self._counts_clients = num_clients is None and data != "own"
         self._until_teardown = Patches()
-        self.sample_privacy, self.on_missing_state = sample_privacy, on_missing_state
-        self._dp_sgd = federation.local_privacy = None if sample_privacy is None else DPSGD(sample_privacy, self)
-        if secure_aggregation:
-            check_masked_strategy(self)
+        self._sample_privacy = self.sample_privacy = sample_privacy
+        self.on_missing_state = on_missing_state
+        call_plugins("configure", self, policy)
 
     @property
     @override
@@ -333,7 +325,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
 
     def client_epsilons(self) -> np.ndarray:
         """The sample-level epsilon that each client has spent, ``[N]``; infinite without ``sample_privacy``."""
-        return np.full(self.num_clients, np.inf) if self._dp_sgd is None else self._dp_sgd.accountants.epsilons()
+        return privacy.epsilons() if (privacy := self.federation.local_privacy) else np.full(self.num_clients, np.inf)
 
     # ------------------------------------------------------------------------------------------------------- setup
 
@@ -347,21 +339,25 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         model.trainer._accelerator_connector.use_distributed_sampler = False
         if model.trainer.state.fn == TrainerFn.FITTING:
             self.optimizers = []  # those of an earlier fit
-        self.federation.extensions = self._selected_extensions()
-        Companion.accompany(model.trainer, self.fit)
+        self._select_features()
+        self.federation.extensions = call_plugins("extensions", self, self.federation.policy)
+        self.federation.class_for(Companion).accompany(model.trainer, self.fit)
 
-    def _selected_extensions(self) -> list[Extension]:
-        extensions: list[Extension] = []
-        if self.is_elastic:
-            extensions.append(FaultTolerance(self.federation))
-        if self.federation.policy.data == "own" and self.world_size > 1:
-            kind = FaultTolerantSites if self.is_elastic else Sites
-            extensions.append(kind(self.federation, lambda: self.fit.evaluation.sites))
-        if self.federation.policy.shard_client:
-            extensions.append(ShardedClients(self.federation))
-        if self._dp_sgd is not None:
-            extensions.append(self._dp_sgd)
-        return extensions
+    @override
+    def _select_features(self) -> None:
+        federation = self.federation
+        federation.overrides = call_plugins("overrides", self, federation.policy)
+        if self._part_classes != [*map(federation.class_for, PARTS)]:  # once, when the ranks become known
+            self._create_parts()
+
+    def _create_parts(self) -> None:
+        federation, class_for = self.federation, self.federation.class_for
+        self._part_classes: list[type] = [*map(class_for, PARTS)]
+        federation.consensus = class_for(Consensus)(federation)
+        self.fit = class_for(Fit)(federation, self._begin_algorithm)
+        self._data_loading = class_for(DataLoading)(self.fit)
+        self._checkpointing = class_for(Checkpointing)(self.fit, self._data_loading)
+        self._client_setup = class_for(ClientSetup)(self.fit, self._checkpointing, self._data_loading)
 
     @override
     def setup_environment(self) -> None:
@@ -378,14 +374,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
             )
         self.participation.validate(self.num_clients - self.new_clients)
         self._check_client_options()
-        if self.is_elastic and not self.supports_fault_tolerance:
-            raise ValueError(
-                f"{type(self).__name__} does not declare fault tolerance (supports_fault_tolerance), which "
-                "on_peer_loss='drop' requires. Use on_peer_loss='raise', and resume from a checkpoint after a failure."
-            )
-        if self.federation.policy.secure_aggregation:
-            self._check_constraints()
-            check_masked_run(self)
+        call_plugins("check_run", self, self.federation.policy)
         super().setup_distributed()
         self.exchange.keep_time(self.clock, self.seed)
         for extension in self.federation.extensions:
@@ -419,13 +408,10 @@ class FederatedStrategy(Algorithm, StrategyHooks):
 
     def _worker_results(self) -> dict[str, Any]:
         """What a forked or spawned rank returns to the process that started it."""
-        results = {"client_metrics": self.fit.client_metrics, "num_clients": self._num_clients}
-        return results if self._dp_sgd is None else {**results, "accountants": self._dp_sgd.accountants}
+        return {**self.fit.worker_results(), "num_clients": self._num_clients}
 
     def _take_worker_results(self, trainer: Trainer, results: dict[str, Any]) -> None:
         self._note_use(trainer)
-        self.fit.client_metrics, self._num_clients = results["client_metrics"], results["num_clients"]
-        if trainer.state.fn == TrainerFn.FITTING:
-            self._checkpointing.was_fitted_in_workers = True
-            if self._dp_sgd is not None:
-                self._dp_sgd.continue_with(results["accountants"], trainer.lightning_module)
+        self._num_clients = results["num_clients"]
+        self.fit.take_worker_results(trainer, results)
+        self._checkpointing.was_fitted_in_workers |= trainer.state.fn == TrainerFn.FITTING

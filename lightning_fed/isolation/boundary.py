@@ -21,7 +21,6 @@ from lightning_fed._lightning import Callback, Trainer
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.randomness import seed_generators
-from lightning_fed.federation.rounds.consensus import means_of_frozen
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback, is_in_use
 from lightning_fed.isolation.differences import (
@@ -278,7 +277,7 @@ def show_own_values(federation: Federation, client: int, names: Sequence[str], p
     """Show hooks this client's values in place of the first client's or of gathered ones. Means stay as they are."""
     own = federation.bank.own
     own.take_written()
-    means, numbers, values = means_of_frozen(federation), own.numbers(), own._of.get(client, {})
+    means, numbers, values = federation.consensus.means_of_frozen(), own.numbers(), own._of.get(client, {})
     shown = {name: values[name] for name in names if name in values}
     for name, value in shown.items():
         for path, collection, _ in own._results._collections_in(name, value):
@@ -286,6 +285,6 @@ def show_own_values(federation: Federation, client: int, names: Sequence[str], p
                 own._results._gathered[path] = [*collection]
     patches.set(own, "numbers", lambda: numbers)
     patches.wrap(own, "_all_of", lambda all_of, name: [shown[name], *all_of(name)] if name in shown else all_of(name))
-    if federation.bank.bound is None and not federation.consensus_is_stale:
+    if federation.bank.bound is None and not federation.consensus.is_stale:
         own.unite(means, numbers)
         own.show()

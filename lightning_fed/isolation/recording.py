@@ -80,7 +80,7 @@ class Recorder:
             after_joint_step(joint)
 
         def before_exchange(gradients: Tensor, exchange: Any) -> Tensor | None:
-            self._record(self._federation.joint_batch, gradients)
+            self._record(self._federation.position.joint_batch, gradients)
             return directions(gradients, exchange)
 
         with Patch(algorithm, "after_joint_step", after_step), Patch(algorithm, "directions", before_exchange):

@@ -48,7 +48,8 @@ def next_phase(federation: Federation) -> tuple[list[int], int]:
 def prepare(trainer: Trainer) -> None:
     """Cut the process off from the fit. Its clients train one by one, since vectorized ones round differently."""
     silence(trainer)
-    strategy_of(trainer).fit.joint_step.clients_per_step.give_up("to compare them exactly")
+    if clients_per_step := getattr(strategy_of(trainer).fit.joint_step, "clients_per_step", None):
+        clients_per_step.give_up("to compare them exactly")
     leave_inherited_workers()
 
 

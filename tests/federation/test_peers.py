@@ -16,10 +16,10 @@ from lightning_fed.features.fault_tolerance.network import peers as elastic
 from lightning_fed.features.fault_tolerance.network.network import PeerNetwork
 from lightning_fed.features.fault_tolerance.network.peers import Peers
 from lightning_fed.features.fault_tolerance.network.survivors import Survivors
+from lightning_fed.features.fault_tolerance.setup import require_same_weights
 from lightning_fed.federation.clients.logs import LogEntry
 from lightning_fed.federation.federation import Federation, Policy
 from lightning_fed.federation.launch.environment import STORE_VARIABLE
-from lightning_fed.federation.module.initial_model import start_alike
 from lightning_fed.federation.plan.participation import FullParticipation
 
 
@@ -127,7 +127,7 @@ def start_from(seed_of_rank: list[int]) -> str:
         federation = Federation(None, Policy(), FullParticipation())
         federation.ranks = elastic.ElasticRanks(peers.network.rank, peers.network.num_ranks, torch.device("cpu"))
         federation.ranks.peers = peers
-        start_alike(nn.Linear(3, 2), federation, fitting=True, resumes=False)
+        require_same_weights(nn.Linear(3, 2), federation)
         return "equal"
     except ValueError as refusal:
         return str(refusal)

@@ -176,7 +176,7 @@ def test_equal_seeds_and_resumes_share_no_randomness(tmp_path):
     noise = torch.stack([gradient for watch in watches for gradient in watch.gradients]) * 16 / (1e3 * CLIP)
     assert abs(noise.std() - 1) < 0.1 and (torch.corrcoef(noise) - torch.eye(len(noise))).abs().max() < 0.45
     assert np.isnan(first.losses).all()
-    key = trainer.strategy._dp_sgd._secret.key
+    key = trainer.strategy.federation.local_privacy._secret.key
     for file in (file for file in tmp_path.rglob("*") if file.is_file()):
         assert key not in file.read_bytes() and key.hex().encode() not in file.read_bytes()
 

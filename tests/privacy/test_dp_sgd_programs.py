@@ -66,7 +66,7 @@ def check(make, *args, tolerance=1e-3, **settings):
 
 
 def is_vectorized(module):
-    return bool(module.trainer.strategy._dp_sgd._gradients.vmap_copies)
+    return bool(module.trainer.strategy.federation.local_privacy._gradients.vmap_copies)
 
 
 def adversarial(net, batch):

@@ -9,8 +9,8 @@ import torch.distributed as dist
 from elastic_ranks import ElasticRanks
 from site_runs import error_of
 
+from lightning_fed.features.sites.ranks import SiteRanks
 from lightning_fed.features.sites.subgroups import site_groups
-from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.plan.layout import Layout
 
 pytestmark = pytest.mark.integration
@@ -20,7 +20,7 @@ TIMEOUT = timedelta(seconds=3)
 def wait_for_first_rank():
     dist.init_process_group("gloo")
     dist.barrier()
-    ranks = Ranks(dist.get_rank(), 2)
+    ranks = SiteRanks(dist.get_rank(), 2)
     ranks.divide_into_sites([0, 0], site_groups(Layout(1, 2, site_ranks=(2,)), "gloo", TIMEOUT)[1])
     late = ranks.site.of_first(lambda: time.sleep(TIMEOUT.total_seconds() + 1) or "late")
     dist.barrier()

@@ -114,7 +114,7 @@ class FederationMonitor(Callback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         strategy = federation_of(trainer, self)
         model = strategy.consensus(strategy.bank.rows.matrix, strategy.exchange)
-        self._is_sharded = strategy.federation.sharding is not None
+        self._is_sharded = strategy.federation.policy.shard_client
         self._model = self._model.to(model) if len(self._model) and not self._is_sharded else model.clone()
 
         def widen(columns: Columns) -> None:
@@ -135,7 +135,7 @@ class FederationMonitor(Callback):
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         strategy = federation_of(trainer, self)
         is_logged = (strategy.round + 1) % self.every_n_rounds == 0
-        strategy.federation.looks_at_updates = is_logged and strategy.joint_batch.is_last_of_round
+        strategy.federation.consensus.measures_coherence = is_logged and strategy.joint_batch.is_last_of_round
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
@@ -215,7 +215,7 @@ class FederationMonitor(Callback):
             numbers["consensus_distance"] = distance = strategy.consensus_distance()
             self.consensus_distances.append((strategy.round, sent, distance))
         numbers |= {**facts.numbers, **strategy.measure(strategy.exchange)}
-        if (coherence := strategy.federation.update_coherence) is not None:
+        if (coherence := strategy.federation.consensus.coherence) is not None:
             numbers["update_coherence"] = coherence
         if strategy.clock is not None:
             numbers["virtual_seconds"] = strategy.clock.elapsed

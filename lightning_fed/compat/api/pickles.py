@@ -17,7 +17,7 @@ from lightning_fed.strategies.personalized.head import Head
 
 ENGINE = {
     *("federation", "fit", "_auxiliary", "_checkpointing", "_client_setup", "_data_loading", "_dp_sgd"),
-    *("_until_teardown", "_version"),
+    *("_part_classes", "_until_teardown", "_version"),
 }
 OPTIONS = ("participation", "clock", "rules", "given_seed", "client_options")  # of a federation
 

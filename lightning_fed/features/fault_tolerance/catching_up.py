@@ -11,8 +11,6 @@ from lightning_fed.features.fault_tolerance.network.peers import Peers
 from lightning_fed.features.sites.changes.shared_state import load_state_of_others, state_for_others
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.launch.agreement import refuse
-from lightning_fed.federation.rounds.consensus import exchanged_part
 
 SMALL = 2**20  # bytes of what travels beside a model, such as the views of MoDeST's nodes
 STATE_VECTORS = 8  # at most, in an algorithm's shared state
@@ -26,7 +24,9 @@ def shares_state(federation: Federation) -> bool:
 def offer_state(federation: Federation, round: int) -> None:
     """Offer the shared state with which a round begins."""
     if federation.peers is not None and shares_state(federation):
-        federation.peers.snapshots.offer_state(max(round, federation.first_round), state_for_others(federation))
+        federation.peers.snapshots.offer_state(
+            max(round, federation.position.first_round), state_for_others(federation)
+        )
 
 
 def state_at_start(federation: Federation, peers: Peers) -> tuple[int, dict[str, Any]] | None:
@@ -47,13 +47,13 @@ def state_at_start(federation: Federation, peers: Peers) -> tuple[int, dict[str,
 def adopt_state(federation: Federation, round: int, state: dict[str, Any]) -> None:
     """Take the shared state of a round, and skip the rounds before it."""
     load_state_of_others(federation, state)
-    federation.first_round = round
+    federation.position.first_round = round
 
 
 def start_peers(federation: Federation, peers: Peers) -> list[Tensor]:
     """Begin to listen. Returns the model of the others if this rank is behind and has no other way to get it."""
     bank = federation.bank
-    peers.snapshots.own_model = lambda: exchanged_part(federation, bank.stored_consensus)
+    peers.snapshots.own_model = lambda: federation.consensus.exchanged_part(bank.stored_consensus)
     peers.meetings.position = lambda: (federation.round, federation.joint_index)
     # The most that ranks send each other: the rows of all clients of one, and no number has more than 8 bytes.
     vectors = max(len(bank.clients) + 1, STATE_VECTORS * shares_state(federation))
@@ -61,15 +61,14 @@ def start_peers(federation: Federation, peers: Peers) -> list[Tensor]:
     if peers.are_sites:
         peers.meetings.advance(federation.round, federation.joint_index)
     elif not peers.has_returned and (first := peers.first_to_tell("round", federation.round)[1]) != federation.round:
-        refuse(
-            federation,
+        federation.ranks.refuse(
             f"rank {peers.network.rank} would begin in round {federation.round}, but another rank in round {first}, "
             "which can happen after a fit was stopped early. Use a new Trainer and strategy, and the same ckpt_path "
             "on all ranks.",
         )
     offer_state(federation, federation.round)
     peers.start()
-    is_behind = federation.first_round > federation.round or peers.has_returned
+    is_behind = federation.position.first_round > federation.round or peers.has_returned
     if is_behind and peers.are_sites:  # or the others would not wait for its first update
         for site, round in peers.snapshots.rounds_of_others().items():
             if round >= federation.round:
@@ -89,5 +88,5 @@ def final_model(peers: Peers) -> list[Tensor]:
 @torch.no_grad()
 def adopt_model(federation: Federation, model: list[Tensor]) -> None:
     """Write another rank's model into the module, which holds the global model."""
-    for mine, vector in zip(exchanged_part(federation, federation.bank.consensus), model):
+    for mine, vector in zip(federation.consensus.exchanged_part(federation.bank.consensus), model):
         mine.copy_(vector)

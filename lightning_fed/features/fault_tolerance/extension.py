@@ -26,13 +26,14 @@ from lightning_fed.features.fault_tolerance.network.peers import ElasticRanks, P
 from lightning_fed.federation.exchange.ranks import Result
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.rounds.consensus import refresh_consensus
 from lightning_fed.federation.rounds.nonfinite import settle_nonfinite_here
 from lightning_fed.watched_metrics import warn_of_leaders_metrics
 
 
 class FaultTolerance(Extension):
     """Only the leader stops early, validates and saves; sites do the latter two themselves, unless catching up."""
+
+    fixes_rows = "fault tolerance"
 
     def __init__(self, federation: Federation) -> None:
         self.federation = federation
@@ -41,7 +42,9 @@ class FaultTolerance(Extension):
         ranks, loop = self.federation.ranks, trainer.fit_loop.epoch_loop
 
         def validates() -> bool:
-            return self.federation.round >= self.federation.first_round and (ranks.are_sites or ranks.is_global_zero)
+            return self.federation.round >= self.federation.position.first_round and (
+                ranks.are_sites or ranks.is_global_zero
+            )
 
         patches.wrap(loop, "_should_check_val_fx", lambda is_due, data_fetcher: validates() and is_due(data_fetcher))
         for callback in trainer.callbacks:  # type: ignore[attr-defined]
@@ -74,15 +77,15 @@ class FaultTolerance(Extension):
     def training_loader(self, data: Any, plan_rounds: Callable[[], object]) -> object:
         """With the first loader, meet the peers. A restarted rank lets its clients begin with the others' model."""
         federation, bank = self.federation, self.federation.bank
-        if not federation.has_met_peers:
+        if not federation.ranks.has_met_peers:
             offer_state(federation, federation.round)  # before the other ranks learn that this one has started
         loader = plan_rounds()
         # A site that returns has the result of the last round that it missed, and fine-tunes it like the others.
         after_mix = (number for number, phase in enumerate(federation.phases) if phase.after_mix)
         federation.sampler.first_after_mix = next(after_mix, None)
-        if federation.has_met_peers:
+        if federation.ranks.has_met_peers:
             return loader
-        federation.has_met_peers = True
+        federation.ranks.has_met_peers = True
         if newest := self._with_peers(partial(start_peers, federation)):
             adopt_model(federation, newest)  # before the first round as if a hook had loaded it: `rounds/written.py`
             if federation.round or federation.joint_index:  # own parameters stay those of the checkpoint
@@ -93,21 +96,23 @@ class FaultTolerance(Extension):
 
     def before_sampler(self) -> None:
         federation = self.federation
-        if federation.has_met_peers or not shares_state(federation):
+        if federation.ranks.has_met_peers or not shares_state(federation):
             return
         if fetched := self._with_peers(partial(state_at_start, federation)):
             adopt_state(federation, *fetched)
-            federation.consensus_is_stale = True
-            refresh_consensus(federation)
+            federation.consensus.invalidate()
+            federation.consensus.refresh()
 
     def takes_part(self, round: int) -> bool:
         """Not if the others have finished the round already."""
-        return self._with_peers(lambda _: round >= self.federation.first_round and self._exchange.takes_part(round))
+        return self._with_peers(
+            lambda _: round >= self.federation.position.first_round and self._exchange.takes_part(round)
+        )
 
     def communicate(self, mix: Callable[[], None]) -> bool:
         """On a site's first rank, whose other ranks then copy the result."""
         federation = self.federation
-        if federation.round < federation.first_round:
+        if federation.round < federation.position.first_round:
             return True
         excluded = settle_nonfinite_here(federation)
 
@@ -128,7 +133,12 @@ class FaultTolerance(Extension):
             if has_missed and (fetched := peers.snapshots.newest_state(after=federation.round)):
                 adopt_state(federation, *fetched)
             offer_state(federation, federation.round + 1)
-            return matrices(), federation.first_round, federation.state.of_all(), self._exchange.sent_bytes.tolist()
+            return (
+                matrices(),
+                federation.position.first_round,
+                federation.state.of_all(),
+                self._exchange.sent_bytes.tolist(),
+            )
 
         mixed, first_round, state, sent_bytes = self._with_peers(mix_with)
         if not federation.ranks.site.is_global_zero:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from importlib.util import find_spec
-from typing import Any
 
 from lightning_fed._lightning import TrainerFn
+from lightning_fed.federation.strategy import FederatedStrategy
 
 
-def check_masked_strategy(strategy: Any) -> None:
+def check_masked_strategy(strategy: FederatedStrategy) -> None:
     """Raise a ValueError unless the strategy declares that it needs only one sum of the updates."""
     name = type(strategy).__name__
     if not strategy.declares("supports_secure_aggregation"):
@@ -19,21 +19,22 @@ def check_masked_strategy(strategy: Any) -> None:
         )
     federation = strategy.federation
     differs = federation.client_options.changes_work or federation.participation.plans_local_work
-    if strategy.supports_secure_aggregation == "equal_steps" and (differs or not federation.policy.local_steps):
+    needs_equal_steps = getattr(strategy, "supports_secure_aggregation", None) == "equal_steps"
+    if needs_equal_steps and (differs or not federation.policy.local_steps):
         raise ValueError(
             f"With secure_aggregation=True, {name} needs the same local_steps at all sites. Otherwise its two sums "
             "weight the updates differently, and can be solved for one of them. Set a common local_steps."
         )
 
 
-def check_masked_run(strategy: Any) -> None:
+def check_masked_run(strategy: FederatedStrategy) -> None:
     """Raise a ValueError if models would travel without masks, or in too small a sum. One process sends nothing."""
     if strategy.world_size == 1:
         return
     if strategy.federation.policy.data != "own":
         raise ValueError("secure_aggregation=True masks the updates of sites. Set data='own', or use one process.")
     count = getattr(strategy, "cohort_size", strategy.num_clients)
-    if count < 3 and strategy.lightning_module.trainer.state.fn == TrainerFn.FITTING:
+    if count < 3 and strategy._connected_module.trainer.state.fn == TrainerFn.FITTING:
         raise ValueError(
             f"secure_aggregation=True needs three sites in every round, but this run has {count}: of two, each can "
             "subtract its own update from the sum. Add sites, or raise cohort_size."

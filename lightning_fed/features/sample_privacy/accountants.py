@@ -107,3 +107,8 @@ def rdp_of_step(rate: float, noise_multiplier: float) -> np.ndarray:
 
     orders = RDPAccountant.DEFAULT_ALPHAS
     return np.asarray(compute_rdp(q=rate, noise_multiplier=noise_multiplier, steps=1, orders=orders))
+
+
+def least_epsilon(delta: float) -> float:
+    """What the accountant reports for one step with the most noise."""
+    return epsilon_of(((1, 1),), MAX_NOISE, delta)

@@ -46,7 +46,7 @@ class Budget:
     def charge(self, joint: JointBatch, trainer: Trainer) -> None:
         """Charge an optimizer step, at its first minibatch, to all clients that take it on any rank."""
         step, within = divmod(joint.index, self._federation.sampler.work.accumulate)
-        if within or (joint.round < self._federation.first_round and not joint.parts):
+        if within or (joint.round < self._federation.position.first_round and not joint.parts):
             return
         is_new = self._round is None or self._round[0] != joint.round
         if self._round is None or is_new:

@@ -12,6 +12,7 @@ from lightning_fed._lightning import LightningModule
 from lightning_fed.constraints import shown
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.privacy_options import SampleLevelPrivacy
+from lightning_fed.federation.strategy import FederatedStrategy
 
 
 def reject(*rules: tuple[object, str, str]) -> None:
@@ -21,7 +22,7 @@ def reject(*rules: tuple[object, str, str]) -> None:
             raise ValueError(f"sample_privacy does not support {what}. {fix}.")
 
 
-def check_strategy(strategy: Any, privacy: SampleLevelPrivacy) -> None:
+def check_strategy(strategy: FederatedStrategy, privacy: SampleLevelPrivacy) -> None:
     """The options that the base of all strategies knows."""
     federation: Federation = strategy.federation
     policy, rule = federation.policy, federation.participation

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -52,6 +52,7 @@ from lightning_fed.federation.plan.secret import Secret
 from lightning_fed.federation.privacy_options import SampleLevelPrivacy
 from lightning_fed.federation.steps.hooks_in_use import has_transfer_hooks
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.module_state.snapshot import Usage, tensors_in
 from lightning_fed.second_pass import unlogged, untraced
 
@@ -69,7 +70,7 @@ class DPSGD(Extension):
         ValueError: if an option of the strategy would void the guarantee.
     """
 
-    def __init__(self, privacy: SampleLevelPrivacy, strategy: Any) -> None:
+    def __init__(self, privacy: SampleLevelPrivacy, strategy: FederatedStrategy) -> None:
         check_kinds(SampleLevelPrivacy, sample_privacy=privacy)
         check_strategy(strategy, privacy)
         self.privacy = privacy
@@ -180,7 +181,7 @@ class DPSGD(Extension):
         stack.enter_context(Patch(module, "on_train_epoch_end", end_epoch))
         loop = module.trainer.fit_loop
         stack.enter_context(Patch(loop, "on_run_start", partial(self._start_run, loop.on_run_start)))
-        strategy: Any = module.trainer.strategy
+        strategy = cast(FederatedStrategy, module.trainer.strategy)
         self._start_hooks: Callable[[ClientBatch], bool] = strategy.fit.joint_step.hooks.call_start
         stack.enter_context(Patch(strategy.fit.joint_step.hooks, "call_start", self._watch_start_hooks))
 
@@ -298,7 +299,7 @@ class DPSGD(Extension):
     def end_step(self) -> None:
         """Raise a ValueError if the step has changed a part of the model that gets no noise."""
         bank = self.federation.bank
-        if self._buffers or self.federation.joint_batch.is_last_of_round:
+        if self._buffers or self.federation.position.joint_batch.is_last_of_round:
             bank.put_away()
         changed = any(not torch.allclose(rows.matrix, old, 0, 0, equal_nan=True) for rows, old in self._buffers)
         reject(
@@ -334,7 +335,7 @@ class DPSGD(Extension):
     def between_rounds(self) -> None:
         """Stop the fit if the next round would exceed a client's budget; all ranks find the same."""
         federation, excess = self.federation, self._budget.excess()
-        if federation.round < federation.first_round:
+        if federation.round < federation.position.first_round:
             return
         if federation.ranks.is_elastic and (self.privacy.max_epsilon or self.privacy.target_epsilon):
             excess = next(filter(None, federation.ranks.gather_sites("budget", excess).values()), excess)
@@ -360,6 +361,9 @@ class DPSGD(Extension):
                 stacklevel=1,
             )
         module.log("fed/sample_epsilon", float(self.accountants.epsilons().max()), batch_size=1)
+
+    def epsilons(self) -> np.ndarray:
+        return self.accountants.epsilons()
 
     def state(self) -> dict[str, Any]:
         """The accountants."""

@@ -3,27 +3,36 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from typing import Any
+from datetime import timedelta
+from typing import cast
 
 from lightning_fed._lightning import LightningModule, _augment_message
 from lightning_fed.features.sharding.module import check_optimizers, check_shardable, sharded
-from lightning_fed.features.sharding.shards import Sharding, client_mesh
+from lightning_fed.features.sharding.rows import ShardedRows
+from lightning_fed.features.sharding.shards import Sharding, client_mesh, sharding_of
+from lightning_fed.federation.exchange.collective import CollectiveExchange
+from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.module.initial_model import broadcast_differences
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.trainer.client_setup import ClientSetup
+from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part
 
 
 class ShardedClients(Extension):
     """Shards each client over its ranks with FSDP2."""
 
-    def __init__(self, federation: Federation) -> None:
-        self.federation = federation
+    fixes_rows = "shard_client"
+
+    def __init__(self, federation: Federation, timeout: timedelta | None) -> None:
+        self.federation, self._timeout = federation, timeout
 
     def connect(self, module: LightningModule) -> None:
-        strategy: Any = module.trainer.strategy
-        mesh = client_mesh(self.federation.layout, self.federation.ranks.device, strategy._timeout)
+        mesh = client_mesh(self.federation.layout, self.federation.ranks.device, self._timeout)
         module._device_mesh = mesh["data_parallel", "tensor_parallel"]
-        self.federation.sharding = self.federation.sharding or Sharding(mesh["data_parallel"])
+        if not isinstance(self.federation.sharding, Sharding):
+            self.federation.sharding = Sharding(mesh["data_parallel"])
 
     def check_module(self, module: LightningModule) -> None:
         check_shardable(module, self.federation)
@@ -31,16 +40,18 @@ class ShardedClients(Extension):
     def wrap_module(self, module: LightningModule, stack: ExitStack) -> None:
         stack.enter_context(sharded(module, self.federation))
 
+    def reset(self, module: LightningModule) -> None:
+        bank = self.federation.bank
+        self.federation.exchange.whole_width = sum(each.size for each in bank.whole_layers[: len(bank.shared_layers)])
+
     def start_training(self, local: LocalStep, stack: ExitStack) -> None:
         check_optimizers(local.module.trainer.optimizers)
 
     def start_round(self) -> None:
-        assert self.federation.shard_checks is not None
-        self.federation.shard_checks.start_round()
+        sharding_of(self.federation).checks.start_round()
 
     def end_local_training(self) -> None:
-        assert self.federation.shard_checks is not None
-        self.federation.shard_checks.check(ends_round=True)
+        sharding_of(self.federation).checks.check(ends_round=True)
 
     def on_exception(self, exception: BaseException) -> None:
         _augment_message(
@@ -49,3 +60,19 @@ class ShardedClients(Extension):
             new_message="A sharded parameter was used without calling its block, and met an ordinary tensor. Use its "
             "`.full_tensor()`, or choose the blocks in configure_model (docs/guides/sharded-clients.md).",
         )
+
+
+class ShardedSetup(ClientSetup):
+    _moves_module = False  # it may not fit on a device
+
+    def _start_alike(self, module: LightningModule, fitting: bool, resumes: bool) -> None:
+        """The module may be on the host, or sharded already."""
+        ranks, exchange = self.federation.ranks, cast(CollectiveExchange, self.federation.exchange)
+        everything = dict([*module.named_parameters(), *module.named_buffers()])
+        broadcast_differences({name: t for name, t in everything.items() if not is_sharded(t)}, ranks)
+        same_shard = Ranks(exchange.host, exchange.layout.num_hosts, ranks.device, group=exchange.group)
+        broadcast_differences({name: local_part(t) for name, t in everything.items() if is_sharded(t)}, same_shard)
+
+    def _is_unchanged(self, module: LightningModule) -> bool:
+        cast(ShardedRows, self.federation.bank.rows).follow_module(dict(module.named_parameters()))
+        return super()._is_unchanged(module)

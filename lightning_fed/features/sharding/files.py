@@ -13,9 +13,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_fed.features.sharding.shards import Shape, Sharding
+from lightning_fed.features.sharding.shards import Sharding
 from lightning_fed.federation.checkpoints.durable_files import Digest, digest_of, read_mapped, write_new
 from lightning_fed.federation.clients.stacked_states import is_plain_tensor
+from lightning_fed.federation.clients.unsharded import Shape, Unsharded
 from lightning_fed.federation.clients.values import MAPPINGS
 from lightning_fed.module_state.tensor_subclasses import is_sharded
 
@@ -125,12 +126,12 @@ def metadata_of(index: Mapping[str, Any]) -> Any:
     return metadata.Metadata(tensors, storage_data=places)
 
 
-def read_shards(content: Any, directory: Path, shapes: Sequence[Shape], sharding: Sharding | None) -> Any:
+def read_shards(content: Any, directory: Path, shapes: Sequence[Shape], of_run: Unsharded | None) -> Any:
     """Replace placeholders by this rank's part, or by whole tensors. A DTensor becomes the state of a group of one."""
     import torch.distributed.checkpoint as dcp
 
     tensors: dict[str, Tensor] = {}
-    sharding = sharding and sharding.on_host()
+    sharding = of_run.on_host() if isinstance(of_run, Sharding) else None
 
     def local_shape(shape: Shape) -> torch.Size:
         return torch.Size(shape) if sharding is None else sharding.local_shape(shape)

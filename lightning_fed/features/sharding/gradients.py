@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -11,7 +11,12 @@ import torch
 from torch import Tensor
 from torch.autograd import Variable
 
-from lightning_fed.features.sharding.shards import Sharding, StepRoot
+from lightning_fed._lightning import LightningModule
+from lightning_fed.features.sharding.shards import Sharding, StepRoot, sharding_of
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
+from lightning_fed.federation.steps.backward import Backward
+from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.fsdp import sharded_parts
 
 
@@ -66,3 +71,33 @@ def reduce_unused_parameters(sharding: Sharding) -> None:
 
     queue = Variable._execution_engine.queue_callback
     queue(lambda: queue(finish))  # after FSDP's own callback
+
+
+class ShardedLocalStep(LocalStep):
+    def begin(self, joint: JointBatch, batch_idx: int) -> None:
+        super().begin(joint, batch_idx)
+        sharding_of(self.federation).checks.compares = self.bank.own.looks
+
+    def _step_of(self, part: ClientBatch, step: Callable[..., Any]) -> Callable[..., Any]:
+        return partial(self._gathering, super()._step_of(part, step))
+
+    def _gathering(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        output = self.federation.sharding.run(partial(step, *args, **kwargs))
+        if self.module.automatic_optimization and self.part is not None:
+            weigh_loss(output, self.part.weight, sharding_of(self.federation))
+        return output
+
+    def prepare_backward(self, loss: Tensor) -> dict[str, Any]:
+        if not self.module.automatic_optimization and self.part is not None:
+            weigh_loss(loss, self.part.weight, sharding_of(self.federation))
+        return super().prepare_backward(loss)
+
+
+class ShardedBackward(Backward):
+    def __init__(self, federation: Federation, module: LightningModule) -> None:
+        super().__init__(federation, module)
+        self.has_replicas = False  # FSDP averages the gradients
+
+    def _finish(self, weight: float | None = None) -> None:
+        super()._finish(weight)
+        sharding_of(self._federation).checks.after_backward()

@@ -4,41 +4,48 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from lightning_fed._lightning import LightningModule
-from lightning_fed.features.sharding.shards import Sharding
+from lightning_fed.features.sharding.shards import sharding_of
+from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.second_pass import isolated
 
 END = sys.maxsize
 
 
-class Lockstep:
+class ShardedEvaluation(Evaluation):
     """A rank whose data has ended repeats its last step without effect, until that of the others ends too."""
 
-    def __init__(self, sharding: Sharding, module: LightningModule) -> None:
-        self._sharding, self._module = sharding, module
-        self._last: dict[int, Callable[[], Any]] = {}
+    _last: dict[int, Callable[[], Any]] = {}
 
-    def before(self, step: Callable[[], Any], loader: int) -> None:
-        """Wait until all ranks are at a step of this loader."""
-        self._accompany(until=loader)
-        self._last = {loader: step}
+    def step(self, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
+        self._accompany(until=(loader := args[1] if len(args) > 1 else 0))
+        self._last = {loader: partial(step, batch, *args, **kwargs)}
+        return super().step(step, batch, *args, **kwargs)
 
-    def finish(self) -> None:
-        """Wait until all ranks have evaluated all loaders."""
+    def publish(self) -> None:
         self._accompany(until=END)
         self._last = {}
+        sharding_of(self.federation).checks.check()
+        super().publish()
+
+    def _skip_turn(self, step: Callable[[], Any], args: tuple[Any, ...]) -> None:
+        if self._has_idle_ranks(args):
+            super()._skip_turn(step, args)
+        elif self.federation.layout.host_of_rank(self._rank_in_turn(args)) == self.federation.exchange.host:
+            with isolated(self.module):
+                step()
 
     def _accompany(self, until: int) -> None:
-        while (loader := int(self._sharding.reduce(torch.tensor([until]), dist.ReduceOp.MIN))) < until:
+        while (loader := int(sharding_of(self.federation).reduce(torch.tensor([until]), dist.ReduceOp.MIN))) < until:
             if loader not in self._last:
                 raise ValueError(
                     f"Evaluation loader {loader} gives this rank no minibatch, but the ranks of a sharded client run "
                     "each step together. Set drop_last=False, or give each rank some data."
                 )
-            with isolated(self._module):
+            with isolated(self.module):
                 self._last[loader]()

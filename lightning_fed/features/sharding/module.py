@@ -21,12 +21,12 @@ from lightning_fed._lightning import (
 )
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.features.sharding.checks import OR_WHOLE, ShardChecks
-from lightning_fed.features.sharding.shards import Sharding, StepRoot
+from lightning_fed.features.sharding.shards import Sharding, StepRoot, sharding_of
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
 from lightning_fed.federation.clients.rows import trainable_parameters
 from lightning_fed.federation.clients.values import HOST
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.rounds.consensus import power_iterations
+from lightning_fed.federation.rounds.spectral_norms import power_iterations
 from lightning_fed.federation.steps.optimizer_trials import is_elementwise
 from lightning_fed.fsdp import shard_blocks, sharded_parts
 from lightning_fed.module_state.tensor_subclasses import is_sharded, whole_of
@@ -80,17 +80,16 @@ def check_optimizers(optimizers: Iterable[Optimizer]) -> None:
 @contextmanager
 def sharded(module: LightningModule, federation: Federation) -> Iterator[None]:
     """Inside, the module is sharded and on its device. One that has sharded itself stays so afterwards."""
-    trainer, sharding = module.trainer, federation.sharding
-    assert sharding is not None
+    trainer, sharding = module.trainer, sharding_of(federation)
     for loop in (trainer.validate_loop, trainer.test_loop, trainer.predict_loop):
         loop.inference_mode = False  # FSDP reuses the memory that it gathers into
     sharding.root, sharding.uses_autocast = module, trainer.precision.endswith("-mixed")
     with nullcontext() if sharded_parts(module) else sharded_in_blocks(module, sharding):
         trainer.strategy.model_to_device()
-        federation.shard_checks = ShardChecks(sharding, module)
-        with federation.shard_checks.watching(sharding.root):
+        sharding.checks = ShardChecks(sharding, module)
+        with sharding.checks.watching(sharding.root):
             yield
-    federation.shard_checks = None
+    sharding.checks = None
 
 
 @contextmanager

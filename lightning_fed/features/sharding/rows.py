@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from lightning_fed.features.sharding.shards import Sharding
 from lightning_fed.federation.clients.rows import Rows, Shown
 from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part
 
@@ -22,16 +21,22 @@ class ShardedRows(Rows):
         ValueError: if a parameter is not sharded over the client's ranks, or their dtypes differ.
     """
 
-    def __init__(self, sharding: Sharding, tensors: Sequence[Tensor], *args: Any, **kwargs: Any) -> None:
-        self._sharding = sharding
+    def __init__(
+        self, ranks: list[int], reshard: Callable[[], None], tensors: Sequence[Tensor], *args: Any, **kwargs: Any
+    ) -> None:
+        self._ranks, self._reshard = ranks, reshard
         self._version: int | None = None  # of the bound vector, while the shards stand for it
         self.follow(tensors, kwargs["names"])
         super().__init__([*map(local_part, tensors)], *args, **kwargs)
         self.tensors = list(tensors)
 
+    def follow_module(self, named: Mapping[str, Tensor]) -> None:
+        if all(name in named for name in self.names):
+            self.follow([named[name] for name in self.names], self.names)
+
     def follow(self, tensors: Sequence[Tensor], names: Sequence[str]) -> None:
         """Take the parameters of a module that was sharded, possibly anew."""
-        ranks = self._sharding.mesh.mesh.tolist()
+        ranks = self._ranks
         parameter: Any
         for name, parameter in zip(names, tensors):
             is_ours = is_sharded(parameter) and parameter.device_mesh.mesh.tolist() == ranks
@@ -67,7 +72,7 @@ class ShardedRows(Rows):
     @torch.no_grad()
     def sync(self) -> None:
         if self._version is not None and self._version != self._bound._version:
-            self._sharding.reshard()
+            self._reshard()
             torch._foreach_copy_([*map(local_part, self.tensors)], [*self._shown.views])
             self._version = self._bound._version
 

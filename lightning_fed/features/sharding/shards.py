@@ -15,11 +15,13 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.autocast_copies import FreeAutocastCopies
+from lightning_fed.features.sharding.rows import ShardedRows
+from lightning_fed.federation.clients.rows import Rows
+from lightning_fed.federation.clients.unsharded import Shape, Unsharded
 from lightning_fed.federation.exchange.process_groups import own_subgroup
+from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.fsdp import sharded_parts
-
-Shape = Sequence[int]
 
 
 class StepRoot(nn.Module):
@@ -33,12 +35,13 @@ class StepRoot(nn.Module):
         return step()
 
 
-class Sharding:
+class Sharding(Unsharded):
     """The ranks of one client.
 
     Attributes:
         mesh: of these ranks.
         root: what is sharded: a :class:`StepRoot`, or the module if it shards itself; None before and after a run.
+        checks: the ``ShardChecks`` of that root.
         uses_autocast: whether the steps run in mixed precision.
     """
 
@@ -46,7 +49,14 @@ class Sharding:
         self.mesh = mesh
         self.index, self.size = mesh.get_local_rank(), mesh.size()
         self.root: nn.Module | None = None
+        self.checks: Any = None
         self.uses_autocast = self._is_running = False
+
+    def rows(self, *args: Any, **kwargs: Any) -> Rows:
+        return ShardedRows(self.mesh.mesh.tolist(), self.reshard, *args, **kwargs)
+
+    def pending_weight(self, weight: float) -> float:
+        return float(weight > 0)  # the loss was weighted
 
     def run(self, step: Callable[[], Any]) -> Any:
         """Run a step of the module."""
@@ -113,3 +123,8 @@ def client_mesh(layout: Layout, device: torch.device, timeout: timedelta | None)
     return DeviceMesh.from_group(
         groups, device.type, ranks, mesh_dim_names=("client", "data_parallel", "tensor_parallel")
     )
+
+
+def sharding_of(federation: Federation) -> Sharding:
+    assert isinstance(federation.sharding, Sharding)
+    return federation.sharding

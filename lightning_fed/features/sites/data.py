@@ -2,19 +2,60 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 from torch.utils.data import DataLoader, Subset
 
+from lightning_fed._lightning import Trainer
 from lightning_fed.data.client_loaders import ClientLoaders
+from lightning_fed.features.sites.changes.resizing import adapt_to_sizes
+from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
+from lightning_fed.federation.data.data_checks import require_same_classes
+from lightning_fed.federation.data.training_data import SourceSetup
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.launch.agreement import refuse
 from lightning_fed.federation.plan.loader import batching_of, is_indexed, loading_of
+from lightning_fed.federation.plan.local_work import LocalWork
+from lightning_fed.federation.plan.sources.feed import Feed
 from lightning_fed.federation.plan.sources.loaders import members_of
 from lightning_fed.federation.plan.sources.sizes import ABSENT, Size
 from lightning_fed.federation.plan.sources.split import is_partitioned
+from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
+from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.hub.membership import site_name
+
+
+class OwnDataLoading(DataLoading):
+    def _training_data(self, loader: object, joins: bool = False) -> Any:
+        return site_loaders(super()._training_data(loader, joins), self.federation)
+
+    def _clients_loaders(self, loader: object) -> HostedLoaders | None:
+        return super()._clients_loaders(loader) if isinstance(loader, (ClientLoaders, HostedLoaders)) else None
+
+
+class SiteDataLoading(OwnDataLoading):
+    def _client_ids(self, loader: object) -> None:
+        return None
+
+    def _resume(self, saved: FederationCheckpoint, settings: dict[str, Any], rounds: int, trainer: Trainer) -> None:
+        adapt_to_sizes(saved, self.federation, rounds)
+        super()._resume(saved, settings, rounds, trainer)
+        self.resumed = None
+
+    def settings(self, work: LocalWork, rounds: int) -> dict[str, Any]:
+        own = "batch_size", "minibatches per client", "ranks per loader"
+        return {name: value for name, value in super().settings(work, rounds).items() if name not in own}
+
+
+class SiteSources(SourceSetup):
+    _may_grow = True
+
+    def _sizes(self, measure_all: Callable[[], list[Size]], feeds: list[Feed]) -> list[Size]:
+        ranks = self.federation.ranks
+        mine = self._of_ranks(measure_all)[0 if ranks.is_elastic else ranks.global_rank]
+        require_same_classes(self.federation, feeds[0].source.loader)
+        return sizes_of_sites(self.federation, mine)
 
 
 def site_loaders(data: Any, federation: Federation) -> Any:
@@ -61,7 +102,7 @@ def sizes_of_sites(federation: Federation, mine: list[Size]) -> list[Size]:
         f"all of the site's data, or make each rank a site with num_clients={ranks.world_size}."
     )  # fmt: skip
     if wrong := next(filter(None, ranks.gather_plain(wrong)), ""):
-        refuse(federation, wrong)
+        federation.ranks.refuse(wrong)
 
     def from_store() -> dict[int, Any]:
         assert peers is not None

@@ -54,7 +54,7 @@ class SiteEvaluationLoop:
         """Join the evaluation if only other sites have data; with fault tolerance they may start at any time."""
         if self._has_data:
             return
-        if self._uses_store and self.federation.has_met_peers:
+        if self._uses_store and self.federation.ranks.has_met_peers:
             peers = self.federation.peers
             self._counts = self.federation.ranks.site.of_first(lambda: peers.told(TOPIC) if peers else {})
         is_needed = any(self._counts.values())

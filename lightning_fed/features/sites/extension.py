@@ -9,12 +9,13 @@ import zlib
 from collections.abc import Callable
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
-from typing import Any
+from typing import Any, cast
 
 from lightning_fed._lightning import Trainer, TrainerFn
 from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.features.sites.evaluation import SiteEvaluation
 from lightning_fed.features.sites.evaluation_loop import SiteEvaluationLoop
-from lightning_fed.features.sites.failures import name_failed_site
+from lightning_fed.features.sites.groups import SiteStart
 from lightning_fed.features.sites.logs import SiteLogs
 from lightning_fed.features.sites.metrics_file import MetricsFile
 from lightning_fed.features.sites.subgroups import abort_groups
@@ -22,6 +23,7 @@ from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.exchange.ranks import metrics_within
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.sources.state import digest
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.watched_metrics import SiteMeanWarning, watch_compute
@@ -32,11 +34,11 @@ class Sites(Extension):
 
     Args:
         federation: of the call.
-        evaluation_logs: returns what combines the sites' evaluation metrics.
+        fit: its other parts.
     """
 
-    def __init__(self, federation: Federation, evaluation_logs: Callable[[], SiteLogs]) -> None:
-        self.federation, self._evaluation_logs = federation, evaluation_logs
+    def __init__(self, federation: Federation, fit: Fit) -> None:
+        self.federation, self._fit = federation, fit
         self._has_trained = False  # in this epoch
 
     def setup(self, trainer: Trainer, patches: Patches) -> None:
@@ -60,14 +62,14 @@ class Sites(Extension):
         self._step_logs = local.logs
 
     def end_batch(self) -> None:
-        self._has_trained |= bool(self.federation.joint_batch.parts)
+        self._has_trained |= bool(self.federation.position.joint_batch.parts)
 
     def end_epoch(self, trainer: Trainer) -> None:
         """Log what the steps of all sites have logged."""
         federation = self.federation
         samples = sum(len(federation.shards[client]) for client in federation.exchange.clients)
         samples *= federation.ranks.site.is_global_zero
-        has_missed = federation.first_round >= max(federation.round, 1) and not self._has_trained
+        has_missed = federation.position.first_round >= max(federation.round, 1) and not self._has_trained
         self._logs.publish(self._step_logs, samples, samples, has_missed_epoch=has_missed)
 
     def on_exception(self, exception: BaseException) -> None:
@@ -78,7 +80,7 @@ class Sites(Extension):
         self._report_failure(exception)
 
     def _report_failure(self, exception: BaseException) -> None:
-        name_failed_site(self.federation.ranks, exception)
+        self.federation.class_for(SiteStart).report_failure(self.federation.ranks, exception)
 
     def _keep_own_folder(self, setup: Any, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
         """Set up a ``ModelCheckpoint``, for which Lightning would broadcast the folder of rank 0."""
@@ -106,7 +108,7 @@ class Sites(Extension):
 
     def _end_evaluation(self, hook: Callable[[], None]) -> None:
         hook()
-        self._means.check_names(self._evaluation_logs().combine_hooks())
+        self._means.check_names(cast(SiteEvaluation, self._fit.evaluation).sites.combine_hooks())
         if self._logs.module.trainer.state.fn != TrainerFn.FITTING and self.federation.policy.evaluate != "personal":
             self._compare_models()
 

@@ -9,7 +9,6 @@ from contextlib import suppress
 
 import torch.distributed as dist
 
-from lightning_fed.features.hub_transport.backend.group import hub_group
 from lightning_fed.features.sites.heartbeats import Heartbeats
 from lightning_fed.features.sites.waiting import names_of, timeout_message
 from lightning_fed.federation.exchange.ranks import Ranks
@@ -27,9 +26,6 @@ def watch_sites(rank: int, site_of: Sequence[int], timeout: float) -> None:
     """Begin a Trainer call. The program has recovered from any earlier failure."""
     stop_watching()
     activity.has_failed = False
-    if (group := hub_group()) is not None:
-        group.router.cause, group.router.timeout = "", timeout
-        return
     store = dist.PrefixStore(f"call {next(_calls)}", dist.distributed_c10d._get_default_store())
     _heartbeats.append(Heartbeats(rank, site_of, store, timeout))
 
@@ -41,9 +37,6 @@ def stop_watching() -> None:
 
 def name_failed_site(ranks: Ranks, exception: BaseException) -> None:
     """Tell the other sites that this one has failed, or add the cause to a connection error of gloo."""
-    if (group := hub_group()) is not None:
-        group.router.cause = group.router.cause or failure_of(ranks, exception)
-        return
     if not (dist.is_initialized() and _heartbeats):
         return
     store, heartbeats, causes = _heartbeats[0].store, _heartbeats[0], [STORE_IS_GONE]

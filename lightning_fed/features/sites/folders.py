@@ -7,8 +7,8 @@ from pathlib import Path
 
 from lightning_fed._lightning import get_filesystem
 from lightning_fed.federation.checkpoints.durable_files import StagedFile
+from lightning_fed.federation.checkpoints.folders import is_in_use
 from lightning_fed.federation.checkpoints.manifest import directories_in, manifests_below
-from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.hub.membership import current_membership
 
 OWNER = ".site"  # in the folder of a fault-tolerant site; holds its number, or "name:" and its roster name

@@ -13,16 +13,15 @@ import torch.distributed as dist
 from torch.distributed.constants import default_pg_timeout
 
 from lightning_fed._lightning import ClusterEnvironment
-from lightning_fed.features.hub_transport.backend.group import hub_group, init_hub_group
-from lightning_fed.features.hub_transport.start import connect_ranks
+from lightning_fed.features.sites.failures import name_failed_site, watch_sites
 from lightning_fed.features.sites.store.addresses import gloo_listening_at, own_address, route_to
 from lightning_fed.features.sites.store.rendezvous import Rendezvous, rendezvous
 from lightning_fed.features.sites.store.secret import SECRET_VARIABLE
-from lightning_fed.features.sites.store.store import connect_store, is_loopback, store_address
+from lightning_fed.features.sites.store.store import connect_store, is_loopback, required_store_address, store_address
 from lightning_fed.features.sites.subgroups import SiteGroups, groups_of_single_site
 from lightning_fed.federation.exchange.process_groups import destroy_groups
+from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.launch.environment import SITES_VARIABLE
-from lightning_fed.hub.membership import current_membership
 
 # The global ranks of each default process group made here: those of all sites or, with fault tolerance, of one.
 _members: WeakKeyDictionary[dist.ProcessGroup, range] = WeakKeyDictionary()
@@ -62,8 +61,6 @@ class SiteStart:
         Raises:
             ConnectionError: if the machines differ in size, and one has not started.
         """
-        if membership := current_membership():
-            return tuple(site.ranks for site in membership.roster.sites)
         if declared := os.environ.get(SITES_VARIABLE):
             return parse_sites(declared)
         by_machine = ranks_per_client == self.local_size if ranks_per_client > 1 else num_clients != self.world_size
@@ -86,10 +83,7 @@ class SiteStart:
             ConnectionError: naming the sites that have not started.
             ValueError: naming the sites that have another secret.
         """
-        _leave_group_unless(range(self.world_size))
-        if current_membership() is not None:
-            self._join_through_hub(site_of)
-            return "127.0.0.1"
+        leave_group_unless(range(self.world_size))
         if self.address is None:
             host = self.cluster.main_address
             mine = None if is_loopback(address := route_to(host)[0]) else address
@@ -113,6 +107,18 @@ class SiteStart:
             self._initialize("gloo", mine, range(self.world_size), self.timeout, store=prefixed)
         return own_address(self.address[0], store)
 
+    def watch(self, site_of: list[int]) -> None:
+        """Begin a Trainer call, in which a failure is traced to its site."""
+        watch_sites(self.rank, site_of, self.timeout.total_seconds())
+
+    @staticmethod
+    def report_failure(ranks: Ranks, exception: BaseException) -> None:
+        name_failed_site(ranks, exception)
+
+    def require_store(self) -> None:
+        """Fault tolerance needs one that outlives the ranks."""
+        required_store_address()
+
     def join_site(self, ranks: range, backend: str) -> SiteGroups | None:
         """With fault tolerance: make the ranks of this site the default process group; None for a single rank.
 
@@ -120,7 +126,7 @@ class SiteStart:
             ConnectionError: naming the ranks that have not started.
             ValueError: if the program has made a default process group of other ranks.
         """
-        _leave_group_unless(ranks)
+        leave_group_unless(ranks)
         if len(ranks) == 1:
             return None
         if dist.is_initialized() and dist.get_world_size() != len(ranks):
@@ -138,23 +144,6 @@ class SiteStart:
             self._initialize(backend, mine, ranks, timeout, store=store)
         with gloo_listening_at(mine):
             return groups_of_single_site(timeout)
-
-    def _join_through_hub(self, site_of: list[int]) -> None:
-        if (group := hub_group()) is not None:
-            if not group.router.is_closed:
-                return
-            destroy_groups()  # the program tries again after a lost connection
-        if dist.is_initialized():
-            raise ValueError(
-                "With --roster the strategy creates the default process group, but there already is one. Remove the "
-                "call of torch.distributed.init_process_group."
-            )
-        first = site_of.index(site_of[self.rank])
-        ranks = range(first, first + site_of.count(site_of[self.rank]))
-        store = self._meet_site(ranks) if len(ranks) > 1 else dist.HashStore()
-        router = connect_ranks(self.rank, ranks, site_of, store, self.seconds, self.timeout.total_seconds())
-        init_hub_group(router, store)
-        _register_group(range(self.world_size))
 
     def _meet_site(self, ranks: range) -> dist.Store:
         """Wait for the ranks of this site; returns a store without the keys of their earlier starts."""
@@ -184,16 +173,16 @@ class SiteStart:
         with gloo_listening_at(address):
             rank = ranks.index(self.rank)
             dist.init_process_group(backend, rank=rank, world_size=len(ranks), timeout=timeout, **where)
-        _register_group(ranks)
+        register_group(ranks)
 
 
-def _register_group(ranks: range) -> None:
+def register_group(ranks: range) -> None:
     assert dist.group.WORLD is not None
     _members[dist.group.WORLD] = ranks
     atexit.register(destroy_groups)
 
 
-def _leave_group_unless(ranks: range) -> None:
+def leave_group_unless(ranks: range) -> None:
     """Destroy the default process group if an earlier fit has made it for other ranks."""
     if dist.group.WORLD is not None and _members.get(dist.group.WORLD, ranks) != ranks:
         destroy_groups()

@@ -17,6 +17,7 @@ from lightning_fed._lightning import LightningModule
 from lightning_fed.features.sites.reports import SiteReports
 from lightning_fed.federation.clients.logs import REDUCTIONS, ClientLogs, LogEntry, Logs, merge_logs
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.rounds.client_results import epoch_results
 
 REDUCTION_OF = {SumMetric: "sum", MaxMetric: "max", MinMetric: "min"}
 
@@ -50,22 +51,17 @@ class SiteLogs:
             has_missed_epoch: this site is catching up, and counts as absent.
         """
         self._has_missed_epoch = has_missed_epoch
-        earlier = self.logged().keys()
+        earlier = epoch_results(self.module).keys()
         counts = self.ranks.site.gather_plain((samples, all_samples))
         of_loader, self._samples = map(sum, zip(*counts))
         logs.publish_epoch(partial(self._gather, samples=max(of_loader, 1)))
-        self.mark_combined(self.logged().keys() - earlier)
+        self.mark_combined(epoch_results(self.module).keys() - earlier)
 
     def mark_combined(self, names: Iterable[str]) -> None:
         """Note that these names were logged from the reports gathered last, and must not be averaged again."""
         names = set(names)
         self._published |= names
         self.reports.record_coverage(name for name in names if not re.search(r"/(site|client)_\d+$", name))
-
-    def logged(self) -> dict[str, Any]:
-        """Lightning's record of each value that has been logged for this epoch."""
-        results: Any = self.module.trainer._results
-        return {result.meta.name: result for _, result in results.valid_items() if result.meta.on_epoch}
 
     def _gather(self, logs: Logs, samples: int) -> list[Logs]:
         site = self.ranks.site
@@ -83,7 +79,7 @@ class SiteLogs:
     def combine_hooks(self, contributes: bool = True) -> list[str]:
         """Replace what epoch-end hooks have logged by the sites' mean, and return the names that differ; collective."""
         results: Any = self.module.trainer._results
-        logged = {name: result for name, result in self.logged().items() if name not in self._published}
+        logged = {name: result for name, result in epoch_results(self.module).items() if name not in self._published}
         mine: Logs = {}
         for name, result in sorted(logged.items()) if contributes and self._samples else ():
             value = results._get_cache(result, on_step=False)

@@ -34,7 +34,7 @@ class MetricsFile:
         now, method = datetime.now(timezone.utc).isoformat(timespec="seconds"), self.trainer.state.fn
         start = now, method and method.value, self.trainer.current_epoch, self.federation.round
         names = [name for name in metrics if not re.search(rf"/site_(?!{self.site}$)\d+$", name)]
-        if names and self.federation.round >= self.federation.first_round:
+        if names and self.federation.round >= self.federation.position.first_round:
             try:
                 self._append([(*start, name, float(metrics[name])) for name in names])
             except (OSError, NotImplementedError) as error:

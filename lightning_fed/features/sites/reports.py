@@ -8,7 +8,6 @@ from itertools import chain
 from typing import Any
 
 from lightning_fed._lightning import Trainer, TrainerFn
-from lightning_fed.features.fault_tolerance.network.peers import ElasticRanks
 from lightning_fed.features.sites.report_history import Coverage, ReportHistory
 from lightning_fed.federation.federation import Federation
 from lightning_fed.hub.membership import site_name
@@ -53,8 +52,7 @@ class SiteReports:
 
     @property
     def _history(self) -> ReportHistory | None:
-        ranks = self.federation.ranks
-        return ranks.history if isinstance(ranks, ElasticRanks) and self.trainer.state.fn == TrainerFn.FITTING else None
+        return getattr(self.federation.ranks, "history", None) if self.trainer.state.fn == TrainerFn.FITTING else None
 
     def _agree_on_latest(self, topic: str, latest: dict[int, list[Any]]) -> None:
         """A site that was restarted may remember older reports than the others."""

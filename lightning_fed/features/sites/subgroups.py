@@ -7,8 +7,7 @@ from typing import NamedTuple, cast
 
 import torch.distributed as dist
 
-from lightning_fed.features.hub_transport.backend.group import BACKEND, hub_group
-from lightning_fed.federation.exchange.process_groups import default_group, own_subgroup, subgroups
+from lightning_fed.federation.exchange.process_groups import default_group, message_group, own_subgroup, subgroups
 from lightning_fed.federation.plan.layout import Layout
 
 
@@ -32,9 +31,9 @@ def site_groups(layout: Layout, backend: str, timeout: timedelta | None) -> tupl
     """
     sites = [list(layout.ranks_of(site)) for site in range(layout.num_hosts)]
     known, key = subgroups.setdefault(default_group(), {}), ("first ranks", layout.site_ranks, timeout)
-    between_sites, relay_backend = "gloo" if hub_group() is None else BACKEND, "gloo"
-    if between_sites == BACKEND and [dist.get_rank()] in sites:
-        backend = relay_backend = BACKEND  # gloo would listen on a port even for a single rank
+    between_sites, relay_backend = "gloo" if message_group() is None else str(dist.get_backend()), "gloo"
+    if between_sites != "gloo" and [dist.get_rank()] in sites:
+        backend = relay_backend = between_sites  # gloo would listen on a port even for a single rank
     if key not in known:
         group = dist.new_group([ranks[0] for ranks in sites], timeout=timeout, backend=between_sites)
         known[key] = cast(dist.ProcessGroup, group)

@@ -1,4 +1,5 @@
-"""The local step of many clients at once, and what stands against it.
+"""The local step of a group of clients under ``vmap`` (``clients_per_step``), optionally compiled.
 
-The arithmetic is that of single steps; a first trial compares both.
+It replaces ``JointStep`` (``plugin.py``). A first trial compares its gradients with sequential ones, and ``purity.py``
+briefly wraps metrics, streams, ``open``, loggers and hooks to detect effects. If in doubt, steps run sequentially.
 """

@@ -8,20 +8,21 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from lightning_fed._lightning import ModelCheckpoint, Trainer, TrainerFn, WandbLogger, rank_zero_only
+from lightning_fed._lightning import LightningModule, ModelCheckpoint, Trainer, TrainerFn, WandbLogger, rank_zero_only
 from lightning_fed.features.wandb_logging.artifacts import with_client_files
 from lightning_fed.features.wandb_logging.clients import client_table, is_private
 from lightning_fed.features.wandb_logging.config import add_settings
 from lightning_fed.features.wandb_logging.identity import RunIdentity, upcoming_checkpoint
 from lightning_fed.federation.fit import Fit
+from lightning_fed.federation.trainer.companion import Companion
 
 ROUND, BYTES, TABLE = "fed/round", "fed/bytes_sent", "fed/clients"
 
 
-class WandbLogging:
+class WandbLogging(Companion):
     """Continues one run, and adds settings, x-axes, a per-client table and complete artifacts to it.
 
-    It does nothing if the Trainer has no ``WandbLogger``. A failure causes one warning and does not end the fit.
+    A failure causes one warning and does not end the fit.
 
     Args:
         fit: the parts of the engine that run the present fit.
@@ -31,14 +32,15 @@ class WandbLogging:
     _identity: RunIdentity
 
     def __init__(self, fit: Fit) -> None:
-        self.fit, self.federation = fit, fit.federation
+        super().__init__(fit)
         self.loggers: list[WandbLogger] = []
         self._failed: set[str] = set()
         self._defined: set[str] = set()
         self._is_open = self._owes_settings = False
 
-    def attach(self, trainer: Trainer) -> None:
+    def _attach(self, trainer: Trainer) -> None:
         """Patch the loggers of a Trainer that has just been connected to the strategy."""
+        super()._attach(trainer)
         loggers = [each for each in trainer.loggers if isinstance(each, WandbLogger)]
         # Mocks and subclasses that skip the constructor open no run.
         self.trainer, self.loggers = trainer, [each for each in loggers if "_wandb_init" in vars(each)]
@@ -58,27 +60,32 @@ class WandbLogging:
         """False also during the trial fits of Lightning's tuners, which take the loggers away."""
         return bool(self.loggers) and self.loggers[0] in self.trainer.loggers
 
-    def setup(self) -> None:
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """After Lightning has opened the run on the rank that logs."""
+        super().setup(trainer, pl_module, stage)
         if self.loggers:
             self._open()
 
-    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        super().on_load_checkpoint(trainer, pl_module, checkpoint)
         if self._is_open and self.trainer.state.fn == TrainerFn.FITTING:
             with self._tolerating("compare the run with the checkpoint's"):
                 self._identity.warn_if_other_run(checkpoint)
 
-    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        super().on_save_checkpoint(trainer, pl_module, checkpoint)
         if self.loggers:
             with self._tolerating("store the run id"):
                 self._identity.save(checkpoint)
 
-    def on_train_start(self) -> None:
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        super().on_train_start(trainer, pl_module)
         if self._is_in_use:
             self._owes_settings = True
             self._open()
 
-    def on_train_end(self) -> None:
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        super().on_train_end(trainer, pl_module)
         if not self._is_in_use:
             return
         with self._tolerating("continue the run"):
@@ -89,13 +96,14 @@ class WandbLogging:
                 step = self.trainer.fit_loop.epoch_loop._batches_that_stepped
                 self.loggers[0].log_table(TABLE, columns, rows, step=step)
 
-    def teardown(self) -> None:
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Log the artifacts of ``log_model=True``, which Lightning would do only after the patches are undone."""
         for logger in self.loggers:
             if logger._checkpoint_callbacks and self._open():
                 for callback in logger._checkpoint_callbacks.values():
                     logger._scan_and_log_checkpoints(callback)
                 logger._checkpoint_callbacks.clear()
+        super().teardown(trainer, pl_module, stage)
 
     def _choose_run(self, setup_environment: Callable[[], None]) -> None:
         """The only moment at which peers are connected and Lightning has not opened the run yet."""

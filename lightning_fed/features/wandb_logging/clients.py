@@ -57,7 +57,7 @@ def client_table(fit: Fit, trainer: Trainer) -> tuple[list[str], list[list[Any]]
         columns["site"] = {client: site for site in range(layout.num_hosts) for client in layout.clients_of(site)}
     columns["samples"] = listed(samples_of_clients(federation))
     # In the other cases, turns also count rounds in which a client did not train, or count a round several times.
-    if not (federation.ranks.is_elastic or federation.legacy_data_order or len(federation.algorithm.phases) > 1):
+    if not (federation.ranks.is_elastic or federation.data.legacy_data_order or len(federation.algorithm.phases) > 1):
         columns["rounds_trained"] = listed(federation.turns.tolist())
     columns["bytes_sent"] = listed(federation.exchange.sent_bytes.tolist())
     for name, value in trainer.callback_metrics.items():

@@ -6,13 +6,14 @@ import inspect
 import re
 from dataclasses import asdict
 from importlib import import_module
-from typing import Any
+from typing import Any, cast
 
 from lightning_fed._lightning import Trainer
 from lightning_fed.data import FederatedDataset
 from lightning_fed.features.wandb_logging.clients import is_private, samples_of_clients
 from lightning_fed.federation.checkpoints.settings import plain
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.partition import Partitioner
 
 KEYS = ("federation", "lightning_fed")  # the first one that the user has not taken
@@ -28,7 +29,7 @@ def add_settings(run: Any, federation: Federation, trainer: Trainer) -> None:
     """Write the settings under one key of a run's config, replacing only what an earlier fit has written there."""
     settings = {
         VERSION: import_module("lightning_fed").__version__,
-        "strategy": without_secrets(strategy_settings(federation, trainer.strategy)),
+        "strategy": without_secrets(strategy_settings(federation, cast(FederatedStrategy, trainer.strategy))),
         "data": without_secrets(data_settings(federation, trainer)),
     }
     for key in KEYS:
@@ -38,7 +39,7 @@ def add_settings(run: Any, federation: Federation, trainer: Trainer) -> None:
             return
 
 
-def strategy_settings(federation: Federation, strategy: Any) -> dict[str, Any]:
+def strategy_settings(federation: Federation, strategy: FederatedStrategy) -> dict[str, Any]:
     return {
         **plain(asdict(federation.policy)),
         **strategy.agreed_settings,

@@ -18,7 +18,6 @@ from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.callbacks.weights_kept_aside import WeightsKeptAside
 from lightning_fed.federation.clients.leaf_watcher import MOST
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.rounds.consensus import refresh_consensus
 from lightning_fed.federation.steps.hooks_in_use import shows_batches
 from lightning_fed.module_state.checksums import Checksum, mark
 from lightning_fed.module_state.tensor_subclasses import is_sharded
@@ -74,11 +73,11 @@ class BetweenSteps:
             ValueError: if privacy would not cover what clients' steps have changed, or clients share something.
         """
         bank = self.federation.bank
-        if self.federation.consensus_is_shown:
+        if self.federation.consensus.is_shown:
             self.end_epoch()
         self._look_aside(is_within_step=True)
-        if self._averages_rounds and not (self.federation.joint_index or self.federation.consensus_is_shown):
-            refresh_consensus(self.federation)
+        if self._averages_rounds and not (self.federation.joint_index or self.federation.consensus.is_shown):
+            self.federation.consensus.refresh()
         if self.federation.algorithm.hides_clients:
             bank.hide_clients()
             if changed := bank.own.frozen():
@@ -87,16 +86,16 @@ class BetweenSteps:
                     "protected by the privacy noise. Make it trainable, or register it as a buffer with "
                     "persistent=False to keep it out of the saved weights."
                 )
-            if not self.federation.consensus_is_shown:  # else what is written becomes every client's
+            if not self.federation.consensus.is_shown:  # else what is written becomes every client's
                 self._sealed = None, Checksum(bank.consensus, waits=False), []
             return
-        self._shows_consensus = self._needs_consensus() and not self.federation.consensus_is_shown
+        self._shows_consensus = self._needs_consensus() and not self.federation.consensus.is_shown
         if self._shows_consensus:
-            refresh_consensus(self.federation)
-            self.federation.consensus_is_shown = False  # it may only be read: clients are in the middle of an epoch
+            self.federation.consensus.refresh()
+            self.federation.consensus.hide()  # it may only be read: clients are in the middle of an epoch
             self._seal_client()
             return
-        is_one_of_many = len(bank.present) > 1 and not bank.one_model and not self.federation.consensus_is_shown
+        is_one_of_many = len(bank.present) > 1 and not bank.one_model and not self.federation.consensus.is_shown
         if self._is_seen and bank.own.looks and is_one_of_many:
             bank.absorb()  # what the client's own step has put in the place of its tensors
             self._seal_client()
@@ -118,8 +117,8 @@ class BetweenSteps:
     def _look_aside(self, is_within_step: bool) -> None:
         federation, bank = self.federation, self.federation.bank
         is_private = federation.algorithm.hides_clients  # whose steps show clients all the same, to other hooks
-        shows_client = not bank.one_model and (is_private or not federation.consensus_is_shown)
-        is_due = bank.own.looks and federation.joint_batch.index < FIRST_STEPS
+        shows_client = not bank.one_model and (is_private or not federation.consensus.is_shown)
+        is_due = bank.own.looks and federation.position.joint_batch.index < FIRST_STEPS
         if not (shows_client and is_due and (federation.num_clients > 1 or is_private)):
             self.kept_aside.forget()
         elif (is_private or self._shows_consensus) and not is_within_step:
@@ -157,7 +156,7 @@ class BetweenSteps:
             self._has_stepped = True
             self.federation.bank.absorb()  # the backup of a finished swap is then no view of the model
             self.kept_aside.warn_of_views(self.federation.bank.consensus[0])
-        if self.federation.joint_batch.index == 0:
+        if self.federation.position.joint_batch.index == 0:
             self._is_seen = shows_batches(self.module)
         self._look_aside(is_within_step=False)
         self._check_client()

@@ -42,7 +42,7 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
     for callback in callbacks:
         name = type(callback).__name__
         if isinstance(callback, LearningRateFinder):
-            if federation.algorithm.hides_clients or federation.local_privacy or federation.ranks.is_elastic:
+            if federation.is_private or federation.ranks.is_elastic:
                 raise ValueError(
                     f"{name} (Tuner.lr_find) trains on the pooled data, without privacy or fault tolerance. Tune with "
                     "a Trainer without these options, then set the learning rate."
@@ -92,7 +92,7 @@ def count_minibatches(
     federation: Federation, update: Callable[..., None], trainer: Trainer, module: LightningModule, batch: Any, at: int
 ) -> None:
     """Let a ``ThroughputMonitor`` count every client's minibatch, not one per Trainer step."""
-    for minibatch in [part.batch for part in federation.joint_batch.parts] if trainer.training else [batch]:
+    for minibatch in [part.batch for part in federation.position.joint_batch.parts] if trainer.training else [batch]:
         update(trainer, module, minibatch, at)
 
 

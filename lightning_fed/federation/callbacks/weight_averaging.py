@@ -50,7 +50,7 @@ class ConsensusAverage:
         hook(trainer, module)
 
     def _has_new_model(self) -> bool:
-        return not (self._federation.joint_index or self._federation.consensus_is_stale)
+        return not (self._federation.joint_index or self._federation.consensus.is_stale)
 
     def _catch_up(self) -> None:
         callback, deferred, self._deferred = self._callback, self._deferred, 0

@@ -14,7 +14,6 @@ from torch._utils import _unflatten_dense_tensors
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.compat.storage import federation_migrations, upgrade_checkpoint
-from lightning_fed.features.sharding.files import read_shards, row_of
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, path_of, read_mapped
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
@@ -22,6 +21,7 @@ from lightning_fed.federation.checkpoints.manifest import directories_for, exami
 from lightning_fed.federation.checkpoints.references import resolved
 from lightning_fed.federation.checkpoints.saving import KEY, block_name
 from lightning_fed.federation.clients.stacked_states import parts_of
+from lightning_fed.federation.selection import load
 
 
 class SavedModel(dict[str, Tensor]):
@@ -120,7 +120,8 @@ class ClientModels(Mapping[int, SavedModel]):
             templates = [torch.empty(shape, device="meta") for _, shape in layers]
             place = client - start if kind == "counters" else slot  # which clients have without a row, too
             if kind == "rows" and self._header.get("sharded"):
-                row = read_shards(row_of(content[kind], place), self._directory, [shape for _, shape in layers], None)
+                files, shapes = load("sharding.files"), [shape for _, shape in layers]
+                row = files.read_shards(files.row_of(content[kind], place), self._directory, shapes, None)
             else:
                 row = content[kind][place].clone()
             tensors = _unflatten_dense_tensors(row, templates)

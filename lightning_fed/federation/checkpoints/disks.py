@@ -35,22 +35,22 @@ class Disk:
     is_part: bool = False
     is_idle: bool = False
 
+    @staticmethod
+    def find(federation: Federation, folder: Path) -> Disk:
+        ranks = federation.ranks
+        writers, layout = writer_of_each_rank(ranks, folder), federation.layout
+        here = [rank for rank, writer in enumerate(writers) if writer == writers[ranks.global_rank]]
+        first_of_host = {layout.host_of_rank(rank): rank for rank in reversed(here)}
+        is_writer, writes_clients = ranks.global_rank == here[0], ranks.global_rank in first_of_host.values()
+        return Disk(is_writer, writes_clients, sorted(first_of_host), len({*writers}), here[0], len({*writers}) > 1)
+
 
 def find_disk(federation: Federation, folder: Path) -> Disk:
-    """Where this rank saves; a collective call. Fault-tolerant ranks and sites save alone."""
+    """Where this rank saves; a collective call."""
     ranks = federation.ranks
     if not federation.is_set_up:  # a module is saved without a fit
         return Disk(ranks.is_global_zero, False, [])
-    if ranks.is_elastic:
-        is_first, hosts = ranks.site.is_global_zero, [federation.exchange.host]
-        if ranks.are_sites:
-            return Disk(is_first, is_first, hosts, is_part=True)
-        return Disk(leads := ranks.is_global_zero, True, hosts, is_idle=not leads)
-    writers, layout = writer_of_each_rank(ranks, folder), federation.layout
-    here = [rank for rank, writer in enumerate(writers) if writer == writers[ranks.global_rank]]
-    first_of_host = {layout.host_of_rank(rank): rank for rank in reversed(here)}
-    is_writer, writes_clients = ranks.global_rank == here[0], ranks.global_rank in first_of_host.values()
-    return Disk(is_writer, writes_clients, sorted(first_of_host), len({*writers}), here[0], len({*writers}) > 1)
+    return federation.class_for(Disk).find(federation, folder)
 
 
 def writer_of_each_rank(ranks: Ranks, folder: Path) -> list[int]:

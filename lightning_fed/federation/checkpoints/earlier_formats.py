@@ -20,7 +20,7 @@ def migrated_files(
     path: Path,
     load: Callable[[str], dict[str, Any]],
     module: nn.Module | None,
-    strategy: Any = None,
+    strategy: object = None,
 ) -> dict[str, dict[str, Any]]:
     """Migrate the checkpoint's header in place, and return its files in the current format, by name.
 

@@ -20,7 +20,7 @@ import torch.distributed as dist
 
 from lightning_fed._lightning import Trainer, rank_zero_info
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.features.hub_transport.backend.group import hub_group
+from lightning_fed.federation.exchange.process_groups import message_group
 from lightning_fed.federation.federation import Federation
 
 # How long a rank that has failed waits for the others to fail at the same place.
@@ -43,7 +43,7 @@ class Preemption:
         self._patches = patches
         self.trainer = trainer
         self.fit = next(FITS)
-        self._asked = federation.requests = {"end": False, "requeue": False}
+        self._asked = federation.status.requests = {"end": False, "requeue": False}
         self._signals = trainer._signal_connector
         self._requeue: Callable[[int, Any], None] = self._signals._slurm_sigusr_handler_fn
         # Lightning registers what it finds under these names at the end of the set-up.
@@ -65,7 +65,7 @@ class Preemption:
         if ranks.world_size > 1:
             if not round_is_over:
                 return
-            everybody = [status] if (status := self.federation.status) else ranks.gather_plain(asked)
+            everybody = [status] if (status := self.federation.status.of_any) else ranks.gather_plain(asked)
             asked = {name: any(of_rank[name] for of_rank in everybody) for name in asked}
         if asked["requeue"]:
             self._asked["requeue"] = False
@@ -118,10 +118,8 @@ def all_are_at(place: str, fit: int) -> bool:
     """Whether all ranks have failed, at one place; every rank gets the same answer."""
     if not dist.is_initialized():
         return False
-    if (group := hub_group()) is not None:  # sites have no common store
-        with suppress(ConnectionError):
-            return group.collective("control", "failed").all_send(place.encode(), SECONDS_TO_MEET)
-        return False
+    if (group := message_group()) is not None:
+        return group.all_send(place.encode(), SECONDS_TO_MEET)
     prefix = f"lightning_fed/failed in fit {fit}"
     keys = [f"{prefix}/{rank}" for rank in range(dist.get_world_size())]
     store = dist.distributed_c10d._get_default_store()

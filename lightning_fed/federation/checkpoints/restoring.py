@@ -21,7 +21,6 @@ from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.phases import MAIN
-from lightning_fed.federation.rounds.consensus import exchanged_part, refresh_consensus
 from lightning_fed.federation.rounds.ends import hold_rows
 from lightning_fed.federation.rounds.written import take_over_loaded
 
@@ -31,18 +30,17 @@ def restore_clients(
     federation: Federation,
     fitting: bool,
     begin: Callable[[], None],
-    share: Callable[[], None],
+    share: Callable[[], None] = lambda: None,
 ) -> None:
     """Restore all but the optimizers, with what user code has changed in the model.
 
-    In a fit, ``share`` completes the state of changed sites; ``begin`` sets up the algorithm.
+    ``share`` completes the state from other ranks, and ``begin`` sets up the algorithm.
     """
     loaded = [vector.clone() for vector in federation.bank.consensus]
     restore(saved, federation)
-    if fitting:
-        share()
-    else:
+    if not fitting:
         restore_own_values(saved, federation.bank)
+    share()
     restore_written(saved, federation)
     edited = edits(saved, saved.weights, loaded)
     if saved.unaveraged:
@@ -56,13 +54,13 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
     bank, exchange = federation.bank, federation.exchange
     check_order(saved, bank.whole_layers)
     saved.sharding, saved.shared_layers = federation.sharding, len(bank.shared_layers)
-    federation.round, federation.joint_index = saved.header["round"], saved.header["joint_index"]
-    federation.epoch_start = saved.epoch_start(rounds_per_epoch=1)  # until the training data are known
-    federation.applied_rates = AppliedRates(saved.header.get("applied_rates"))
+    rates = AppliedRates(saved.header.get("applied_rates"))
+    federation.position.go_to(saved.header["round"], saved.header["joint_index"], rates)
+    federation.position.begin_epoch(saved.epoch_start(rounds_per_epoch=1))  # until the training data are known
     bank.training.model = saved.header.get("model", MAIN)
     federation.turns[:] = saved.header["turns"]
-    federation.legacy_data_order = saved.header.get("legacy_data_order", False)
-    federation.numbers_by_size = saved.header.get("numbers_by_size", True)
+    federation.data.legacy_data_order = saved.header.get("legacy_data_order", False)
+    federation.data.numbers_by_size = saved.header.get("numbers_by_size", True)
     exchange.sent_bytes[:] = np.array(saved.header["sent_bytes"], dtype=np.int64)
     exchange.deals_evenly &= saved.header.get("sources") is None
     exchange.server_bytes = saved.header["server_bytes"]
@@ -78,16 +76,16 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
     if not saved.restarts_clients:
         federation.state.load_of_all(copy.deepcopy(saved.load(ALGORITHM)))  # first: a secret names the cohort
     federation.participation.load_state(saved.header["participation"])
-    if federation.local_privacy is not None:
-        federation.local_privacy.load_state(saved.header["accountants"])
+    if (privacy := federation.local_privacy) is not None:
+        privacy.load_state(saved.header["accountants"])
     chosen = saved.header["cohorts"]
     federation.set_cohorts(None if chosen is None else [np.array(cohort, dtype=np.int64) for cohort in chosen])
     if not federation.algorithm.keeps_rows and federation.joint_index:
         hold_rows(federation, federation.cohort)
     matrices = [(bank.rows.matrix, "rows"), (bank.buffers.matrix, "buffers")]
     if federation.may_undo_steps and federation.joint_index:
-        federation.buffers_before = torch.empty_like(bank.buffers.matrix)
-        matrices.append((federation.buffers_before, "buffers_before"))
+        federation.position.buffers_before = torch.empty_like(bank.buffers.matrix)
+        matrices.append((federation.position.buffers_before, "buffers_before"))
     own_state = federation.state.of_clients()
     without_rows = {*exchange.clients} - {*exchange.holders.tolist()}
     for start, stop, content in blocks(saved, federation):
@@ -114,21 +112,21 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
     if federation.sources is not None:  # a `setup` hook may have requested the data already
         federation.sources.restore(saved.positions)
     federation.state.hold(stores=False)
-    federation.consensus_is_stale = True
+    federation.consensus.invalidate()
 
 
 @refusing_by_name
 def restore_written(saved: FederationCheckpoint, federation: Federation) -> None:
     """What hooks had written into the consensus model, and no client had yet; a collective call."""
-    if saved.header["written"] or (federation.ranks.are_sites and not federation.ranks.is_elastic):
-        refresh_consensus(federation)  # at all sites, if any may have written
+    if saved.header["written"]:
+        federation.consensus.refresh()
     # Other ranks round a mean otherwise, and that is nothing that was written.
     rounding = 0.0 if saved.header.get("hosts", len(saved.header["blocks"])) == federation.layout.num_hosts else 1e-6
     vectors, model = federation.bank.consensus, saved.header["written"]
-    if model and saved.sharding is not None:
+    if model:
         model = [saved.sharding.part_of_rows(model[0], saved.shapes), *model[1:]]
     if model and saved.is_of_another_site:
-        vectors, model = exchanged_part(federation, vectors), exchanged_part(federation, model)
+        vectors, model = federation.consensus.exchanged_part(vectors), federation.consensus.exchanged_part(model)
     for vector, written in zip(vectors, model):
         changed = ~torch.isclose(vector, written.to(vector), rtol=rounding, atol=rounding)
         vector[changed] = written.to(vector)[changed]
@@ -183,9 +181,9 @@ def edits(saved: FederationCheckpoint, model: Mapping[str, Tensor], loaded: Sequ
     masks = []
     for (kind, layers), vector in zip(saved.header["layers"].items(), loaded):
         weights = model
-        if kind == "rows" and (sharding := saved.sharding) is not None:
-            weights = {name: sharding.part_of(weights[name]) for name, _ in layers if name in weights}
-            layers = [(name, sharding.local_shape(shape)) for name, shape in layers]
+        if kind == "rows":
+            weights = {name: saved.sharding.part_of(weights[name]) for name, _ in layers if name in weights}
+            layers = [(name, saved.sharding.local_shape(shape)) for name, shape in layers]
         parts = vector.split([math.prod(shape) for _, shape in layers])
         if kind != "rows":  # a hook may have resized a buffer, which then left the rows
             sizes = {name: math.prod(shape) for name, shape in layers}

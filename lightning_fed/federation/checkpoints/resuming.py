@@ -13,8 +13,6 @@ from torch import Tensor
 
 from lightning_fed._lightning import CheckpointIO, Strategy, rank_zero_warn
 from lightning_fed.compat.storage import federation_migrations
-from lightning_fed.features.sharding.files import part_of_file, read_shards
-from lightning_fed.features.sharding.shards import Sharding
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, read_mapped
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
 from lightning_fed.federation.checkpoints.manifest import DIRECTORY, MANIFEST, Manifest, has_manifest
@@ -34,9 +32,11 @@ from lightning_fed.federation.checkpoints.single_file import (
     require_directory,
 )
 from lightning_fed.federation.clients.placement import is_device_error
+from lightning_fed.federation.clients.unsharded import Unsharded
 from lightning_fed.federation.clients.values import copied
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.plan.phases import MAIN
+from lightning_fed.federation.selection import load
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -103,7 +103,7 @@ class FederationCheckpoint:
     referenced: dict[str, Tensor] = field(default_factory=dict)
     unaveraged: dict[str, Tensor] = field(default_factory=dict)
     weights_only: bool = True
-    sharding: Sharding | None = None
+    sharding: Unsharded = field(default_factory=Unsharded)
     shared_layers: int = 0
     restarts_clients: bool = False
     has_edited_weights: bool = False
@@ -214,12 +214,12 @@ class FederationCheckpoint:
         directory, io = self.directory, strategy.checkpoint_io
         require_directory(directory, self.path, self.header)
 
-        def load(name: str) -> dict[str, Any]:
+        def read(name: str) -> dict[str, Any]:
             if directory is None or has_manifest(directory):
                 return self.load(name)
             return io.load_checkpoint(directory / name, map_location=torch.device("cpu"), weights_only=weights_only)
 
-        self.migrated = migrated_files(checkpoint, self.path, load, strategy.lightning_module, strategy)
+        self.migrated = migrated_files(checkpoint, self.path, read, strategy.lightning_module, strategy)
 
     def epoch_start(self, rounds_per_epoch: int) -> int:
         """The first round of the interrupted epoch; if it is not recorded, all epochs had the same length."""
@@ -271,7 +271,7 @@ class FederationCheckpoint:
                 content = self.header[STATELESS]["files"][name]
             content = resolved(content, self.referenced)
             if self.header.get("sharded"):
-                return dict(read_shards(content, self.directory, self.shapes, self.sharding))
-        if self.sharding is not None:
-            content = part_of_file(name, content, self.sharding, self.shapes, self.shared_layers)
+                return dict(load("sharding.files").read_shards(content, self.directory, self.shapes, self.sharding))
+        if self.sharding.size > 1:
+            content = load("sharding.files").part_of_file(name, content, self.sharding, self.shapes, self.shared_layers)
         return dict(content)

@@ -31,7 +31,6 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from lightning_fed._lightning import CheckpointIO, get_filesystem, rank_zero_warn
 from lightning_fed.compat.storage import NewerFormatError, versioned
-from lightning_fed.features.sharding.files import write_shards
 from lightning_fed.federation.checkpoints.disks import Disk
 from lightning_fed.federation.checkpoints.durable_files import (
     Digest,
@@ -60,7 +59,6 @@ from lightning_fed.federation.checkpoints.single_file import STATELESS, stateles
 from lightning_fed.federation.clients.placement import is_device_error
 from lightning_fed.federation.clients.stacked_states import on_host, stacked
 from lightning_fed.federation.federation import Federation
-from lightning_fed.module_state.tensor_subclasses import whole_of
 
 PREVIOUS = ".previous"
 ALGORITHM = "algorithm.pt"
@@ -147,20 +145,12 @@ class CheckpointWriter:
         with together():
             if disk.is_writer and is_marked:
                 begin_change(directory, replaced)
-            contents = contents_of(federation, self.running, checkpoint.get("state_dict", {}), disk)
+            contents = self._contents(checkpoint)
             if disk.is_writer:
                 checkpoint[KEY][WEIGHTS_CHECKSUM] = weights_checksum(checkpoint.get("state_dict", {}))
         make_self_contained(federation, checkpoint[KEY], contents)
         with together() as files:
-            if federation.sharding is None:
-                digests = {name: write_new(content, directory / name) for name, content in (contents | further).items()}
-            else:
-                shapes, shared = [layer.shape for layer in federation.bank.whole_layers], len(federation.layers)
-                contents, digests = write_shards(contents, directory, federation.sharding, shapes, shared)
-                for name, content in contents.items():
-                    if disk.is_writer if name == ALGORITHM else disk.writes_clients:
-                        digests[name] = write_new(content, directory / name)
-            files.update(digests)
+            files.update(self._write_files(contents | further, directory))
         position = checkpoint[KEY] | checkpoint[KEY].get(LAST_STEP, {}).get("header", {})
         progress = position["round"], position["joint_index"]
         with ExitStack() as undo:
@@ -188,28 +178,24 @@ class CheckpointWriter:
                 if is_marked:
                     delete(directory / UNFINISHED)
 
+    def _contents(self, checkpoint: dict[str, Any]) -> Files:
+        return contents_of(self.federation, self.running, checkpoint.get("state_dict", {}), self.disk)
+
+    def _write_files(self, contents: Files, directory: Path) -> dict[str, Digest]:
+        return {name: write_new(content, directory / name) for name, content in contents.items()}
+
+    def _embed(self, header: dict[str, Any], contents: Files) -> None:
+        header["files"] = self.federation.ranks.gather_files(contents)
+        if self.disk.count > 1:
+            header["blocks"] = blocks_of(self.federation, range(self.federation.layout.num_hosts))
+
     def _write_by_plugin(self, checkpoint: dict[str, Any], further: Files) -> None:
-        """Give a plugin of the user's one file with all clients, or a site's own."""
-        federation, ranks, path, disk = self.federation, self.federation.ranks, self.path, self.disk
-        if federation.policy.secure_aggregation and disk.count < federation.layout.num_hosts:
-            raise ValueError(
-                "With a CheckpointIO plugin, sites that share a folder send each other their models, which "
-                "secure_aggregation=True forbids. Give each site its own `dirpath`."
-            )
-        if ranks.are_sites and 1 < disk.count < federation.layout.num_hosts:
-            raise ValueError(
-                "With a CheckpointIO plugin, sites must either all share the checkpoint folder or each have their own. "
-                "Give each site its own `dirpath`."
-            )
+        """Give a plugin of the user's one file with all clients."""
+        path, disk = self.path, self.disk
         with self._failing_together():
-            contents = contents_of(federation, self.running, checkpoint.get("state_dict", {}), disk)
+            contents = self._contents(checkpoint)
             contents = copy.deepcopy(contents) | further  # a plugin may write later, while clients train on
-        if ranks.are_sites and len(disk.hosts) == 1:
-            checkpoint[KEY]["files"] = contents
-        else:
-            checkpoint[KEY]["files"] = ranks.gather_files(contents)
-            if disk.count > 1:
-                checkpoint[KEY]["blocks"] = blocks_of(federation, range(federation.layout.num_hosts))
+        self._embed(checkpoint[KEY], contents)
         with self._failing_together():
             if disk.is_writer:
                 self.io.save_checkpoint(checkpoint, str(path), self.storage_options)
@@ -296,12 +282,12 @@ def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -
         "settings": dict(settings),
         "round": federation.round,
         "joint_index": federation.joint_index,
-        "applied_rates": federation.applied_rates.state(),
+        "applied_rates": federation.position.applied_rates.state(),
         "epoch_start": federation.epoch_start,
         "turns": federation.turns.tolist(),
-        "legacy_data_order": federation.legacy_data_order,
-        "numbers_by_size": federation.numbers_by_size,
-        "client_ids": None if federation.algorithm.hides_clients else federation.training_ids,
+        "legacy_data_order": federation.data.legacy_data_order,
+        "numbers_by_size": federation.data.numbers_by_size,
+        "client_ids": None if federation.algorithm.hides_clients else federation.data.ids,
         "sources": None if federation.sources is None else federation.sources.description,
         "participation": federation.participation.state(),
         "cohorts": list(map(np.ndarray.tolist, federation.cohorts_of(federation.round))) if is_chosen else None,
@@ -312,8 +298,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -
         "frozen": [name for name, tensor in bank.named_parameters() if not tensor.requires_grad],
         "track_running_stats": {name: norm.track_running_stats for name, norm in norm_layers(bank.module).items()},
         "layers": {name: [(layer.name, list(layer.shape)) for layer in layers] for name, layers in all_layers.items()},
-        "written": written_model(federation),
-        **({"sharded": True} if federation.sharding is not None else {}),
+        "written": federation.consensus.written(),
         **({"model": bank.training.model} if federation.algorithm.extra_models else {}),
         **({"accountants": federation.local_privacy.state()} if federation.local_privacy is not None else {}),
         **({"export_warning": warning} if (warning := federation.algorithm._export_warning()) else {}),
@@ -321,22 +306,6 @@ def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -
         "blocks": blocks_of(federation, disk.hosts),
         **({"hosts": federation.layout.num_hosts} if disk.is_part else {}),
     }
-
-
-def written_model(federation: Federation) -> list[torch.Tensor]:
-    """The consensus model, if hooks have written what clients get only before their next step; a collective call."""
-    bank, sharding = federation.bank, federation.sharding
-    if sharding is not None:
-        bank.absorb()
-    if not federation.consensus_is_shown or not any(
-        federation.ranks.gather_plain(bank.is_written()) if sharding is not None else [bank.is_written()]
-    ):
-        return []
-    vectors = [vector.to("cpu", copy=True) for vector in bank.consensus]
-    if sharding is not None:
-        layers = sharding.layers_of(bank.consensus[0], [layer.shape for layer in bank.whole_layers])
-        vectors[0] = torch.cat([whole_of(layer).flatten().cpu() for layer in layers])
-    return vectors
 
 
 def blocks_of(federation: Federation, hosts: Iterable[int]) -> list[tuple[int, int]]:
@@ -365,7 +334,7 @@ def contents_of(
     """What this rank writes, by the names of the files; ``weights`` is the ``state_dict`` of the ordinary file."""
     bank, contents = federation.bank, {}
     own_state = federation.state.of_clients()
-    if disk.writes_clients or federation.sharding is not None:
+    if disk.writes_clients:
         clients, sources = federation.exchange.clients, federation.sources
         kept = sorted({*clients, *bank.present, *bank.own.clients})
         contents[block_name(clients.start, clients.stop)] = {
@@ -378,8 +347,6 @@ def contents_of(
             **({"clients_per_step": bank.timed_group_size} if bank.timed_group_size else {}),
             "positions": {} if sources is None else sources.positions(federation.round, federation.joint_index),
         }
-    if federation.sharding is not None:  # every rank has a part of each file
-        return {**contents, ALGORITHM: federation.state.of_all()}
     if not disk.is_writer:  # only the writer knows which weights are saved
         return contents
     contents[ALGORITHM] = federation.state.of_all()
@@ -398,7 +365,7 @@ def models_of(federation: Federation) -> dict[str, Any]:
         "present": list(bank.present),
         "rows": bank.rows.snapshot(),
         "buffers": bank.buffers.snapshot(),
-        "buffers_before": federation.buffers_before.to("cpu", copy=True) if may_undo else None,
+        "buffers_before": federation.position.buffers_before.to("cpu", copy=True) if may_undo else None,
     }
 
 

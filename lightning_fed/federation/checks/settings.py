@@ -11,7 +11,6 @@ from torch.optim import Optimizer
 
 from lightning_fed._lightning import LightningModule, _MockOptimizer, is_param_in_hook_signature
 from lightning_fed.checks import check_kinds, check_names, given
-from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.callbacks.lightning_callbacks import may_unfreeze
 from lightning_fed.federation.clients.optimizer_state import has_evaluation_point, with_inner
 from lightning_fed.federation.federation import Federation
@@ -19,22 +18,6 @@ from lightning_fed.federation.steps.rules import LocalRule
 
 # What gloo's links are made of; by default plain TCP.
 TRANSPORT = "GLOO_DEVICE_TRANSPORT"
-
-
-def check_sharding(algorithm: Algorithm, ranks_per_client: int, data: str) -> None:
-    """Raise a ValueError if ``shard_client=True`` has no ranks to shard over, or the algorithm needs whole models."""
-    if not algorithm.declares("supports_sharding"):
-        raise ValueError(
-            f"{type(algorithm).__name__} does not declare that it can work on shards of models, which "
-            "shard_client=True requires. Use FedAvg, DiLoCo, gossip or DFedSAM, or set supports_sharding = True in a "
-            "class that works elementwise."
-        )
-    if ranks_per_client == 1:
-        raise ValueError(
-            "shard_client=True shards a client over its ranks, but ranks_per_client=1. Set it to 2 or more."
-        )
-    if data == "own":
-        raise ValueError("shard_client=True needs a common process group and folder, unlike data='own'. Remove one.")
 
 
 def listed_rules(local_rule: LocalRule | Sequence[LocalRule] | None) -> list[LocalRule]:

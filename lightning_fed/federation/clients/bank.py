@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -16,8 +15,6 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed.compression import Layer
-from lightning_fed.features.sharding.rows import ShardedRows
-from lightning_fed.features.sharding.shards import Sharding
 from lightning_fed.federation.clients.columns import Columns
 from lightning_fed.federation.clients.mixed_rows import rows_for
 from lightning_fed.federation.clients.optimizer_attributes import OptimizerAttributes
@@ -27,6 +24,7 @@ from lightning_fed.federation.clients.rows import ModuleBuffers, Rows, names_lik
 from lightning_fed.federation.clients.stacked_states import parts_of
 from lightning_fed.federation.clients.training_states import TrainingStates
 from lightning_fed.federation.clients.unit_vectors import UnitVectors
+from lightning_fed.federation.clients.unsharded import Unsharded
 from lightning_fed.federation.clients.values import HOST, copied
 from lightning_fed.module_state.checksums import Checksum
 from lightning_fed.module_state.tensor_subclasses import local_part
@@ -73,7 +71,7 @@ class ClientBank:
         with_frozen: bool = False,
         *,
         probes: Sequence[nn.Module] = (),
-        sharding: Sharding | None = None,
+        sharding: Unsharded | None = None,
         buffer_shapes: Mapping[str, Sequence[int]] | None = None,
     ) -> None:
         self.module = module
@@ -95,7 +93,7 @@ class ClientBank:
         self.placement = Placement(device, in_host_memory)
         self._is_accelerated = device != HOST  # also after a fit, when the module is back on the host
         self._own_parameters, self._in_host_memory = own_parameters, in_host_memory
-        self._allocate(parameters, rows_for if sharding is None else partial(ShardedRows, sharding))
+        self._allocate(parameters, (sharding := sharding or Unsharded()).rows)
         # Of clients without rows: a few numbers each, of those that have trained.
         self._idle_counters: dict[int, Tensor] = {}
         self._initial_counters = self.counters.gather().to(self.placement.storage)
@@ -470,10 +468,7 @@ class ClientBank:
         self.training.detach()
 
     def is_exported_unchanged(self, module: nn.Module) -> bool:
-        """Whether the module still holds what :meth:`export` left in it, in the same tensors, or sharded anew."""
-        named = dict(module.named_parameters())
-        if isinstance(self.rows, ShardedRows) and all(name in named for name in self.rows.names):
-            self.rows.follow([named[name] for name in self.rows.names], self.rows.names)
+        """Whether the module still holds what :meth:`export` left in it, in the same tensors."""
         known = {*map(id, self.parameters)}
         return all(id(parameter) in known for parameter in module.parameters() if parameter.requires_grad) and all(
             torch.equal(rows.gather().to(vector.device), rows.rounded(vector))

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lightning_fed.features.sharding.shards import Sharding
 from lightning_fed.federation.clients.optimizer_state import (
     ADDED,
     Entries,
@@ -25,7 +24,9 @@ from lightning_fed.federation.clients.optimizer_state import (
 )
 from lightning_fed.federation.clients.placement import Placement, moved
 from lightning_fed.federation.clients.stacked_states import parts_of
+from lightning_fed.federation.clients.unsharded import Unsharded
 from lightning_fed.federation.plan.phases import MAIN
+from lightning_fed.module_state.tensor_subclasses import is_sharded
 
 # Scalar entries of torch's optimizers that are bookkeeping, even if the parameter is a scalar too.
 COUNTS = {"step", "mu_product", "eta", "mu"}
@@ -59,9 +60,9 @@ class TrainingStates:
         placement: Placement,
         one_model: bool = False,
         *,
-        sharding: Sharding | None = None,
+        sharding: Unsharded | None = None,
     ) -> None:
-        self._sharding = sharding
+        self._sharding = sharding or Unsharded()
         self.parameters = parameters
         self._clients, self._one_model, self._placement = clients, one_model, placement
         self._scalars = {id(parameter) for parameter in parameters if not parameter.dim()}
@@ -331,13 +332,13 @@ class TrainingStates:
             self.entries.expect(index, loaded.get(ADDED, {}))
             for client, entries in zip(rows, parts_of(loaded, rows.values())):
                 own: OptimizerState = defaultdict(dict, entries)
-                for parameter in filter(torch.is_tensor, own) if self._sharding else ():
+                for parameter in filter(is_sharded, own):
                     own[parameter] = {key: self._like(parameter, value) for key, value in own[parameter].items()}
                 self.move([own], self._placement.storage)
                 states_of(client)[index] = own
 
     def _like(self, parameter: Tensor, value: Any) -> Any:
         """The DTensor of a loaded shard of a parameter's state; any other value as it is."""
-        if self._sharding is None or not (isinstance(value, Tensor) and value.dim()):
+        if not (isinstance(value, Tensor) and value.dim()):
             return value
         return self._sharding.distributed(value, parameter.shape)

@@ -47,7 +47,7 @@ class ClientEvaluationData:
         if isinstance(loader, ClientLoaders):
             return HostedLoaders(loader, self._clients_of(loader), self.federation)
         needs_parts = policy.evaluate == "personal" or policy.cross_evaluate
-        if policy.data == "own" or not (needs_parts or (policy.evaluate == "consensus" and self._can_split(loader))):
+        if not (needs_parts or (policy.evaluate == "consensus" and self._can_split(loader))):
             return None
         parts = self._split(loader, trained_on)
         clients = self._clients_of(parts, may_pair=not is_split_by_column(getattr(loader, "dataset", None)))
@@ -55,7 +55,7 @@ class ClientEvaluationData:
 
     def announce_test_clients(self) -> None:
         """Before training, name the clients that only the data module's test set has."""
-        data, known = self.trainer.datamodule, self.federation.training_ids  # type: ignore[attr-defined]
+        data, known = self.trainer.datamodule, self.federation.data.ids  # type: ignore[attr-defined]
         if known is None:
             return
         dataset = getattr_static(data, "test_dataset", None)  # a user's property may need `setup("test")`
@@ -182,16 +182,16 @@ class ClientEvaluationData:
         federation, trainer = self.federation, self.trainer
         if trainer.state.fn == TrainerFn.FITTING:
             if trainer.train_dataloader is None:  # in the sanity check
-                federation.training_ids = self._read_training_ids()
-        elif federation.training_ids is None and federation.has_bank and not federation.shards:
+                federation.data.ids = self._read_training_ids()
+        elif federation.data.ids is None and federation.has_bank and not federation.shards:
             with suppress(Exception):  # an older checkpoint has no ids, and training data need not exist outside a fit
-                federation.training_ids = self._read_training_ids()
-        return federation.training_ids
+                federation.data.ids = self._read_training_ids()
+        return federation.data.ids
 
     def _read_training_ids(self) -> list[str] | None:
         data = self._training_data
         data = CombinedLoader(data) if isinstance(data, (list, tuple, dict)) else data
-        apply_numbering(data, self.federation.numbers_by_size)
+        apply_numbering(data, self.federation.data.numbers_by_size)
         return client_ids_of(data)
 
     @cached_property

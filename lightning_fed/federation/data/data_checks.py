@@ -22,7 +22,7 @@ from lightning_fed.data.sample_checksums import (
     spread,
 )
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.launch.agreement import SAME_PROGRAM, find_difference, refuse, require_agreement
+from lightning_fed.federation.launch.agreement import SAME_PROGRAM, find_difference, require_agreement
 from lightning_fed.federation.plan.loader import JointDataset, as_loaded, loading_of
 from lightning_fed.federation.plan.sources.loaders import members_of
 from lightning_fed.federation.plan.sources.state import digest
@@ -53,8 +53,8 @@ def compare_samples(federation: Federation, loader: DataLoader[Any]) -> None:
     if (shards := getattr(loader.dataset, "client_indices", None)) is None:
         content = {"a training set with the checksum": digest([*content_of(loader.dataset)])}
         difference = find_difference(federation, "dataset content", content)
-        if difference and all(ranks.gather_plain(federation.is_seeded_alike)):
-            refuse(federation, f"{difference} {OWN_DATA}")
+        if difference and all(ranks.gather_plain(federation.ranks.is_seeded_alike)):
+            federation.ranks.refuse(f"{difference} {OWN_DATA}")
     elif len(shards) == federation.num_clients:  # a rank may have placeholders for the samples of others' clients
         clients = 0, federation.layout.clients_of(federation.layout.num_hosts - 1).start
         indices = [int(index) for client in clients for index in shards[client][: COMPARED_SAMPLES // 2]]
@@ -113,7 +113,7 @@ def require_same_plan(federation: Federation, settings: dict[str, Any]) -> None:
 
 def is_compared(federation: Federation) -> bool:
     """Fault-tolerant ranks compare only their first loaders, since they reload them at different times."""
-    return federation.ranks.world_size > 1 and not (federation.ranks.is_elastic and federation.has_met_peers)
+    return federation.ranks.world_size > 1 and not federation.ranks.has_met_peers
 
 
 def class_names(dataset: Any) -> list[str] | None:

@@ -22,15 +22,15 @@ def share_full_batch(federation: Federation) -> None:
     Raises:
         ValueError: with differential privacy, which assumes that a sample belongs to one client.
     """
-    if federation.algorithm.hides_clients or federation.local_privacy is not None:
+    if federation.is_private:
         raise ValueError(
             f"The training data is a single batch, which clients cannot share under differential privacy. {OWN_DATA}"
         )
-    if not federation.shares_full_batch:
+    if not federation.data.shares_full_batch:
         rank_zero_warn(
             f"The training data is a single batch that cannot be split, so every client trains on all of it. {OWN_DATA}"
         )
-    federation.shares_full_batch = True
+    federation.data.shares_full_batch = True
 
 
 def client_copy(batch: Any) -> Any:

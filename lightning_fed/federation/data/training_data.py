@@ -14,9 +14,8 @@ from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler
 from lightning_fed._lightning import CombinedLoader, Trainer, isolate_rng, rank_zero_warn
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.federated_dataset import FederatedDataset
-from lightning_fed.features.sites.data import sizes_of_sites
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
-from lightning_fed.federation.data.data_checks import compare_samples, require_common_dataset, require_same_classes
+from lightning_fed.federation.data.data_checks import compare_samples, require_common_dataset
 from lightning_fed.federation.data.full_batch import share_full_batch
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import JointDataset, is_indexed
@@ -25,7 +24,7 @@ from lightning_fed.federation.plan.participation import FullParticipation
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sources.client_sources import ClientSources
 from lightning_fed.federation.plan.sources.feed import Feed
-from lightning_fed.federation.plan.sources.loaders import Strided, independent, length_of, members_of, with_members
+from lightning_fed.federation.plan.sources.loaders import independent, length_of, members_of, with_members
 from lightning_fed.federation.plan.sources.sizes import Horizon, Size, measure
 from lightning_fed.federation.plan.sources.source import CPU, READ_AHEAD_BYTES, Source
 from lightning_fed.federation.plan.sources.split import SplitLoader, can_split, is_partitioned
@@ -101,6 +100,8 @@ class SourceSetup:
         resumed: the checkpoint that the fit resumes from, if any.
     """
 
+    _may_grow = False  # whether a resumed run accepts other sizes
+
     def __init__(
         self,
         federation: Federation,
@@ -121,7 +122,7 @@ class SourceSetup:
                 "does not shuffle and local_steps is not set."
             )
         reloads = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
-        self._may_have_grown = federation.ranks.are_sites and not reloads
+        self._may_have_grown = self._may_grow and not reloads
         self.saved: dict[str, Any] | None = None  # kind and sizes, if the same loaders continue
         self.positions: dict[int, dict[str, Any]] = {}
         if resumed is not None:
@@ -141,17 +142,6 @@ class SourceSetup:
             parts = [self._per_client(member, is_alone=member is data) for member in members_of(data)]
             if any(parts):
                 sources = self._own(partial(client_loader, data, parts, self.federation.seed))
-            elif self.federation.ranks.is_elastic and length_of(data) == 1:
-                share_full_batch(self.federation)
-                sources = self._own(lambda client: independent(data))
-            elif self.federation.ranks.is_elastic:
-                rank_zero_warn(
-                    "With on_peer_loss='drop', every client reads the whole training loader and keeps each N-th "
-                    "minibatch, so a sample can reach several clients. If the loader shards itself by rank, that skips "
-                    "data. Use ClientLoaders instead."
-                )
-                step = self.federation.num_clients
-                sources = self._own(lambda client: Strided(independent(data), client, step), shares_seed=True)
             else:
                 sources = self._shared(data)
         if self.saved is not None:
@@ -179,27 +169,25 @@ class SourceSetup:
 
     def _own(self, loader_of: Callable[[int], Any], shares_seed: bool = False) -> ClientSources:
         federation, hosted = self.federation, self.federation.exchange.clients
-        # Fault-tolerant ranks have no collectives, so with shared data each finds all sizes itself.
-        ranks = federation.ranks
-        clients = range(federation.num_clients) if ranks.is_elastic and not ranks.are_sites else hosted
         feeds: list[Feed] = []
         is_sampled = not isinstance(federation.participation, FullParticipation)
 
         def measure_all() -> list[Size]:
-            for client in clients:
+            for client in self._measured_clients():
                 key = federation.seed, 0 if shares_seed else client
                 source = Source(loader_of(client), f"the loader of client {client}", key, pauses=is_sampled)
                 feeds.append(Feed(self._followed(source, client), range(client, client + 1), self.work))
             return [self._measure(feed, feed.clients.start, len(feeds)) for feed in feeds]
 
         self._check_kind("own", federation.num_clients)
-        if ranks.are_sites:
-            mine = self._of_ranks(measure_all)[0 if ranks.is_elastic else ranks.global_rank]
-            require_same_classes(federation, feeds[0].source.loader)
-            sizes = sizes_of_sites(federation, mine)
-        else:
-            sizes = [size for of_host in self._of_hosts(measure_all) for size in of_host]
+        sizes = self._sizes(measure_all, feeds)
         return ClientSources("own", [feed for feed in feeds if feed.clients.start in hosted], sizes, loader_of)
+
+    def _measured_clients(self) -> range:
+        return self.federation.exchange.clients
+
+    def _sizes(self, measure_all: Callable[[], list[Size]], feeds: list[Feed]) -> list[Size]:
+        return [size for of_host in self._of_hosts(measure_all) for size in of_host]
 
     def _shared(self, data: Any) -> ClientSources:
         federation, ranks = self.federation, self.federation.ranks

@@ -8,7 +8,6 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
-from lightning_fed.features.hub_transport.backend.group import hub_group
 from lightning_fed.federation.plan.layout import Layout
 
 FOREVER = timedelta(days=3650)
@@ -18,9 +17,26 @@ FOREVER = timedelta(days=3650)
 subgroups: WeakKeyDictionary[dist.ProcessGroup, dict[object, dist.ProcessGroup]] = WeakKeyDictionary()
 
 
+class MessageGroup(dist.ProcessGroup):
+    """A group of a backend that sends bytes from host memory, and whose ranks have no common store."""
+
+    def gather_bytes(self, content: bytes) -> list[bytes]:
+        raise NotImplementedError
+
+    def all_send(self, content: bytes, seconds: float) -> bool:
+        """After a failure: whether all ranks send the same content in time."""
+        raise NotImplementedError
+
+
+def message_group(group: dist.ProcessGroup | None = None) -> MessageGroup | None:
+    """A group, by default that of all ranks, if it is of such a backend."""
+    group = dist.group.WORLD if group is None else group
+    return group if isinstance(group, MessageGroup) else None
+
+
 def communication_device(device: torch.device, group: dist.ProcessGroup | None = None) -> torch.device:
     """The device on which a rank that trains on ``device`` passes tensors to the group's backend."""
-    if hub_group(group) is not None:
+    if message_group(group) is not None:
         return torch.device("cpu")
     backend = str(dist.get_backend(group))
     if backend == dist.Backend.UNDEFINED:  # init_process_group was called without a backend

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from io import BytesIO
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -13,11 +13,9 @@ from torch import Tensor, nn
 from torchmetrics import Metric
 
 from lightning_fed._lightning.patches import Patch
-from lightning_fed.features.hub_transport.backend.group import hub_group
-from lightning_fed.federation.clients.logs import LogEntry, Logs
-from lightning_fed.federation.exchange.process_groups import FOREVER, communication_device
+from lightning_fed.federation.clients.logs import ClientLogs, LogEntry, Logs
+from lightning_fed.federation.exchange.process_groups import FOREVER, communication_device, message_group
 from lightning_fed.federation.exchange.waiting import blocked, sending
-from lightning_fed.hub.membership import site_name
 
 Result = TypeVar("Result")
 
@@ -39,11 +37,16 @@ class Ranks:
 
     Attributes:
         is_elastic: whether the others go on if a rank fails.
+        are_sites: whether the ranks belong to sites, which share neither data nor personalized state.
+        is_seeded_alike: all have called ``seed_everything`` with the same seed.
+        peers: with fault tolerance, the ``Peers`` of a fit; None on a site's further ranks.
+        has_met_peers: such a fit has started.
         site_of: the site of each rank, if sites have their own data; else empty.
         machine_of: for each rank, the first rank of its node and site, with which it shares a disk.
     """
 
-    is_elastic = False
+    is_elastic = are_sites = is_seeded_alike = has_met_peers = False
+    peers: Any = None
 
     def __init__(
         self,
@@ -65,20 +68,6 @@ class Ranks:
         self.machine_of: Sequence[int] = [0] * world_size
         self._site: Ranks | None = None
 
-    def divide_into_sites(
-        self, site_of: Sequence[int], groups: tuple[dist.ProcessGroup, dist.ProcessGroup] | None
-    ) -> None:
-        """Make the ranks members of sites; ``groups`` are those of this rank's site."""
-        group, relay = groups or (None, None)
-        first, size = site_of.index(site_of[self.global_rank]), site_of.count(site_of[self.global_rank])
-        self.site_of, self.replicas = site_of, group if size > 1 else None
-        self._site = Ranks(self.global_rank - first, size, self.device, group=group, relay=relay)
-
-    @property
-    def are_sites(self) -> bool:
-        """Whether the ranks belong to sites, which share neither data nor personalized state."""
-        return bool(self.site_of)
-
     @property
     def site(self) -> Ranks:
         """The ranks that evaluate the same data together: those of this site, or all if the data is shared."""
@@ -91,7 +80,15 @@ class Ranks:
 
     def name(self, rank: int) -> str:
         """What messages call a rank."""
-        return f"{site_name(self.site_of[rank])} (rank {rank})" if self.are_sites else f"rank {rank}"
+        return f"rank {rank}"
+
+    @property
+    def host_name(self) -> str:
+        return self.name(self.global_rank)
+
+    def refuse(self, why: str) -> NoReturn:
+        """Raise a ValueError that all ranks must get."""
+        raise ValueError(why)
 
     @property
     def is_global_zero(self) -> bool:
@@ -186,15 +183,14 @@ class Ranks:
         ranks = self.gather_plain({name: entry.to_plain() for name, entry in logs.items()})
         return [{name: LogEntry.from_plain(plain) for name, plain in of_rank.items()} for of_rank in ranks]
 
-    def gather_training_logs(self, logs: Logs) -> list[Logs]:
-        """The same of a training epoch, of which the leader of an elastic federation hears from the others too."""
-        return self.gather_logs(logs)
+    def publish_training_logs(self, logs: ClientLogs) -> None:
+        logs.publish_epoch(self.gather_logs)
 
     @blocked()
     def _gather_bytes(self, content: bytes) -> list[bytes]:
         """Those of all ranks. Few take a single message, many two."""
-        if (group := hub_group(self.group)) is not None:
-            return group.collective("control").gather_bytes(content)
+        if (group := message_group(self.group)) is not None:
+            return group.gather_bytes(content)
         mine = torch.frombuffer(bytearray(content), dtype=torch.uint8)
         length = SHORT_TEXT
         while True:

@@ -7,6 +7,7 @@ import sys
 
 import torch
 
+START_TIMEOUT = 60.0  # seconds for which fault-tolerant ranks wait for the others to start
 STORE_VARIABLE = "LIGHTNING_FED_STORE"
 _interrupted: set[int] = set()  # process ids, since a fork inherits it
 SITES_VARIABLE = "LIGHTNING_FED_SITES"  # the number of ranks of each site, such as "1,1,2"

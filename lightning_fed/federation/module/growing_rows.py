@@ -83,9 +83,9 @@ class GrowingRows:
 
     def _unsupported(self) -> str | None:
         federation = self._federation
-        if federation.algorithm.hides_clients or federation.local_privacy is not None:
+        if federation.is_private:
             return "differential privacy"
-        return "fault tolerance" if federation.ranks.is_elastic else "shard_client" if federation.sharding else None
+        return next(filter(None, (extension.fixes_rows for extension in federation.extensions)), None)
 
     @torch.inference_mode(False)
     @torch.no_grad()
@@ -102,7 +102,7 @@ class GrowingRows:
                 self.frozen[name].requires_grad_(True)
             columns = bank.grow({name: self.frozen.pop(name) for name in unfrozen}, shapes)
             federation.exchange.riders = None if federation.exchange.riders is None else bank.buffers
-            federation.buffers_before = columns.widened(federation.buffers_before, None)
+            federation.position.buffers_before = columns.widened(federation.position.buffers_before, None)
             self._begin_algorithm()
             self._restore_algorithm(shared, own, columns)
         except ValueError as error:
@@ -114,7 +114,8 @@ class GrowingRows:
         self._rows_changed()
         for observer in self.observers:
             observer(columns)
-        federation.consensus_is_stale |= bool(shapes)
+        if shapes:
+            federation.consensus.invalidate()
         if client is not None:
             bank.bind_client(client)
 

@@ -2,27 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, Protocol
 
-from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
+import numpy as np
 
 
 class LocalPrivacy(Protocol):
-    """It loads the minibatches and computes the gradients. What training steps log is discarded."""
+    """The points of a round at which it checks the models and accounts for them."""
 
-    @property
-    def seed(self) -> int:
-        """Replaces the federation's seed in local steps."""
-
-    def begin_step(self, joint: JointBatch) -> None:
-        """Called on every rank before a joint step."""
-
-    def record_minibatches(self, joint: JointBatch) -> None:
-        """Called when the minibatches arrive, and after the transfer hooks, which alone may change them."""
-
-    def training_step(self, part: ClientBatch, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
-        """Run the user's ``step``, and return a loss whose gradient is private."""
+    def epsilons(self) -> np.ndarray:
+        """What each client has spent, ``[N]``."""
 
     def end_step(self) -> None:
         """Called on every rank after a joint step, before any communication."""

@@ -38,9 +38,9 @@ def client_ids_of(loader: Any) -> list[str] | None:
     return next(filter(None, (ids_of(getattr(member, "dataset", member)) for member in members_of(loader))), None)
 
 
-def check_files(strategy: Any, ids: list[str] | None) -> None:
+def check_files(strategy: object, num_clients: int, ids: list[str] | None) -> None:
     """Compare the ids in a strategy's graph file, trace and clock tables with those of the data's clients."""
-    if ids is not None and len(ids) == strategy.num_clients:  # another count has its own error
+    if ids is not None and len(ids) == num_clients:  # another count has its own error
         for part in (getattr(strategy, name, None) for name in ("topology", "availability", "clock")):
             if part is not None and hasattr(part, "check_ids"):
                 part.check_ids(ids)

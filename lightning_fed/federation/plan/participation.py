@@ -26,11 +26,13 @@ class Course(Protocol):
         algorithm: the strategy: its state, ``labels_of(client)``, and ``ask_clients`` for losses.
     """
 
-    round: int
-    turns: np.ndarray
     clock: Any
     algorithm: Any
 
+    @property
+    def round(self) -> int: ...
+    @property
+    def turns(self) -> np.ndarray: ...
     @property
     def seed(self) -> int: ...
     @property

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import chain
 from operator import itemgetter
 from typing import Any
 
-from lightning_fed.features.sites.logs import SiteLogs
+from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.rounds.client_metrics import ClientValues, personal_summary
 from lightning_fed.federation.rounds.client_steps import ClientSteps
 
@@ -19,7 +19,6 @@ class ClientResults:
 
     Args:
         steps: has what this rank's clients have logged.
-        sites: combines the values of sites with their own data.
         ids: of the clients in the evaluation data, by number.
         by_id: receives each client's values, by name and id.
 
@@ -27,16 +26,14 @@ class ClientResults:
         of_clients: each client's value, by the name under which their mean was logged last.
     """
 
-    def __init__(
-        self, steps: ClientSteps, sites: SiteLogs, ids: Mapping[int, str], by_id: dict[str, dict[str, Any]]
-    ) -> None:
-        self.federation, self.module, self.sites = steps.federation, steps.module, sites
+    def __init__(self, steps: ClientSteps, ids: Mapping[int, str], by_id: dict[str, dict[str, Any]]) -> None:
+        self.federation, self.module = steps.federation, steps.module
         self._steps, self._ids, self.by_id = steps, ids, by_id
         self.of_clients: dict[str, dict[int, float]] = {}
 
     def id_of(self, client: int) -> str:
         """A client's id in the training data, or else in the evaluation data, or else its number."""
-        known = self.federation.training_ids or ()
+        known = self.federation.data.ids or ()
         return known[client] if client < len(known) else self._ids.get(client, str(client))
 
     def publish_clients(self, mean: str, minimum: str, maximum: str) -> None:
@@ -67,23 +64,15 @@ class ClientResults:
             self.by_id[metric_name(name)] = {self.id_of(client): value for client, value in values.items()}
 
     def _log(self, name: str, logged: ClientValues, summarize: Callable[[ClientValues], dict[str, float]]) -> None:
-        """Log the summary of all clients and, with sites, that of each site's clients."""
-        by_ending, ranks = summarize(logged), self.federation.ranks
-        if ranks.are_sites:
-            for site in sorted({*ranks.site_of} - self.sites.reports.absent):
-                clients = self.federation.layout.clients_of(site)
-                if values := {client: value for client, value in logged.values.items() if client in clients}:
-                    summary = summarize(logged._replace(values=values))
-                    by_ending |= {f"{ending}/site_{site}": value for ending, value in summary.items()}
-            self.sites.mark_combined(name + ending for ending in by_ending)
-        for ending, value in by_ending.items():
+        for ending, value in summarize(logged).items():
             self.module.log(name + ending, float(value), on_epoch=True, add_dataloader_idx=False, batch_size=1)
+
+    def _gather(self, source: str, mine: list[Any]) -> Iterable[Any]:
+        return self.federation.ranks.gather_plain(mine)
 
     def _gather_clients(self, source: str) -> dict[str, ClientValues]:
         """By name, the value and the number of samples of each client of any rank; a collective call."""
-        mine = self._steps.take_values()
-        ranks = self.federation.ranks
-        gathered = self.sites.reports.gather(source, mine).values() if ranks.are_sites else ranks.gather_plain(mine)
+        gathered = self._gather(source, self._steps.take_values())
         by_name: dict[str, ClientValues] = {}
         for client, name, value, count, reduction in sorted(chain.from_iterable(gathered), key=itemgetter(0)):
             values, samples, _ = by_name.setdefault(name, ClientValues({}, {}, reduction))
@@ -94,3 +83,9 @@ class ClientResults:
 def metric_name(name: str) -> str:
     """The user's name for an entry of ``ClientResults.of_clients``."""
     return re.sub(r"/(clients_mean|global_model)$", "", name).replace("/own_split_mean", "/own_split")
+
+
+def epoch_results(module: LightningModule) -> dict[str, Any]:
+    """Lightning's record of each value that has been logged for this epoch."""
+    results: Any = module.trainer._results
+    return {result.meta.name: result for _, result in results.valid_items() if result.meta.on_epoch}

@@ -9,12 +9,11 @@ import torch
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.algorithm import Algorithm
-from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.handover import hand_over
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.phases import MAIN
-from lightning_fed.federation.rounds.consensus import refresh_consensus, update_coherence
+from lightning_fed.federation.position import no_clients
 from lightning_fed.federation.rounds.nonfinite import nonfinite_slots, settle_nonfinite
 from lightning_fed.federation.rounds.status import send_status_along, sends_status_along
 
@@ -32,9 +31,9 @@ def start_round(federation: Federation) -> None:
         if may_move and federation.may_have_own_values:
             replica = layout.replica_of_rank(ranks.global_rank)
             hand_over(bank, {*federation.cohort.tolist()}, replica, ranks.gather_files)
-    federation.dropped, federation.status = np.array([], dtype=np.int64), None
+    federation.position.dropped, federation.status.of_any = no_clients(), None
     if federation.may_undo_steps:
-        federation.buffers_before = bank.buffers.matrix.clone()
+        federation.position.buffers_before = bank.buffers.matrix.clone()
     for extension in federation.extensions:
         extension.start_round()
     algorithm.start_round(federation.rows, bank.buffers.matrix, federation.exchange)
@@ -73,21 +72,21 @@ def finish_joint_step(federation: Federation, joint: JointBatch, is_last_round: 
         joint: which one.
         is_last_round: no other round follows in this fit.
     """
-    federation.joint_index = joint.index + 1
-    if federation.local_privacy is not None:
-        federation.local_privacy.end_step()
+    federation.position.end_step(joint)
+    if (privacy := federation.local_privacy) is not None:
+        privacy.end_step()
     federation.algorithm.after_joint_step(joint)
     if joint.is_last_of_round:
         finish_round(federation, is_last_round)
         if federation.round == federation.epoch_start + federation.sampler.rounds_per_epoch:
             begin_epoch(federation)
-            refresh_consensus(federation)
+            federation.consensus.refresh()
     federation.bank.end_step()
 
 
 def begin_epoch(federation: Federation) -> None:
     """The next round is the first of an epoch, however many this one has had."""
-    federation.epoch_start = federation.round
+    federation.position.begin_epoch(federation.round)
     federation.bank.own.begin_epoch()  # a resumed fit may begin with the end of an epoch
 
 
@@ -104,10 +103,10 @@ def cut_round(federation: Federation, is_last: bool) -> None:
         bank.training.take_gradients(client)  # of optimizer steps to which it has not come
     if is_last and federation.sources is not None:
         federation.sources.stop(federation.round, federation.joint_index, federation.sampler)
-    federation.most_steps = federation.joint_index // federation.sampler.work.accumulate
-    federation.consensus_is_stale = True
+    federation.position.most_steps = federation.joint_index // federation.sampler.work.accumulate
+    federation.consensus.invalidate()
     finish_round(federation, is_last)
-    refresh_consensus(federation)
+    federation.consensus.refresh()
 
 
 @torch.no_grad()
@@ -121,14 +120,11 @@ def finish_round(federation: Federation, is_last: bool) -> None:
     if federation.policy.optimizer_state == "reset":
         bank.training.reset()
     turns = federation.counted_turns(federation.turns_in(federation.round))
-    federation.turns += 1 if federation.legacy_data_order else turns.sum(axis=0)
-    federation.round += 1
-    federation.joint_index, federation.most_steps = 0, None
-    federation.applied_rates = AppliedRates()
+    federation.position.end_round(1 if federation.data.legacy_data_order else turns.sum(axis=0))
     if is_last:
         federation.algorithm.finish(federation.rows, federation.exchange)
-    elif federation.local_privacy is not None:
-        federation.local_privacy.between_rounds()
+    elif (privacy := federation.local_privacy) is not None:
+        privacy.between_rounds()
 
 
 def communicate(federation: Federation) -> None:
@@ -153,8 +149,7 @@ def communicate(federation: Federation) -> None:
 def mix(federation: Federation) -> None:
     """Run the algorithm's communication, of parameters and then of float buffers."""
     algorithm, bank, exchange = federation.algorithm, federation.bank, federation.exchange
-    federation.update_coherence = update_coherence(federation) if federation.looks_at_updates else None
-    federation.looks_at_updates = False
+    federation.consensus.before_mix()
     algorithm.mix(federation.rows, exchange)
     if bank.buffers.width and federation.policy.float_buffers == "mix":
         bank.unit_vectors.look(bank.buffers.matrix, federation.ranks.gather_plain)
@@ -188,4 +183,4 @@ def leave_out_round(federation: Federation) -> None:
 def restore_buffers(federation: Federation) -> None:
     """Undo what a step that is left out has done to float buffers: its batches may not have been finite."""
     federation.bank.bind_nothing()
-    federation.bank.buffers.matrix.copy_(federation.buffers_before)
+    federation.bank.buffers.matrix.copy_(federation.position.buffers_before)

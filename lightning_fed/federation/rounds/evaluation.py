@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain
@@ -17,18 +17,15 @@ from torch.utils._pytree import tree_map_only
 
 from lightning_fed._lightning import LightningModule, is_param_in_hook_signature, isolate_rng, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
-from lightning_fed.features.sharding.lockstep import Lockstep
-from lightning_fed.features.sites.logs import SiteLogs
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import JointDataset
-from lightning_fed.federation.plan.sources.loaders import batch_size_of
-from lightning_fed.federation.rounds.client_results import ClientResults
+from lightning_fed.federation.rounds.client_results import ClientResults, epoch_results
 from lightning_fed.federation.rounds.client_steps import ClientSteps
 from lightning_fed.federation.rounds.collected_outputs import CollectedOutputs
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
 from lightning_fed.federation.rounds.global_model_values import GlobalModelValues
-from lightning_fed.second_pass import isolated, unlogged
+from lightning_fed.second_pass import unlogged
 
 
 class Evaluation:
@@ -49,7 +46,6 @@ class Evaluation:
 
     Attributes:
         of_clients: each client's value, by the name under which their mean was logged last.
-        sites: combines the values of sites with their own data.
     """
 
     def __init__(
@@ -65,15 +61,13 @@ class Evaluation:
         self._metrics = self._steps.metrics
         self.logs = ClientLogs(module, on_step=False, on_epoch=True, loaders_of=self._steps.loaders_of)
         self._global_values = GlobalModelValues(module, self.logs)
-        is_private = federation.ranks.are_sites or federation.algorithm.hides_clients
-        self._splits_global_values = federation.policy.evaluate == "consensus" and not is_private
+        self._splits_global_values = (
+            federation.policy.evaluate == "consensus" and not federation.algorithm.hides_clients
+        )
         self._collected = CollectedOutputs(module)
-        self.sites = SiteLogs(federation, module, "evaluation")
-        self._clients = ClientResults(self._steps, self.sites, ids, results)
+        self._clients = federation.class_for(ClientResults)(self._steps, ids, results)
         self.of_clients, self.id_of = self._clients.of_clients, self._clients.id_of
-        self._samples = self._earlier_samples = 0  # that a site has evaluated, of this loader and of the others
         self._suffix = ""  # of the present loader's names
-        self._lockstep = None if federation.sharding is None else Lockstep(federation.sharding, module)
         self._results: list[dict[str, Any]] = []  # of each loader, as Lightning is going to return them
         self._loaders_of: dict[str, set[str]] = {}  # of the published names that have no loader's suffix
 
@@ -87,8 +81,6 @@ class Evaluation:
         evaluate, output = self.federation.policy.evaluate, None
         suffix = self._dataloader_suffix(args)
         self.federation.align_parameters()
-        if self._lockstep is not None:
-            self._lockstep.before(partial(step, batch, *args, **kwargs), args[1] if len(args) > 1 else 0)
         if suffix != self._suffix:
             self._end_loader()
             self._suffix = suffix
@@ -104,30 +96,34 @@ class Evaluation:
                 self.logs.capture(batch, suffix),
             ):
                 output = step(batch, *args, **kwargs)
-            self._samples += int(self.logs.batch_size or batch_size_of(batch)) if self.federation.ranks.are_sites else 0
-            self.logs.publish_step()
-        elif evaluate == "both" and self._has_idle_ranks(args):  # empty lists can be neither joined nor synchronized
-            with self.federation.bank.own.unnoticed(), unlogged(self.module), self._metrics.only_samples():
-                step(batch, *args, **kwargs)
-        elif evaluate == "both" and self._lockstep is not None and self._is_turn_of_host(args):
-            with isolated(self.module):
-                step(batch, *args, **kwargs)
+            self._end_global_step(batch)
+        elif evaluate == "both":
+            self._skip_turn(partial(step, batch, *args, **kwargs), args)
         if evaluate != "consensus":
             with self._collected.unchanged() if evaluate == "both" else nullcontext():  # hooks see the consensus model
                 clients = self.federation.exchange.clients if owner is None else [owner]
-                of_client = self._steps.evaluate(clients, partial(step, batch, *args, **kwargs), suffix)
+                of_client = self._evaluate_clients(clients, partial(step, batch, *args, **kwargs), batch)
             output = of_client if evaluate == "personal" else output
-            if evaluate != "both" and self.federation.ranks.are_sites and self.federation.ranks.site.is_global_zero:
-                self._samples += self._steps.batch_size(clients[-1], batch)
         self._steps.client = None
         return output
 
+    def _end_global_step(self, batch: Any) -> None:
+        self.logs.publish_step()
+
+    def _skip_turn(self, step: Callable[[], Any], args: tuple[Any, ...]) -> None:
+        """Another rank evaluates the consensus model on this batch."""
+        if self._has_idle_ranks(args):  # empty lists can be neither joined nor synchronized
+            with self.federation.bank.own.unnoticed(), unlogged(self.module), self._metrics.only_samples():
+                step()
+
+    def _evaluate_clients(self, clients: Sequence[int], step: partial[Any], batch: Any) -> Any:
+        return self._steps.evaluate(clients, step, self._suffix)
+
+    def _publish_logs(self) -> None:
+        self.logs.publish_epoch(self.federation.ranks.gather_logs)
+
     def publish(self) -> None:
         """Log the epoch; a collective call."""
-        if self._lockstep is not None:
-            self._lockstep.finish()
-        if self.federation.shard_checks is not None:
-            self.federation.shard_checks.check()
         evaluate, self._suffix = self.federation.policy.evaluate, ""
         if evaluate == "personal":
             self._clients.publish_personal()
@@ -147,11 +143,7 @@ class Evaluation:
             with self._extra_steps(), isolate_rng(include_cuda=self.module.on_gpu):
                 self._cross_evaluate()
         self._steps.forget_models()
-        if self.federation.ranks.are_sites:
-            self.sites.publish(self.logs, self._samples, self._samples + self._earlier_samples)
-            self._samples = self._earlier_samples = 0
-        else:
-            self.logs.publish_epoch(self.federation.ranks.gather_logs)
+        self._publish_logs()
         self._results = self.module.trainer._evaluation_loop._logged_outputs
         self._loaders_of = self._find_loaders() if len(self._loaders()) > 1 else {}
 
@@ -160,7 +152,7 @@ class Evaluation:
         mine = [(name, suffix) for name, suffixes in self.logs.loaders_of.items() for suffix in suffixes]
         self.logs.loaders_of.clear()
         pairs, found = sorted(chain(*self.federation.ranks.site.gather_plain(mine))), {}
-        for published in self.sites.logged():  # a name may have gained an ending, such as `/clients_min`
+        for published in epoch_results(self.module):  # a name may have gained an ending, such as `/clients_min`
             if names := [name for name, _ in pairs if re.match(f"{re.escape(name)}(_epoch)?(/|$)", published)]:
                 found[published] = {suffix for name, suffix in pairs if name == names[-1]}
         return found
@@ -170,8 +162,7 @@ class Evaluation:
         federation = self.federation
         if federation.policy.evaluate != "personal":
             return step(batch, *args, **kwargs)
-        owner, hosted = self._owner(args), federation.exchange.clients
-        if owner is None and not (federation.ranks.are_sites and len(hosted) == 1):
+        if (owner := self._predicting_client(args)) is None:
             problem = "The prediction data belongs to no client"
             fix = "For personal models pass ClientLoaders, or load one with export_client and use a plain Trainer."
             if not federation.algorithm.has_consensus:
@@ -179,27 +170,26 @@ class Evaluation:
             if not args[0]:
                 rank_zero_warn(f"{problem}, so the global model predicts. {fix}")
             return step(batch, *args, **kwargs)
-        return self._steps.predict(hosted.start if owner is None else owner, partial(step, batch, *args, **kwargs))
+        return self._steps.predict(owner, partial(step, batch, *args, **kwargs))
+
+    def _predicting_client(self, args: tuple[Any, ...]) -> int | None:
+        return self._owner(args)
 
     def end(self) -> None:
         """After the epoch's hooks. Lightning adds what is logged last to all loaders' results, so that is undone."""
         self._metrics.reset_pooled()
-        if self.federation.ranks.are_sites and self._results:  # other sites may have data for further loaders
-            numbers = [int(suffix.rpartition("_")[2]) for suffix in map(suffix_of, self._results[-1]) if suffix]
-            self._results += [dict(self._results[-1]) for _ in range(len(self._results), max(numbers, default=0) + 1)]
         for number, results in enumerate(self._results):
             for name in list(results):
                 suffixes = {suffix_of(name)} - {""} or self._loaders_of.get(name)
                 if suffixes and f"/dataloader_idx_{number}" not in suffixes:
                     del results[name]
 
-    def _end_loader(self) -> None:
+    def _end_loader(self, weight: int = 1) -> None:
         """Another one follows, for which the same torchmetrics objects may be logged; a collective call."""
         self._global_values.end_client()
         # Else some ranks may have had no batch of it.
         if self.federation.policy.evaluate == "consensus" or self.federation.ranks.site.world_size == 1:
-            self.logs.settle_metrics(methodcaller("compute"), self._samples or 1)
-        self._samples, self._earlier_samples = 0, self._earlier_samples + self._samples
+            self.logs.settle_metrics(methodcaller("compute"), weight)
         self._steps.end_loader()
 
     def _loaders(self) -> list[tuple[Any, tuple[int, ...]]]:
@@ -233,9 +223,6 @@ class Evaluation:
     def _rank_in_turn(self, args: tuple[Any, ...]) -> int:
         batch_index = int(args[0]) if args else 0
         return batch_index % self.federation.ranks.site.world_size
-
-    def _is_turn_of_host(self, args: tuple[Any, ...]) -> bool:
-        return self.federation.layout.host_of_rank(self._rank_in_turn(args)) == self.federation.exchange.host
 
     def _dataloader_suffix(self, args: tuple[Any, ...]) -> str:
         return f"/dataloader_idx_{args[1]}" if len(args) > 1 else ""
@@ -296,7 +283,7 @@ class Evaluation:
         hook, plugin = module.test_step if trainer.testing else module.validation_step, trainer.precision_plugin
         step = partial(hook, batch, *[batch_idx] * is_param_in_hook_signature(hook, "batch_idx", min_args=2), *index)
         with plugin.test_step_context() if trainer.testing else plugin.val_step_context():
-            return step() if sharding is None else sharding.run(step)
+            return sharding.run(step)
 
 
 def suffix_of(name: str) -> str:

@@ -22,7 +22,9 @@ def mean_rates(federation: Federation, clients: np.ndarray, weight: StepWeight |
         clients: of any rank; an idle one gets the mean of the whole round.
         weight: maps k / K to the weight of a client's step k of K; by default all are equal.
     """
-    table = federation.applied_rates.table(federation.bank.training.optimizers)[: federation.most_steps or None]
+    table = federation.position.applied_rates.table(federation.bank.training.optimizers)[
+        : federation.position.most_steps or None
+    ]
     if (table == table[0]).all():
         return table[0]
     active = active_clients(federation.sampler, federation.round)[:, clients]

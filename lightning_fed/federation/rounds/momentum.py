@@ -65,7 +65,7 @@ def unit_distances(federation: Federation, clients: np.ndarray, mu: float) -> np
         mu: weight of a proximal term in the loss.
     """
     momentum, dampening, nesterov = np.array(momentum_of_groups(federation)).T
-    table = federation.applied_rates.table(federation.bank.training.optimizers)
+    table = federation.position.applied_rates.table(federation.bank.training.optimizers)
     y = np.zeros((len(clients), len(momentum)))
     is_full = np.full((len(clients), 1), federation.policy.optimizer_state == "keep")
     buffer = y + is_full * np.divide(1 - dampening, 1 - momentum, out=np.ones_like(momentum), where=momentum < 1)

@@ -7,7 +7,6 @@ import torch
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.rounds.consensus import exchanged_part
 
 
 def settle_nonfinite(federation: Federation) -> None:
@@ -29,10 +28,10 @@ def settle_nonfinite(federation: Federation) -> None:
     if federation.policy.on_nonfinite == "raise" or not len(rest):
         raise nonfinite_error(federation, clients.tolist())
     rank_zero_warn(f"round {federation.round}: clients {clients.tolist()} are not finite and restart from the others.")
-    federation.dropped = clients
+    federation.position.dropped = clients
     weights = np.zeros(federation.num_clients)
     weights[rest] = 1 / len(rest)
-    widths = [*map(len, exchanged_part(federation, bank.consensus)), 0]
+    widths = [*map(len, federation.consensus.exchanged_part(bank.consensus)), 0]
     for rows, width, last in zip((bank.rows, bank.buffers), widths, bank.consensus):
         # What a site keeps to itself goes back to what it was at the end of the last epoch.
         mean = exchange.mean(rows.matrix if width == rows.width else rows.matrix[:, :width], weights)

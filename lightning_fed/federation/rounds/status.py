@@ -16,14 +16,14 @@ def sends_status_along(federation: Federation) -> bool:
 
 
 def send_status_along(federation: Federation) -> None:
-    """Let the next average set ``federation.status``, or raise if a client's model is not finite."""
-    flags = {"own values": bool(federation.bank.own.clients), **federation.requests}
+    """Let the next average set ``federation.status.of_any``, or raise if a client's model is not finite."""
+    flags = {"own values": bool(federation.bank.own.clients), **federation.status.requests}
     nonfinite = count_nonfinite(federation)
     mine = torch.cat([nonfinite, torch.tensor([*flags.values()]).to(nonfinite, non_blocking=True)])
 
     def receive(total: Tensor) -> None:
         suspects, *counts = total.tolist()
-        federation.status = dict(zip(flags, map(bool, counts)))
+        federation.status.of_any = dict(zip(flags, map(bool, counts)))
         if suspects:
             settle_nonfinite(federation)
 

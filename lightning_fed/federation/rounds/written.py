@@ -12,12 +12,6 @@ import torch
 from torch import Tensor
 
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.rounds.consensus import (
-    consensus_of_rows,
-    counters_of_first,
-    exchanged_part,
-    refresh_consensus,
-)
 from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part
 
 
@@ -33,21 +27,21 @@ def take_over_written(federation: Federation, begin: Callable[[], None]) -> None
         ValueError: if other ranks than the first have written, or the algorithm cannot take over what was.
     """
     bank, exchange = federation.bank, federation.exchange
-    if not federation.consensus_is_shown:
+    if not federation.consensus.is_shown:
         return
-    federation.consensus_is_shown = False
+    federation.consensus.hide()
     bank.absorb()
     is_written = federation.ranks.gather_plain(bank.is_written())
     if not any(is_written):
         return
     is_first = federation.round == federation.joint_index == 0
-    if not (is_first or any(is_written[: 1 if federation.sharding is None else federation.sharding.size])):
+    if not (is_first or any(is_written[: federation.sharding.size])):
         raise ValueError(
             f"The module's weights were written between two rounds on rank {is_written.index(True)}, but not on rank "
             "0. Write the same weights on every rank."
         )
     if len(is_written) > 1:
-        for vector in exchanged_part(federation, bank.consensus):  # the weights of rank 0, as under DDP
+        for vector in federation.consensus.exchanged_part(bank.consensus):  # the weights of rank 0, as under DDP
             vector.copy_(exchange.broadcast(vector))
     if is_first:
         for rows, vector in zip((bank.rows, bank.buffers), bank.consensus):
@@ -83,13 +77,13 @@ def take_over_loaded(
                 "fault tolerance. Leave them unchanged, or resume with on_peer_loss='raise'."
             )
         return
-    refresh_consensus(federation)
+    federation.consensus.refresh()
     if any(federation.ranks.gather_plain(is_edited)):
         for vector, values, changed in zip(federation.bank.consensus, loaded, edits):
             vector[changed] = values[changed]
         take_over_written(federation, begin)
-        federation.consensus_is_stale = True
-        refresh_consensus(federation)
+        federation.consensus.invalidate()
+        federation.consensus.refresh()
 
 
 @contextmanager
@@ -101,7 +95,7 @@ def keeping_edits(federation: Federation) -> Iterator[None]:
     for name, parameter in bank.named_parameters():  # the module may have other objects by now, such as whole ones
         if (now := named.get(name, parameter)) is not parameter and now.shape == parameter.shape:
             values = local_part(now).detach()
-            if sharding is not None and not is_sharded(now):  # those of the first rank, which are saved
+            if not is_sharded(now):  # those of the first rank, which are saved
                 values = sharding.part_of(sharding.reduce(torch.zeros_like(values) if sharding.index else values))
             local_part(parameter).detach().copy_(values)
     for index, rows in enumerate(bank.matrices):
@@ -117,7 +111,7 @@ def keeping_edits(federation: Federation) -> Iterator[None]:
 def spread(federation: Federation, written: list[Tensor]) -> None:
     """Give every client the numbers that were changed, and leave it all others."""
     bank, algorithm = federation.bank, federation.algorithm
-    before = consensus_of_rows(federation)
+    before = federation.consensus.of_rows()
     for rows, new, old in zip((bank.rows, bank.buffers), written, before):
         changed = new != old.to(new)
         if not bool(changed.any()):
@@ -132,7 +126,7 @@ def spread(federation: Federation, written: list[Tensor]) -> None:
 
 def spread_counters(federation: Federation, written: Tensor) -> None:
     """The same for integer buffers, which clients have also while they have no rows."""
-    bank, before = federation.bank, counters_of_first(federation)
+    bank, before = federation.bank, federation.consensus.counters()
     changed = written != before.to(written)
     if bool(changed.any()):
         for client in bank.clients:

@@ -50,7 +50,7 @@ class Backward:
     def __init__(self, federation: Federation, module: LightningModule) -> None:
         self._federation, self._module, self._bank = federation, module, federation.bank
         self.uses_hooks = False  # somebody overrides a hook inside the step
-        self.has_replicas = federation.ranks.replicas is not None and federation.sharding is None
+        self.has_replicas = federation.ranks.replicas is not None
         self.rule: LocalRule | None = None
         self.is_plain, self.was_called = True, module.automatic_optimization
         self.part, self.seed = ClientBatch(0, 0, True, True, 1.0), 0
@@ -190,9 +190,7 @@ class Backward:
         """Make the gradients dense, and those of the client's whole minibatch."""
         federation, bank = self._federation, self._bank
         make_dense(bank.parameters, bank.training.optimizers if self.rule is None else ())
-        if federation.shard_checks is not None:  # FSDP has averaged them
-            federation.shard_checks.after_backward()
-        elif federation.ranks.replicas is not None:
+        if self.has_replicas and federation.ranks.replicas is not None:
             weight = self.part.weight if weight is None else weight
             average_over_replicas(bank.parameters, weight, federation.ranks.replicas)
 

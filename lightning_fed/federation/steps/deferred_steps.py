@@ -30,7 +30,8 @@ SCHEDULED = ("lr", "betas", "momentum", "weight_decay")  # a scheduler may chang
 
 def joint_step_for(federation: Federation, module: LightningModule) -> JointStep:
     """The joint step that suits the algorithm and the module's kind of optimization."""
-    return JointStep(federation, module, DeferredSteps if federation.algorithm.gathers_gradients else ManualSteps)
+    manual = DeferredSteps if federation.algorithm.gathers_gradients else ManualSteps
+    return federation.class_for(JointStep)(federation, module, manual)
 
 
 class DeferredSteps(ManualSteps):

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from itertools import chain, takewhile
 from typing import Any
 
 import torch
@@ -13,9 +12,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import Closure, ClosureResult, LightningModule, PassThroughProfiler, WarningCache
-from lightning_fed.features.vectorized.clients_per_step import clients_per_step_for
-from lightning_fed.features.vectorized.refusals import check_vectorized
-from lightning_fed.features.vectorized.step import GroupResult, VectorizedStep
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
@@ -25,9 +21,9 @@ from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
 from lightning_fed.federation.steps.phase_settings import PhaseSettings
-from lightning_fed.federation.steps.vectorizable import CannotVectorize, VectorizationHint
-from lightning_fed.sharpness.batch_graph import first_pass_options
+from lightning_fed.federation.steps.vectorizable import VectorizationHint
 
+Run = Callable[..., Any]
 COUNTERS = "ready", "completed"  # of optimizer steps; the latter is `global_step`
 missing_losses = WarningCache()  # warns once
 
@@ -45,18 +41,15 @@ class JointStep:
     ) -> None:
         self.federation, self.module, self.bank = federation, module, federation.bank
         self._trainer = module.trainer
-        self.local = LocalStep(federation, module)
+        self.local = federation.class_for(LocalStep)(federation, module)
         self._phases = PhaseSettings(federation, module)
         self._result = ClosureResult(closure_loss=None)
-        self._action = f"[Strategy]{type(self._trainer.strategy).__name__}.training_step"  # as Lightning calls it
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         self.manual, self._manual_steps = manual(self.local), [1] * 4  # see `run_manual`
         self.runs_clients = False
         self._outcome: Outcome | None = None
         self.hooks = ModuleHooks(self.local)
-        self.clients_per_step = clients_per_step_for(self.local)
         self._hint = VectorizationHint(self.local)
-        self._vectorized = None if federation.policy.clients_per_step == 1 else VectorizedStep(self.local, self.hooks)
         self._callbacks: list[Any] | None = None
         self.follow_callbacks()
 
@@ -68,11 +61,6 @@ class JointStep:
         self.local.find_hooks(callbacks)
         is_profiled = type(self._profiler) is not PassThroughProfiler
         self._is_plain = not self.local.hooks_in_use and self.bank.training.scaler is None and not is_profiled
-        if self._vectorized is not None:
-            try:
-                check_vectorized(self.local)
-            except CannotVectorize as error:
-                self._stop_vectorizing(str(error), warns=self.federation.policy.clients_per_step != "heuristic")
 
     @property
     def is_going_on(self) -> bool:
@@ -80,16 +68,8 @@ class JointStep:
         return self.local.joint is not None
 
     def rows_changed(self) -> None:
-        """Drop what vectorized steps know of the rows' layout. Call it between groups, once the rows have changed."""
-        if self._vectorized is not None:
-            self._vectorized.release()
-            self._vectorized = VectorizedStep(self.local, self.hooks)
-
-    def _stop_vectorizing(self, reason: str, *, warns: bool = True) -> None:
-        if self._vectorized is not None:
-            self._vectorized.release()
-            self._vectorized = None
-        self.clients_per_step.give_up(reason, warns=warns)
+        """Drop what depends on the layout of the rows."""
+        self.local.rows_changed()
 
     def run_automatic(
         self,
@@ -109,23 +89,12 @@ class JointStep:
         joint, gradient_step = self.local.joint, self.local.gradient_step
         assert joint is not None
         lightning = self.hooks.of_client(lightning)
-        self.clients_per_step.resume(self.bank.timed_group_size)
-        if self._vectorized is not None and self.hooks.need_sequential_steps:
-            warns = self.federation.policy.clients_per_step != "heuristic"
-            self._stop_vectorizing("each client's on_train_batch_start must directly precede its step", warns=warns)
-        number = self.clients_per_step.begin(len(joint.parts))
         self.runs_clients = True
         try:
             with self.federation.state.on_compute_device(), self._phases.applied(joint.phase):
-                if number > 1 and joint.parts:
-                    outcomes = self._run_groups(joint, number, optimizer, closure, step, lightning)
-                else:
-                    outcomes = self._run_one_by_one(joint, joint.parts, optimizer, closure, step, lightning)
+                outcomes = self._run_clients(joint, optimizer, closure, step, lightning)
         finally:
             self.runs_clients = False
-        self.clients_per_step.end(len(joint.parts))
-        self.bank.timed_group_size = self.clients_per_step.selected
-        self._hint.count_step(len(joint.parts))
         if joint.parts:
             self._result = mean_result(outcomes)
         result = self._result  # of this rank's last step, if its clients are done: callbacks ask for a loss
@@ -149,59 +118,12 @@ class JointStep:
                 "training_step instead, or use plain FedAvg or gossip with one rank per client."
             )
 
-    def _run_groups(
-        self,
-        joint: JointBatch,
-        clients_per_step: int,
-        optimizer: Optimizer,
-        closure: Callable[[], Any],
-        step: Callable[..., Any],
-        lightning: Callable[[Callable[[], Any]], None],
+    def _run_clients(
+        self, joint: JointBatch, optimizer: Optimizer, closure: Run, step: Run, lightning: Run
     ) -> list[Outcome]:
-        """Train vectorized groups, and sequentially the clients that are in none."""
-        vectorized, parts = self._vectorized, joint.parts
-        assert vectorized is not None
-        outcomes: list[Outcome] = []
-        of_group, full_size = self.local.of_algorithm(self.local.lean(step)), clients_per_step
-        if vectorized.compiled is not None:
-            full_size = min(full_size, len(self.federation.exchange.share_of(self.federation.cohort)))
-        groups, reason = [[number] for number in range(len(parts))], None
-        try:
-            groups = vectorized.groups(joint, clients_per_step)
-            while groups:
-                if singles := [parts[number] for (number,) in takewhile(lambda group: len(group) == 1, groups)]:
-                    self._unstack_module(parts)
-                    outcomes += self._run_one_by_one(joint, singles, optimizer, closure, step, lightning)
-                    del groups[: len(singles)]
-                    continue
-                is_full = len(groups[0]) == full_size
-                with self._profiler.profile(self._action):
-                    result = vectorized.run(joint, groups[0], optimizer, of_group, lightning, is_full)
-                outcomes.append(self._end_group(result, [parts[number] for number in groups.pop(0)]))
-        except CannotVectorize as error:
-            reason = str(error)
-        finally:
-            self._unstack_module(parts)
-        if reason is not None:
-            rest = [parts[number] for number in sorted(chain(*groups))]
-            outcomes += self._run_one_by_one(joint, rest, optimizer, closure, step, lightning)
-            self._stop_vectorizing(reason)  # only now, since the step's own error needs no warning
-        return outcomes
-
-    def _unstack_module(self, parts: Sequence[ClientBatch]) -> None:
-        if self.bank.bound is None and parts:
-            self.bank.show(parts[-1].client)
-
-    def _end_group(self, result: GroupResult, parts: Sequence[ClientBatch]) -> Outcome:
-        losses, _, deferred = result
-        for number, part in enumerate(parts if deferred or self.hooks.see_ends else ()):
-            with self.local.turn(part):
-                for finish in deferred:
-                    finish(number)
-                if self.hooks.see_ends:
-                    self.local.flags.after_forward()
-                    self.hooks.end({} if losses is None else {"loss": losses[number], **result.extra_of(number)}, part)
-        return losses, result.extra_of(-1)
+        self.bank.timed_group_size = None
+        self._hint.count_step(len(joint.parts))
+        return self._run_one_by_one(joint, joint.parts, optimizer, closure, step, lightning)
 
     def _run_one_by_one(
         self,
@@ -268,8 +190,7 @@ class JointStep:
             if loss is not None and local.passes.is_plain:
                 backpropagate(loss)
             elif loss is not None:
-                options = first_pass_options(self.module, local.part.batch) if local.passes.rule and local.part else {}
-                local.backward(partial(backpropagate, loss, **options))
+                local.backward(partial(backpropagate, loss, **local.prepare_backward(loss)))
             elif local.passes.has_replicas:
                 local.backward(lambda: None)
         if optimizer is not None:
@@ -317,7 +238,7 @@ class JointStep:
         self.local.schedulers.end_step()
         for watched in self.hooks.callbacks.watched.values():
             watched.decide()
-        self.federation.consensus_is_stale = True
+        self.federation.consensus.invalidate()
         # What callbacks and hooks draw must not depend on which client this rank has trained last.
         ambient = derive_seed(Stream.ROUND, self.federation.seed, joint.round, joint.index)
         seed_generators(ambient, self.local.device)

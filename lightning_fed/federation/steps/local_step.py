@@ -12,8 +12,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import LightningModule, is_param_in_hook_signature
-from lightning_fed.features.sharding.gradients import weigh_loss
-from lightning_fed.features.sharding.shards import Sharding
 from lightning_fed.federation.algorithm import Algorithm, Local
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.federation import Federation
@@ -31,6 +29,7 @@ from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
 from lightning_fed.federation.steps.single_samples import unsynchronized_norms, with_running_statistics
 from lightning_fed.module_state.layer_flags import LayerFlags
 from lightning_fed.second_pass import isolated, without_metrics
+from lightning_fed.sharpness.batch_graph import first_pass_options
 
 
 class LocalStep:
@@ -56,7 +55,7 @@ class LocalStep:
         ranks, layout = federation.ranks, federation.layout
         per_client, is_alone = federation.policy.log_clients, ranks.world_size == 1
         self.logs = ClientLogs(module, on_step=True, on_epoch=False, per_client=per_client, is_alone=is_alone)
-        self.passes = Backward(federation, module)
+        self.passes = federation.class_for(Backward)(federation, module)
         self.find_hooks(module.trainer.callbacks)  # type: ignore[attr-defined]
         self.schedulers = SchedulerSteps(module, is_paused=self.passes.is_repeating)
         self.joint: JointBatch | None = None
@@ -65,10 +64,6 @@ class LocalStep:
         self.part: ClientBatch | None = None
         self.device = ranks.device
         self._seed, self._replica = federation.seed, layout.replica_of_rank(ranks.global_rank)
-        self._privacy = federation.local_privacy
-        if self._privacy is not None:
-            self._seed = self._privacy.seed
-            self.logs.mute()
         self.context_is_empty = precision_context_is_empty(self.precision)
         self.takes_batch_idx = is_param_in_hook_signature(module.training_step, "batch_idx", min_args=2)
         self.gradient_step = GradientStep(federation) if federation.algorithm.gathers_gradients else None
@@ -99,8 +94,6 @@ class LocalStep:
         self.bank.sync()  # a client that stays bound must round like one that is bound again
         # All steps of the rounds 0, 1, 2, 4, 8, ..., and the first one of every round.
         self.bank.own.begin_step(looks=joint.index == 0 or joint.round & (joint.round - 1) == 0)
-        if self.federation.shard_checks is not None:
-            self.federation.shard_checks.compares = self.bank.own.looks
         self.passes.begin_step(begins_window=joint.index % self.federation.sampler.work.accumulate == 0)
         correctors = *self.federation.rules, self.federation.algorithm  # callbacks may have added rules
         self._corrections = [each.correct for each in correctors if each.corrects]
@@ -120,7 +113,7 @@ class LocalStep:
     def _record_rates(self, only: Optimizer | None = None) -> None:
         if self.joint is not None:
             step = self.joint.index // self.federation.sampler.work.accumulate
-            self.federation.applied_rates.record(step, self.bank.training.optimizers, only)
+            self.federation.position.applied_rates.record(step, self.bank.training.optimizers, only)
 
     # ------------------------------------------------------------------------------------------------------ its turn
 
@@ -181,11 +174,7 @@ class LocalStep:
                 f"{type(self.module).__name__}.optimizer_step has run the closure itself, but the strategy must run "
                 "it once per client. Call optimizer.step(closure=closure) for every batch."
             )
-        step = self.of_algorithm(partial(self._aligned_step, step))
-        if self._privacy is not None:
-            step = partial(self._privacy.training_step, self.part, step)
-        if self.federation.sharding is not None:
-            step = partial(self._sharded_step, self.federation.sharding, step)
+        step = self._step_of(self.part, step)
         if self.passes.rule is None:
             return step(self.part.batch, *args, **kwargs)
         return self.passes.record(partial(step, self.part.batch, *args, **kwargs), self.part.batch)
@@ -198,11 +187,12 @@ class LocalStep:
             self.flags.after_forward()
         return output
 
-    def _sharded_step(self, sharding: Sharding, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        output = sharding.run(partial(step, *args, **kwargs))
-        if self.module.automatic_optimization and self.part is not None:
-            weigh_loss(output, self.part.weight, sharding)
-        return output
+    def _step_of(self, part: ClientBatch, step: Callable[..., Any]) -> Callable[..., Any]:
+        return self.of_algorithm(partial(self._aligned_step, step))
+
+    def prepare_backward(self, loss: Tensor) -> dict[str, Any]:
+        """Returns the options of the loss's backward pass."""
+        return {} if self.passes.rule is None or self.part is None else first_pass_options(self.module, self.part.batch)
 
     def context_of(self, clients: Sequence[int]) -> dict[str, Tensor]:
         """What the algorithm tells clients' modules, ``[M, ...]`` each."""

@@ -54,7 +54,7 @@ class VectorizationHint:
 
     def _would_gain(self) -> bool:
         federation = self._local.federation
-        if federation.policy.clients_per_step != 1 or federation.local_privacy is not None:
+        if federation.local_privacy is not None:
             return False
         try:
             check_step_settings(self._local)

@@ -6,26 +6,30 @@ import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol, cast
 
 from lightning_fed._lightning import ModelCheckpoint, Trainer, TrainerFn, get_filesystem
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.features.sites.changes.site_changes import SiteChanges, may_change_sites
-from lightning_fed.features.sites.folders import folder_of_site
 from lightning_fed.federation.checkpoints.disks import find_disk
 from lightning_fed.federation.checkpoints.durable_files import UrlPath, path_of
 from lightning_fed.federation.checkpoints.folders import saves, saving_callbacks
-from lightning_fed.federation.checkpoints.manifest import files_in, newest_complete_checkpoint
-from lightning_fed.federation.checkpoints.requeue import HPC, agree_with_requeues, next_path, numbers_in
+from lightning_fed.federation.checkpoints.manifest import files_in
+from lightning_fed.federation.checkpoints.requeue import HPC, next_path, numbers_in
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
-from lightning_fed.federation.launch.agreement import refuse
+from lightning_fed.federation.trainer.checkpointing import Checkpointing
+
+
+class Resuming(Protocol):
+    federation: Federation
+    is_elastic: bool
+    _checkpointing: Checkpointing
 
 
 def adapt_connector(trainer: Trainer, patches: Patches) -> None:
     """Change how the Trainer finds and names checkpoints. It resolves ``ckpt_path`` before it calls any hook."""
-    strategy: Any = trainer.strategy
+    strategy = cast(Resuming, trainer.strategy)
     base: Any = type(trainer._checkpoint_connector)
 
     def parse_ckpt_path(self: Any, state_fn: TrainerFn, ckpt_path: Any, *args: Any, **kwargs: Any) -> Any:
@@ -41,14 +45,10 @@ def adapt_connector(trainer: Trainer, patches: Patches) -> None:
             return base._parse_ckpt_path(self, state_fn, ckpt_path, *args, **kwargs)
 
     def resume_start(self: Any, checkpoint_path: Any = None, *args: Any, **kwargs: Any) -> None:
-        path, checkpointing = common_checkpoint(strategy.federation, trainer, checkpoint_path), strategy._checkpointing
-        ranks = strategy.federation.ranks
-        is_partial = ranks.are_sites and len({*ranks.gather_plain(bool(path))}) > 1
-        sites = checkpointing.sites = SiteChanges(strategy.federation, is_partial)
-        base.resume_start(self, path, *args, **kwargs)
-        checkpointing.resume = sites.match(checkpointing.resume)
-        if sites.is_new and trainer.state.fn == TrainerFn.FITTING:
-            self._loaded_checkpoint = {}  # another site's, in a common folder
+        checkpointing, wanted = strategy._checkpointing, path_of(checkpoint_path) if checkpoint_path else None
+        chosen = checkpointing.choose(trainer, wanted) if strategy.federation.ranks.world_size > 1 else wanted
+        path = checkpoint_path if chosen == wanted else chosen and str(chosen)
+        checkpointing.start_resuming(trainer, path, lambda path: base.resume_start(self, path, *args, **kwargs))
 
     patches.override(
         trainer._checkpoint_connector,
@@ -83,22 +83,6 @@ def look_on_all_disks(ranks: Ranks, trainer: Trainer, patches: Patches) -> None:
             patches.set(callback, "file_exists", file_exists)
 
 
-def common_checkpoint(federation: Federation, trainer: Trainer, checkpoint_path: Any) -> Any:
-    """The checkpoint that all ranks can load, in the place of this rank's ``ckpt_path``; a collective call."""
-    ranks = federation.ranks
-    if ranks.world_size == 1:
-        return checkpoint_path
-    wanted = chosen = path_of(checkpoint_path) if checkpoint_path else None
-    if not ranks.is_elastic:
-        folders = [path_of(each.dirpath) for each in saving_callbacks(trainer) if each.dirpath]
-        may_join = trainer.state.fn == TrainerFn.FITTING and may_change_sites(federation)
-        chosen = agree_with_requeues(ranks, trainer.strategy.checkpoint_io, wanted, folders, may_join)
-    elif ranks.are_sites and wanted is not None and trainer.state.fn == "fit":
-        folder = folder_of_site(wanted.parent, federation.exchange.host, claims=False)
-        chosen = wanted if folder == wanted.parent else newest_complete_checkpoint(folder)
-    return checkpoint_path if chosen == wanted else chosen and str(chosen)
-
-
 def claim_folders(fit: Fit, trainer: Trainer) -> None:
     """Refuse to save where another run does: each would delete what it takes for its own. A collective call."""
     ranks = fit.federation.ranks
@@ -109,8 +93,7 @@ def claim_folders(fit: Fit, trainer: Trainer) -> None:
         if wrong:
             rank += ranks.global_rank - ranks.lockstep.global_rank
             where = f"{ranks.name(rank)}: " if ranks.are_sites or (rank and not ranks.is_elastic) else ""
-            refuse(
-                fit.federation,
+            fit.federation.ranks.refuse(
                 f"{where}{wrong}: give this one a folder of its own (the `dirpath` of ModelCheckpoint, or the "
                 "Trainer's `default_root_dir`).",
             )

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, Protocol
 
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import CheckpointIO, LightningModule, Trainer, TrainerFn, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.compat.storage import upgrade_checkpoint, versioned
-from lightning_fed.features.sharding.module import whole_state
-from lightning_fed.features.sites.changes.matching import SITES_KEY
-from lightning_fed.features.sites.changes.site_changes import SiteChanges, save_membership
 from lightning_fed.federation.algorithm import AUXILIARY
-from lightning_fed.federation.checkpoints.client_models import ClientModels
-from lightning_fed.federation.checkpoints.disks import find_disk
-from lightning_fed.federation.checkpoints.durable_files import UrlPath, path_of
+from lightning_fed.federation.checkpoints.disks import Disk, find_disk
+from lightning_fed.federation.checkpoints.durable_files import path_of
+from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
 from lightning_fed.federation.checkpoints.protection import protect
+from lightning_fed.federation.checkpoints.requeue import agree_with_requeues
 from lightning_fed.federation.checkpoints.resaved_files import weights_checksum
 from lightning_fed.federation.checkpoints.restoring import restore_training
 from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
@@ -36,9 +34,9 @@ from lightning_fed.federation.checkpoints.stopped_fits import (
 )
 from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
+from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
-from lightning_fed.federation.module.initial_model import common_tensors
 from lightning_fed.federation.plan.numbering import require_unplanned
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.written import keeping_edits
@@ -52,6 +50,17 @@ LEFT_OUT = (
 WAS_CUT = "ended_within_epoch"  # in a checkpoint that cannot go back to its last step
 
 
+class Saving(Protocol):
+    on_missing_state: Literal["raise", "restart"]
+
+    @property
+    def fixed_settings(self) -> dict[str, Any]: ...
+    @property
+    def _connected_module(self) -> LightningModule: ...
+    @property
+    def checkpoint_io(self) -> CheckpointIO: ...
+
+
 class Checkpointing:
     """The checkpoints of one strategy.
 
@@ -63,7 +72,7 @@ class Checkpointing:
     def __init__(self, fit: Fit, data: DataLoading) -> None:
         self.fit, self.federation, self._data = fit, fit.federation, data
         self.resume: FederationCheckpoint | None = None
-        self.was_fitted_in_workers, self.sites = False, SiteChanges(fit.federation)
+        self.was_fitted_in_workers = False
         self._last_step: LastStep | None = None  # of a fit that was stopped within an epoch
         self._is_cut = False  # likewise, but without a copy of that step
         self._dtype: object = None  # of the module at the end of the fit
@@ -98,7 +107,7 @@ class Checkpointing:
         federation, trainer = self.federation, module._trainer
         is_after_fit = trainer is not None and trainer.state.finished and self.fit.has_joint_step
         is_fitting = trainer is not None and trainer.state.fn == TrainerFn.FITTING
-        is_cast = is_after_fit and module.dtype != self._dtype and federation.sharding is None
+        is_cast = is_after_fit and self._is_cast(module)
         if trainer is not None and federation.has_bank and (is_after_fit or is_fitting) and not is_cast:
             bank, bound = federation.bank, federation.bank.bound
             warn_of_last_model(federation, "a checkpoint", "save with every_n_epochs (resuming is exact in both cases)")
@@ -112,15 +121,21 @@ class Checkpointing:
             state = module.state_dict()
         for name in [name for name in state if name.startswith(f"{AUXILIARY}.")]:
             del state[name]
-        return (
-            state
-            if federation.sharding is None
-            else whole_state(state, federation.sharding, module.trainer.is_global_zero)
-        )
+        return state
 
-    def save(self, strategy: Any, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any) -> None:
+    def _is_cast(self, module: LightningModule) -> bool:
+        return module.dtype != self._dtype
+
+    def loadable(self, checkpoint: Mapping[str, Any], module: LightningModule) -> Mapping[str, Any]:
+        """The checkpoint with weights that the module can load."""
+        return checkpoint
+
+    def _find_disk(self, path: Path) -> Disk:
+        return find_disk(self.federation, path.parent)
+
+    def save(self, strategy: Saving, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any) -> None:
         """The ordinary file holds the consensus model; the clients' states are written beside it, sharded by rank."""
-        federation, module, io = self.federation, strategy.lightning_module, strategy.checkpoint_io
+        federation, module, io = self.federation, strategy._connected_module, strategy.checkpoint_io
         versioned(checkpoint)
         if federation.is_set_aside and "optimizer_states" in checkpoint:
             rank_zero_warn(
@@ -132,12 +147,7 @@ class Checkpointing:
                 "save_checkpoint: the clients' state ended with the forked or spawned ranks, so this file has only the "
                 "consensus model. To resume or export clients, save during the fit with ModelCheckpoint."
             )
-        disk = find_disk(federation, (path := path_of(filepath)).parent)
-        if federation.sharding is not None and (disk.count > 1 or isinstance(path, UrlPath)):
-            raise ValueError(
-                f"With shard_client=True all ranks write into one folder, but {str(path.parent)!r} is a URL, or is not "
-                "shared by all nodes. Set the `dirpath` of ModelCheckpoint to a folder on a shared file system."
-            )
+        disk = self._find_disk(path := path_of(filepath))
         self.fit.folders.is_writer[path.parent] = disk.is_writer
         if "optimizer_states" not in checkpoint or not federation.has_bank:
             if disk.is_writer:
@@ -153,26 +163,43 @@ class Checkpointing:
                 "checkpoint that was loaded, or call save_checkpoint(path, weights_only=True)."
             )
         data = self._data.settings(federation.sampler.work, federation.sampler.rounds_per_epoch)
-        settings = {**strategy.fixed_settings, **data, **optimizer_names(strategy.optimizers)}
-        writer = CheckpointWriter(federation, io, path, disk, self.fit.running.saved(), storage_options)
-        checkpoint["callbacks"] = {**checkpoint.get("callbacks", {}), LEFT_OUT: {}}
-        checkpoint[METRICS_KEY] = {
-            name: value.detach().cpu() for name, value in module.trainer.callback_metrics.items()
-        }
-        if federation.peers is not None:
-            self.fit.folders.take_over()
-        save_membership(federation, checkpoint)
-        if self._is_cut:
-            checkpoint[WAS_CUT] = True
+        settings = {**strategy.fixed_settings, **data, **optimizer_names(module.trainer.optimizers)}
+        kind = federation.class_for(CheckpointWriter)
+        writer = kind(federation, io, path, disk, self.fit.running.saved(), storage_options)
+        self._add_entries(checkpoint, module)
         last_step = self._last_step
         add_last_step = None if last_step is None or last_step.is_outdated(module) else last_step.add_to
         writer.write(checkpoint, settings, self.fit.folders.depth_of(path), add_last_step)
 
+    def _add_entries(self, checkpoint: dict[str, Any], module: LightningModule) -> None:
+        checkpoint["callbacks"] = {**checkpoint.get("callbacks", {}), LEFT_OUT: {}}
+        checkpoint[METRICS_KEY] = {
+            name: value.detach().cpu() for name, value in module.trainer.callback_metrics.items()
+        }
+        if self._is_cut:
+            checkpoint[WAS_CUT] = True
+
+    @property
+    def readers(self) -> Ranks:
+        """The ranks that open a checkpoint together."""
+        return self.federation.ranks.lockstep
+
+    def choose(self, trainer: Trainer, wanted: Path | None, may_join: bool = False) -> Path | None:
+        """The checkpoint that all of several ranks can load, in the place of ``ckpt_path``; a collective call."""
+        folders = [path_of(each.dirpath) for each in saving_callbacks(trainer) if each.dirpath]
+        return agree_with_requeues(self.federation.ranks, trainer.strategy.checkpoint_io, wanted, folders, may_join)
+
+    def start_resuming(self, trainer: Trainer, path: Any, read: Callable[[Any], None]) -> None:
+        read(path)
+
+    def end_resuming(self, trainer: Trainer) -> None:
+        self._data.resumed = None
+
     def open(
-        self, strategy: Any, checkpoint: dict[str, Any], path: Path, clients: Path | None, weights_only: bool
+        self, strategy: Saving, checkpoint: dict[str, Any], path: Path, clients: Path | None, weights_only: bool
     ) -> None:
         """Prepare :attr:`resume` if the file that was read is a federated checkpoint; ``clients`` is its directory."""
-        federation, trainer, io = self.federation, strategy.lightning_module.trainer, strategy.checkpoint_io
+        federation, trainer, io = self.federation, strategy._connected_module.trainer, strategy.checkpoint_io
         upgrade_checkpoint(checkpoint, path)
         checkpoint.get("callbacks", {}).pop(LEFT_OUT, None)
         fitting = trainer.state.fn == TrainerFn.FITTING
@@ -180,7 +207,7 @@ class Checkpointing:
         if resume is None:
             return
         if fitting:
-            resume.handle_missing_directory(self.sites.readers, strategy.on_missing_state == "restart")
+            resume.handle_missing_directory(self.readers, strategy.on_missing_state == "restart")
             if goes_on_after(checkpoint, trainer):
                 resume.return_to_last_step(checkpoint)
             elif checkpoint.get(WAS_CUT) and not 0 <= trainer.max_steps <= checkpoint["global_step"]:
@@ -190,31 +217,11 @@ class Checkpointing:
                     "checkpoint of ModelCheckpoint(every_n_train_steps=...)."
                 )
         if fitting or federation.policy.evaluate != "consensus":
-            resume.open_files(checkpoint, strategy, weights_only)
-        if federation.ranks.are_sites:
-            is_named = len(resume.header["blocks"]) > 1 and checkpoint.get(SITES_KEY, {}).get("names")
-            has_clients = fitting or is_named or federation.policy.evaluate != "consensus"
-            client = self.sites.identify(resume, checkpoint) if has_clients else federation.exchange.clients.start
-            resume.is_of_another_site = resume.header["blocks"][0][0] != client
-            if resume.is_of_another_site and client is not None:
-                self._take_personal_values(trainer.lightning_module, checkpoint, resume, client)
+            resume.open_files(checkpoint, trainer.strategy, weights_only)
         if fitting:
             if trainer.train_dataloader is not None and resume.header.get("numbers_by_size", True):
                 require_unplanned(self._data.dataset)
             guard(checkpoint)
-
-    def _take_personal_values(
-        self, module: LightningModule, checkpoint: dict[str, Any], resume: FederationCheckpoint, client: int
-    ) -> None:
-        """Replace the personalized parameters and local buffers of the site that wrote a file with this site's."""
-        federation, policy = self.federation, self.federation.policy
-        if resume.restarts_clients or not (policy.own_parameters or policy.float_buffers == "local"):
-            return
-        common = common_tensors(module, federation)
-        models = ClientModels(resume.path, personal=False, weights_only=resume.weights_only)
-        personal = {name: value for name, value in models.get(client, {}).items() if name not in common}
-        checkpoint["state_dict"].update(personal)
-        resume.weights = resume.weights and resume.weights | personal
 
     def load_optimizers(self, optimizers: Sequence[Optimizer], checkpoint: dict[str, Any]) -> None:
         """Restore their hyperparameters, and the rest of what the clients need to go on training."""
@@ -238,10 +245,12 @@ class Checkpointing:
 
     def remove(self, filepath: str | Path, io: CheckpointIO) -> None:
         """Delete a checkpoint, on the rank that has written it."""
-        ranks, path = self.federation.ranks, path_of(filepath)
-        known = [writes for folder, writes in self.fit.folders.is_writer.items() if path.is_relative_to(folder)]
-        if known[0] if known and (ranks.are_sites or not ranks.is_elastic) else ranks.is_global_zero:
+        if self._deletes(path := path_of(filepath)):
             remove_checkpoint(path, io)
+
+    def _deletes(self, path: Path) -> bool:
+        known = [writes for folder, writes in self.fit.folders.is_writer.items() if path.is_relative_to(folder)]
+        return known[0] if known else self.federation.ranks.is_global_zero
 
 
 def warn_of_missing_clients(federation: Federation, resume: FederationCheckpoint) -> None:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
+from torch import Tensor
 
 from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, _optimizers_to_device, rank_zero_warn
-from lightning_fed.features.sites.changes.resizing import adapt_to_sizes
 from lightning_fed.federation.callbacks.probes import early_probes, probe_tensors
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.restoring import restore_clients
+from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checks.runtime_checks import new_parameters
 from lightning_fed.federation.checks.settings import rows_include_frozen
 from lightning_fed.federation.clients.bank import ClientBank
@@ -20,15 +19,9 @@ from lightning_fed.federation.clients.state import declared
 from lightning_fed.federation.data.client_evaluation import ClientEvaluationData
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
-from lightning_fed.federation.launch.agreement import (
-    SAME_MODEL,
-    compare_optimizers,
-    compare_schedules,
-    model_facts,
-    require_agreement,
-)
+from lightning_fed.federation.launch.agreement import SAME_MODEL, compare_optimizers, model_facts, require_agreement
 from lightning_fed.federation.module.auxiliary import Auxiliary
-from lightning_fed.federation.module.initial_model import common_tensors, start_alike
+from lightning_fed.federation.module.initial_model import broadcast_module, common_tensors
 from lightning_fed.federation.module.lazy_layers import initialize_lazy_layers
 from lightning_fed.federation.module.memory_format import kept_memory_format
 from lightning_fed.federation.module.rnn_dropout import layerwise_rnn_dropout
@@ -36,6 +29,7 @@ from lightning_fed.federation.plan.phases import check_phases
 from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.trainer.checkpointing import Checkpointing
 from lightning_fed.federation.trainer.data_loading import DataLoading
+from lightning_fed.federation.trainer.strategy_hooks import StrategyHooks
 from lightning_fed.federation.trainer.sync_batchnorm import batch_norm_within_clients
 from lightning_fed.module_state.weight_views import warn_of_weight_views
 
@@ -43,33 +37,36 @@ from lightning_fed.module_state.weight_views import warn_of_weight_views
 class ClientSetup:
     """The ``setup`` of one strategy, which it calls back where algorithms may override a step."""
 
+    _moves_module = True  # to the device, before extensions wrap it
+    _can_broadcast = True  # weights, also after the ranks have started
+
     def __init__(self, fit: Fit, checkpointing: Checkpointing, data: DataLoading) -> None:
         self.fit, self.federation, self._checkpointing, self._data = fit, fit.federation, checkpointing, data
-        self._given_own_parameters = fit.federation.policy.own_parameters
         self._auxiliary = Auxiliary()
         self._buffer_shapes: dict[str, list[int]] | None = None  # in the rows of a checkpoint
 
-    def run(self, strategy: Any, trainer: Trainer) -> None:
+    def run(self, strategy: StrategyHooks, trainer: Trainer) -> None:
         """Prepare the module, the clients and, in a fit, their training; a collective call."""
         federation, module, stack = self.federation, strategy._connected_module, strategy._until_teardown
-        fitting, is_sharded = trainer.state.fn == TrainerFn.FITTING, federation.sharding is not None
+        fitting, algorithm = trainer.state.fn == TrainerFn.FITTING, federation.algorithm
+        assert strategy.accelerator is not None and strategy.model is not None
         batch_norm_within_clients(self.fit, strategy._layer_sync is not None, stack)
         strategy.accelerator.setup(trainer)
         strategy.model = strategy.precision_plugin.convert_module(strategy.model)
         for extension in federation.extensions:
             extension.check_module(module)
-        if not is_sharded:
+        if self._moves_module:
             strategy.model_to_device()
         if fitting:
             initialize_lazy_layers(module, strategy.exchange.clients[0])
         tie_identical_buffers(module)
-        strategy.prepare(module)
-        check_phases(type(strategy).__name__, strategy.phases, strategy.extra_models)
+        algorithm.prepare(module)
+        check_phases(type(strategy).__name__, algorithm.phases, algorithm.extra_models)
         stack.enter_context(self._auxiliary.attached(module, federation))
-        federation.policy.own_parameters = [*self._given_own_parameters, *strategy.personal_parameters()]
+        federation.policy.own_parameters = [*strategy._given_own_parameters, *algorithm.personal_parameters()]
         # FSDP makes views of a block's inputs, for which torch's BatchNorm can be wrong in channels-last format.
-        stack.enter_context(kept_memory_format(module, converts_inputs=not is_sharded))
-        federation.status = None
+        stack.enter_context(kept_memory_format(module, converts_inputs=self._moves_module))
+        federation.status.of_any = None
         if strategy.world_size > 1:
             strategy._agree_on_model(module, fitting)
         for extension in federation.extensions:
@@ -81,18 +78,19 @@ class ClientSetup:
             strategy.setup_precision_plugin()
         data = self.fit.evaluation_data = ClientEvaluationData(federation, trainer)
         results = self.fit.client_metrics = {} if fitting else self.fit.client_metrics
-        self.fit.evaluation = Evaluation(federation, module, strategy.batch_to_device, data.ids, results)
+        kind = federation.class_for(Evaluation)
+        self.fit.evaluation = kind(federation, module, strategy.batch_to_device, data.ids, results)
         federation.align_parameters()
 
-    def _setup_clients(self, strategy: Any, module: LightningModule, fitting: bool) -> None:
+    def _setup_clients(self, strategy: StrategyHooks, module: LightningModule, fitting: bool) -> None:
         """Create the clients, keep those of an earlier fit that this one continues, or read them from a checkpoint."""
         federation, resume = self.federation, self._checkpointing.resume
         federation.is_set_aside, self._checkpointing.resume = False, None
         has_fitted = self.fit.has_clients_of(module) or self._checkpointing.was_fitted_in_workers
         if not fitting:
             saved_ids = None if resume is None else resume.header.get("client_ids")
-            ids = saved_ids or (federation.training_ids if has_fitted else None)
-            federation.training_ids = ids if len(ids or ()) == federation.num_clients else None
+            ids = saved_ids or (federation.data.ids if has_fitted else None)
+            federation.data.ids = ids if len(ids or ()) == federation.num_clients else None
         if resume is not None and (fitting or federation.policy.evaluate != "consensus"):
             if (
                 strategy._is_optimizer_state_auto
@@ -101,15 +99,9 @@ class ClientSetup:
                 federation.policy.optimizer_state = strategy._settings["optimizer_state"] = "reset"  # as the run began
             resume.check(strategy.fixed_settings, strategy._overridden_defaults)
             strategy.seed = resume.header["seed"]  # before the algorithm is set up, whose messages may be random
-            sites = self._checkpointing.sites
-            self._buffer_shapes = None if sites.is_new else resume.buffer_shapes
-            strategy._begin(module)
-            sites.describe_clients(resume)
-            restore_clients(resume, federation, fitting, self.fit.begin_algorithm, sites.share_state)
-            if fitting and module.trainer.train_dataloader is not None and federation.ranks.are_sites:
-                adapt_to_sizes(resume, federation, federation.sampler.rounds_per_epoch)  # a `setup` hook has loaded it
+            self._restore_clients(strategy, resume, fitting)
             self._checkpointing.resume = self._data.resumed = resume if fitting else None
-        elif self.fit.has_clients_of(module) and federation.bank.is_exported_unchanged(module):
+        elif self.fit.has_clients_of(module) and self._is_unchanged(module):
             federation.bank.to(strategy.root_device)
         elif fitting:
             self._buffer_shapes = self._data.resumed = None
@@ -132,25 +124,17 @@ class ClientSetup:
                 "`ckpt_path` of a federated run, saved without save_weights_only, or set evaluate='consensus'."
             )
 
-    def _setup_training(self, strategy: Any, module: LightningModule) -> None:
+    def _setup_training(self, strategy: StrategyHooks, module: LightningModule) -> None:
         federation, trainer = self.federation, module.trainer
         with self._auxiliary.hidden(module):
             strategy.setup_optimizers(trainer)
         self._auxiliary.join(module, strategy.optimizers)
-        if (
-            new_parameters(federation, module)
-            and self._checkpointing.resume is None
-            and not federation.ranks.is_elastic
-        ):
+        if new_parameters(federation, module) and self._checkpointing.resume is None and self._can_broadcast:
             federation.bank.export()  # configure_optimizers has created or unfrozen some, so the rows are made again
             strategy.model_to_device()
-            start_alike(module, federation, fitting=True, resumes=False)
+            self._start_alike(module, fitting=True, resumes=False)
             strategy._begin(module)
-        # These algorithms take this rank's learning rates for those of all clients.
-        compare_optimizers(
-            federation, strategy.optimizers, strategy.gathers_gradients or bool(declared(strategy, "own"))
-        )
-        compare_schedules(federation, strategy.lr_scheduler_configs)
+        self._compare_training(trainer)
         strategy.setup_precision_plugin()
         if strategy._num_clients is None and strategy.num_clients == 1:
             rank_zero_warn(
@@ -166,18 +150,41 @@ class ClientSetup:
 
     def agree_on_model(self, module: LightningModule, fitting: bool) -> None:
         """Check that all ranks have the same kind of model and checkpoint, and give them the same weights."""
-        federation, resume = self.federation, self._checkpointing.resume
-        facts = {"module": type(module).__name__, **model_facts(common_tensors(module, federation))}
-        require_agreement(federation, "model", facts, SAME_MODEL)
+        facts = {"module": type(module).__name__, **model_facts(self._common_tensors(module))}
+        require_agreement(self.federation, "model", facts, SAME_MODEL)
         if fitting:
-            resume = self._checkpointing.resume = self._checkpointing.sites.admit(resume, module)
-        if fitting and not federation.ranks.is_elastic:
-            position = resume and (resume.header["round"], resume.header["joint_index"])
-            kept = [len(callback.best_k_models) for callback in saving_callbacks(module.trainer)]
-            facts = {"a checkpoint of the round and step": position, "checkpoints known to ModelCheckpoint": kept}
-            require_agreement(federation, "checkpoint", facts, "Resume from the same checkpoint in its own folder.")
-        is_continued = federation.ranks.are_sites and self.fit.has_clients_of(module)
-        start_alike(module, federation, fitting, resumes=resume is not None or is_continued)
+            self._agree_on_checkpoint(module)
+        self._start_alike(module, fitting, self._continues(module))
+
+    def _is_unchanged(self, module: LightningModule) -> bool:
+        return self.federation.bank.is_exported_unchanged(module)
+
+    def _common_tensors(self, module: LightningModule) -> dict[str, Tensor]:
+        return common_tensors(module)
+
+    def _continues(self, module: LightningModule) -> bool:
+        return self._checkpointing.resume is not None
+
+    def _agree_on_checkpoint(self, module: LightningModule) -> None:
+        resume = self._checkpointing.resume
+        position = resume and (resume.header["round"], resume.header["joint_index"])
+        kept = [len(callback.best_k_models) for callback in saving_callbacks(module.trainer)]
+        facts = {"a checkpoint of the round and step": position, "checkpoints known to ModelCheckpoint": kept}
+        require_agreement(self.federation, "checkpoint", facts, "Resume from the same checkpoint in its own folder.")
+
+    def _start_alike(self, module: LightningModule, fitting: bool, resumes: bool) -> None:
+        if self.federation.ranks.world_size > 1:
+            broadcast_module(module, self.federation.ranks)
+
+    def _compare_training(self, trainer: Trainer) -> None:
+        algorithm = self.federation.algorithm
+        uses_rates = algorithm.gathers_gradients or bool(declared(algorithm, "own"))  # this rank's, for all clients
+        compare_optimizers(self.federation, trainer.optimizers, uses_rates)
+
+    def _restore_clients(self, strategy: StrategyHooks, saved: FederationCheckpoint, fitting: bool) -> None:
+        self._buffer_shapes = saved.buffer_shapes
+        strategy._begin(strategy._connected_module)
+        restore_clients(saved, self.federation, fitting, self.fit.begin_algorithm)
 
     def create_clients(self, module: LightningModule) -> None:
         """Everything as it is before the first round."""
@@ -197,8 +204,6 @@ class ClientSetup:
             buffer_shapes=self._buffer_shapes,
         )
         federation.start_over(bank)
-        if federation.sharding is not None:
-            exchange.whole_width = sum(layer.size for layer in bank.whole_layers[: len(bank.shared_layers)])
         exchange.deals_evenly = not has_client_state(federation, module)
         exchange.hold(np.arange(federation.num_clients if algorithm.keeps_rows else 0))
         bank.hold(exchange.present.tolist())

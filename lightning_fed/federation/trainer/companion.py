@@ -8,7 +8,6 @@ from typing import Any
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_warn
-from lightning_fed.features.wandb_logging.adapter import WandbLogging
 from lightning_fed.federation.callbacks.lightning_callbacks import adapt_callbacks
 from lightning_fed.federation.callbacks.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.checkpoints.preemption import Preemption
@@ -17,7 +16,7 @@ from lightning_fed.federation.checks.runtime_checks import check_monitors
 from lightning_fed.federation.data.training_data import request_whole
 from lightning_fed.federation.data.visible_loader import show_minibatches
 from lightning_fed.federation.fit import Fit
-from lightning_fed.federation.rounds.consensus import refresh_consensus, warn_of_last_model
+from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
@@ -38,7 +37,6 @@ class Companion(EngineCallback):
 
     def __init__(self, fit: Fit) -> None:
         self.fit, self.federation = fit, fit.federation
-        self._wandb = WandbLogging(fit)
         self._preemption: Preemption | None = None
         self._validation: ValidationTimes | None = None
         self._unfrozen: list[str] = []
@@ -50,9 +48,11 @@ class Companion(EngineCallback):
         fit.patches.close()  # those of a call that this one is nested in
         companion = cls(fit)
         trainer.callbacks = [companion, *callbacks_of_user(trainer)]  # type: ignore[attr-defined]
-        companion._wandb.attach(trainer)
+        companion._attach(trainer)
+
+    def _attach(self, trainer: Trainer) -> None:
         if trainer.state.fn == "fit":  # a data module's setup precedes ours, and may request the loader
-            companion._validation = ValidationTimes(fit.federation, trainer, fit.patches)
+            self._validation = ValidationTimes(self.federation, trainer, self.fit.patches)
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         patches = self.fit.patches
@@ -61,7 +61,6 @@ class Companion(EngineCallback):
         patches.set(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", lambda: None)
         for extension in self.federation.extensions:
             extension.setup(trainer, patches)
-        self._wandb.setup()
         # What steps log is reduced over ranks already; what hooks log is compared if it is monitored.
         patches.ignore_warning(r"It is recommended to use `self\.log\(.*sync_dist=True")
         patches.hide_from_copies(pl_module)
@@ -84,7 +83,6 @@ class Companion(EngineCallback):
             self.fit.patches.override(trainer._accelerator_connector, is_distributed=False)
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        self._wandb.on_save_checkpoint(checkpoint)
         if self.federation.has_bank and self.federation.bank.unfrozen:
             checkpoint[UNFROZEN] = [*self.federation.bank.unfrozen]
         if self.fit.has_joint_step and (flags := self.fit.joint_step.local.flags.state(trainer.validating)):
@@ -93,7 +91,6 @@ class Companion(EngineCallback):
             extension.on_save_checkpoint(checkpoint)
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        self._wandb.on_load_checkpoint(checkpoint)
         if self._validation is not None or self.federation.policy.evaluate != "consensus":  # clients are restored
             self._unfrozen = checkpoint.get(UNFROZEN, [])
             for name, parameter in pl_module.named_parameters() if self._unfrozen else ():
@@ -110,7 +107,6 @@ class Companion(EngineCallback):
             self._preemption.after_exception(exception, self.fit.is_within_joint_step)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        self._wandb.teardown()
         self._restore(trainer)
 
     def _restore(self, trainer: Trainer) -> None:
@@ -123,7 +119,6 @@ class Companion(EngineCallback):
         self.fit.joint_step.local.flags.load(self._flags)
         self.federation.align_parameters()
         show_minibatches(trainer)
-        self._wandb.on_train_start()
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs, patches)
         protect_batch_norm(self.federation, pl_module, patches)
         patches.enter_context(guard_early_probes(self.federation, pl_module, self._is_in_step))
@@ -161,13 +156,12 @@ class Companion(EngineCallback):
         for extension in self.federation.extensions:
             extension.end_batch()
         if self._preemption is not None:
-            self._preemption.look(self.federation.joint_batch.is_last_of_round)
+            self._preemption.look(self.federation.position.joint_batch.is_last_of_round)
         self.federation.align_parameters()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         for extension in reversed(self.federation.extensions):
             extension.end_training(trainer)
-        self._wandb.on_train_end()
         self.federation.align_parameters()
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -175,8 +169,7 @@ class Companion(EngineCallback):
         self.fit.running.take()
         for extension in federation.extensions:
             extension.end_epoch(trainer)
-        if not ranks.are_sites:
-            self.fit.joint_step.local.logs.publish_epoch(ranks.gather_training_logs)
+        ranks.publish_training_logs(self.fit.joint_step.local.logs)
         self.fit.running.end_epoch()
         self._end_round(trainer)
         begin_epoch(federation)
@@ -210,7 +203,7 @@ class Companion(EngineCallback):
             interval = f"val_check_interval={getattr(trainer, 'val_check_interval', 'a time')}"
             warn_of_last_model(self.federation, f"validation ({interval})", "validate once an epoch")
         self.fit.running.enter_validation()
-        refresh_consensus(self.federation)  # before other callbacks, which may swap weights in
+        self.federation.consensus.refresh()  # before other callbacks, which may swap weights in
 
     def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.fit.evaluation.publish()

@@ -6,42 +6,58 @@ import atexit
 import signal
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from importlib import import_module
+from pathlib import PosixPath
+from typing import Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
 
 from lightning_fed._interrupts import interruptible
-from lightning_fed._lightning import TrainerFn
-from lightning_fed.features.fault_tolerance.network.exchange import ElasticExchange
-from lightning_fed.features.fault_tolerance.network.peers import ElasticRanks, Peers
-from lightning_fed.features.sites.exchange import SiteExchange
-from lightning_fed.features.sites.failures import watch_sites
-from lightning_fed.features.sites.groups import SiteStart
-from lightning_fed.features.sites.progress import SiteProgress
-from lightning_fed.features.sites.store.addresses import gloo_listening_at
-from lightning_fed.features.sites.store.secret import secret_of_run
-from lightning_fed.features.sites.subgroups import site_groups
+from lightning_fed._lightning import EarlyStopping, ModelCheckpoint, Trainer, is_overridden
 from lightning_fed.federation.checks.settings import check_transport
 from lightning_fed.federation.exchange.collective import CollectiveExchange
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.exchange.process_groups import destroy_groups, federation_groups
-from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.launch.agreement import SAME_PROGRAM, agree_on_seed, program_facts, require_agreement
+from lightning_fed.federation.launch.agreement import (
+    SAME_PROGRAM,
+    Facts,
+    agree_on_seed,
+    require_agreement,
+)
 from lightning_fed.federation.launch.ray_workers import worker_context
 from lightning_fed.federation.plan.layout import Layout
+from lightning_fed.federation.trainer.rank_settings import RankSettings
+
+Value = TypeVar("Value")
+SCALARS = (str, bool, int, float, type(None))
+SAVING = "ModelCheckpoint (with save_top_k and save_last)"
+TRAINER_SETTINGS = (
+    "max_epochs min_epochs max_steps min_steps accumulate_grad_batches limit_train_batches check_val_every_n_epoch "
+    "val_check_interval num_sanity_val_steps reload_dataloaders_every_n_epochs precision"
+)
 
 
 class Connection:
-    """Chooses the transport for a strategy: none, a process group, groups of sites, or fault-tolerant peers."""
+    """Of ranks that trust each other, in one process group."""
 
-    def __init__(self, strategy: Any) -> None:
+    def __init__(self, strategy: RankSettings) -> None:
         self.strategy, self.rank, self.world_size = strategy, strategy.global_rank, strategy.world_size
         self.federation: Federation = strategy.federation
-        self.device: torch.device = strategy.root_device
-        self.timeout: timedelta = strategy._timeout
+        self.timeout = cast(timedelta, strategy._timeout)
+
+    @property
+    def device(self) -> torch.device:
+        return self.strategy.root_device
+
+    def configure_launcher(self, as_under_ddp: Callable[[], None]) -> None:
+        as_under_ddp()
+
+    def find_layout(self) -> None:
+        """Find out which ranks form a host, if the options do not say it."""
 
     def open(self, init_process_group: Callable[[], None]) -> None:
         """Connect; the argument is ``DDPStrategy``'s way to do so. A single rank has its group from the launcher."""
@@ -57,43 +73,51 @@ class Connection:
             raise ValueError(
                 f"min_sites={self.strategy.min_sites} exceeds the {layout.num_hosts} of this run. Lower it."
             )
-        if layout.site_ranks:
-            federation.extensions.append(SiteProgress(federation))
-        if self.strategy.is_elastic:
-            self._meet_peers(layout)
-        elif layout.site_ranks:
-            self._meet_sites(layout, known)
-        else:
-            self._meet_ranks(layout, known, init_process_group)
-
-    def site_start(self) -> SiteStart:
-        return SiteStart(
-            self.strategy.cluster_environment, self.strategy.num_processes, self.strategy.start_timeout, self.timeout
-        )
+        self._meet(layout, known, init_process_group)
 
     def _agree(self) -> None:
         """Compare the settings, before any collective call that depends on them."""
-        trainer = self.strategy.lightning_module.trainer
-        require_agreement(self.federation, "settings", program_facts(self.strategy, trainer), SAME_PROGRAM)
+        require_agreement(
+            self.federation, "settings", self._facts(self.strategy._connected_module.trainer), SAME_PROGRAM
+        )
         agree_on_seed(self.federation)
 
-    def _new_ranks(self, layout: Layout) -> Ranks:
-        """The ranks of the default process group, compared, and with the machine of each."""
-        ranks = self.federation.ranks = Ranks(self.rank, self.world_size, self.device)
-        ranks.site_of = [*map(layout.host_of_rank, range(self.world_size))] if layout.site_ranks else ()
+    def _facts(self, trainer: Trainer) -> Facts:
+        """The package version and all settings that decide when and what ranks communicate."""
+        facts: Facts = {
+            "lightning_fed version": import_module("lightning_fed").__version__,
+            "Trainer method": trainer.state.fn,
+            "strategy": type(self.strategy).__name__,
+            "data": self.federation.policy.data,
+            "ranks per site": self.strategy.layout.site_ranks or self.strategy.ranks_per_client,
+            **self.strategy.agreed_settings,
+        }
+        if trainer.state.fn != "fit":
+            return facts
+        callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]
+        return facts | {
+            **{name: getattr(trainer, name, None) for name in TRAINER_SETTINGS.split()},
+            "validation": bool(trainer.enable_validation),
+            "validation_step": is_overridden("validation_step", trainer.lightning_module),
+            SAVING: [(c.state_key, c.save_top_k, c.save_last) for c in callbacks if isinstance(c, ModelCheckpoint)],
+            "EarlyStopping": [c.state_key for c in callbacks if isinstance(c, EarlyStopping)],
+        }
+
+    def _use(self, ranks: Ranks, first: int = 0) -> None:
+        """Compare the ranks, and find the machine of each; this one shares none with a rank before ``first``."""
+        self.federation.ranks = ranks
         self._agree()
         if worker_context() is None:  # Ray merges the folders of all workers into one checkpoint
-            first_of_site = ranks.site_of.index(ranks.site_of[self.rank]) if ranks.are_sites else 0
-            ranks.machine_of = ranks.gather_plain(max(self.rank - self.strategy.local_rank, first_of_site))
-        return ranks
+            ranks.machine_of = ranks.gather_plain(max(self.rank - self.strategy.local_rank, first))
 
-    def _meet_ranks(self, layout: Layout, known: Exchange | None, init_process_group: Callable[[], None]) -> None:
+    def _meet(self, layout: Layout, known: Exchange | None, init_process_group: Callable[[], None]) -> None:
         starts_group = not dist.is_initialized()
         with interruptible(lambda: self.strategy.launcher and self.strategy.launcher.kill(signal.SIGTERM)):
             init_process_group()
         if starts_group and ":nccl" in dist.get_backend():  # Lightning does this only for the plain name "nccl"
             atexit.register(destroy_groups)
-        ranks = self._new_ranks(layout)
+        ranks = Ranks(self.rank, self.world_size, self.device)
+        self._use(ranks)
         hosts, ranks.replicas = federation_groups(layout, self.device, self.timeout)
         if isinstance(known, CollectiveExchange) and known.layout == layout:
             known.group = hosts  # a new one, if the user destroyed the old
@@ -102,51 +126,17 @@ class Connection:
             layout, layout.host_of_rank(self.rank), hosts, device=self.device, timeout=self.timeout
         )
 
-    def _meet_sites(self, layout: Layout, known: Exchange | None) -> None:
-        """Sites communicate over gloo or a hub, which work across any network and between CPUs and GPUs."""
-        site_of = [*map(layout.host_of_rank, range(self.world_size))]
-        address = self.site_start().join_all(site_of)
-        watch_sites(self.rank, site_of, self.timeout.total_seconds())
-        ranks = self._new_ranks(layout)
-        with gloo_listening_at(address):
-            first_ranks, own = site_groups(layout, self.strategy._get_process_group_backend(), self.timeout)
-        ranks.divide_into_sites(site_of, own)
-        if not (isinstance(known, SiteExchange) and known.layout == layout):
-            known = self.federation.exchange = self._exchange_class()(
-                layout, site_of[self.rank], first_ranks, ranks.site
-            )
-        known.connect(first_ranks, ranks, secret_of_run() if self.federation.policy.secure_aggregation else b"")
+    def broadcast(self, value: Value, source: int, pickled: Callable[[Value, int], Value]) -> Value:
+        """Only an object that is not a scalar or a string is unpickled."""
+        received = self._send([value] if type(value) in SCALARS else [], source)
+        return received[0] if received else pickled(value, source)
 
-    def _exchange_class(self) -> type[SiteExchange]:
-        if not self.federation.policy.secure_aggregation:
-            return SiteExchange
-        from lightning_fed.features.hub_transport.masked_exchange import MaskedExchange  # needs the extra `hub`
-
-        return MaskedExchange
-
-    def _meet_peers(self, layout: Layout) -> None:
-        """Only a fit needs peers, since evaluation exchanges no models."""
-        federation, host = self.federation, layout.host_of_rank(self.rank)
-        if not isinstance(federation.ranks, ElasticRanks):
-            federation.ranks = ElasticRanks(self.rank, self.world_size, self.device)
-            federation.exchange = LoopbackExchange(layout, host)  # to evaluate alone
-        if layout.site_ranks:
-            group = self.site_start().join_site(layout.ranks_of(host), self.strategy._get_process_group_backend())
-            federation.ranks.divide_into_sites([*map(layout.host_of_rank, range(self.world_size))], group)
-        if self.strategy.lightning_module.trainer.state.fn != TrainerFn.FITTING:
-            return
-        federation.has_met_peers = False
-        if federation.ranks.site.is_global_zero:
-            federation.ranks.peers = peers = Peers(
-                host,
-                layout.num_hosts,
-                self.strategy.ping_timeout,
-                self.timeout.total_seconds(),
-                start_timeout=self.strategy.start_timeout,
-                minimum=self.strategy.min_sites,
-                global_rank=self.rank if layout.site_ranks else None,
-            )
-            exchange = ElasticExchange(layout, peers)
-            exchange.count_on(federation.exchange)
-            federation.exchange = exchange
-        self._agree()
+    def _send(self, values: list[Value], source: int) -> list[Value]:
+        """The source's plain values; none if this rank is alone."""
+        ranks = self.federation.ranks.lockstep
+        if ranks.world_size == 1 or not dist.is_initialized():
+            return []
+        is_source = ranks.global_rank == source
+        with torch.serialization.safe_globals([PosixPath]):
+            received = decode(ranks.broadcast_bytes(encode(values if is_source else []), source))
+        return values if is_source else received

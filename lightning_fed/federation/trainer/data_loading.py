@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, Protocol, cast
 
 import numpy as np
 import torch
@@ -13,8 +13,6 @@ from torch.utils.data import DataLoader
 from lightning_fed._lightning import Trainer, isolate_rng
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.labels import labels_in_batches, labels_of
-from lightning_fed.features.sites.changes.resizing import adapt_to_sizes
-from lightning_fed.features.sites.data import site_loaders
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
 from lightning_fed.federation.data.data_checks import (
@@ -29,10 +27,21 @@ from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.loader import batching_of, check_shards, client_shards, federated_loader, order_of
 from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.numbering import apply_numbering, check_files, client_ids_of
+from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 from lightning_fed.federation.plan.sources.loaders import batch_size_of, nominal_size
 from lightning_fed.federation.plan.sources.split import is_partitioned
-from lightning_fed.federation.rounds.evaluation_data import divide_minibatches, has_plain_order, shard_for_evaluation
+from lightning_fed.federation.rounds.evaluation_data import (
+    HostedLoaders,
+    divide_minibatches,
+    has_plain_order,
+    shard_for_evaluation,
+)
+
+
+class Planning(Protocol):
+    def make_sampler(self, loader: Any, **plan: Any) -> ClientBatchSampler: ...
+    def next_position(self) -> tuple[int, int]: ...
 
 
 class DataLoading:
@@ -54,20 +63,18 @@ class DataLoading:
         """Give a training loader the client-aware sampler, and let ranks share an evaluation loader's samples."""
         federation = self.federation
         site, evaluate = federation.ranks.site, federation.policy.evaluate
-        has_own_data = federation.policy.data == "own"
         if trainer.predicting and not (evaluate == "personal" and isinstance(dataloader, ClientLoaders)):
             return dataloader
         if trainer.training:
-            data = unwrap(dataloader, federation.num_clients, joins=not has_own_data)
-            warn_of_data_in_buffers(federation, data)
-            data = site_loaders(data, federation) if has_own_data else data
+            data = self._training_data(dataloader)
             plan_rounds: Callable[[], object] = partial(self._training_loader, data, trainer)
             for extension in federation.extensions:
                 plan_rounds = partial(extension.training_loader, data, plan_rounds)
             return plan_rounds()
-        if (of_clients := self.fit.evaluation_data.loaders(dataloader, self.dataset)) is not None:
+        if (of_clients := self._clients_loaders(dataloader)) is not None:
             stage = "predict" if trainer.predicting else "test" if trainer.testing else "val"
-            option = "overfit_batches" if stage == "val" and trainer.overfit_batches else f"limit_{stage}_batches"
+            overfits = stage == "val" and trainer.overfit_batches  # type: ignore[attr-defined]
+            option = "overfit_batches" if overfits else f"limit_{stage}_batches"
             if not trainer.fast_dev_run:  # type: ignore[attr-defined]
                 of_clients.warn_of_limit(option, getattr(trainer, option))
             return of_clients
@@ -80,11 +87,11 @@ class DataLoading:
     def _training_loader(self, dataloader: Any, trainer: Trainer) -> object:
         """Plan the rounds for the user's data, and return the loader of joint steps."""
         federation = self.federation
-        strategy: Any = trainer.strategy
-        apply_numbering(dataloader, federation.numbers_by_size)
-        federation.training_ids = None if federation.ranks.are_sites else client_ids_of(dataloader)
-        check_files(strategy, federation.client_ids)
-        federation.client_options.assign(federation.training_ids, federation.num_clients)
+        strategy = cast(Planning, trainer.strategy)
+        apply_numbering(dataloader, federation.data.numbers_by_size)
+        federation.data.ids = self._client_ids(dataloader)
+        check_files(strategy, federation.num_clients, federation.client_ids)
+        federation.client_options.assign(federation.data.ids, federation.num_clients)
         indexed = uses_indices(dataloader, self.resumed)
         batch_size, shuffle, drop_last = (
             batching_of(dataloader) if indexed else (nominal_size(dataloader), False, False)
@@ -108,10 +115,11 @@ class DataLoading:
             require_same_classes(federation, dataloader)
             planned = self._shards_of(dataloader)
             check_shards(planned, work)
-            sources, federation.shards = None, planned
+            sources, federation.data.shards = None, planned
         else:
-            setup = SourceSetup(federation, trainer, work, self.fit.epoch_limit.of_user(trainer), self.resumed)
-            sources, federation.shards = setup.open(dataloader)
+            limit = self.fit.epoch_limit.of_user(trainer)
+            setup = federation.class_for(SourceSetup)(federation, trainer, work, limit, self.resumed)
+            sources, federation.data.shards = setup.open(dataloader)
             planned = [range(batches * work.client_batch_size) for batches in sources.batches]
             federation.exchange.deals_evenly = False  # a client stays on the rank that has its source
         federation.sources = sources
@@ -121,11 +129,7 @@ class DataLoading:
         mine = self.settings(work, rounds)
         require_same_plan(federation, {name: mine[name] for name in mine if not name.startswith("minibatches")})
         if self.resumed is not None:
-            adapt_to_sizes(self.resumed, federation, rounds)
-            require_equal(self.resumed.header["settings"], mine, str(self.resumed.path))
-            federation.epoch_start = self.resumed.epoch_start(rounds)
-            if federation.ranks.are_sites or not trainer.reload_dataloaders_every_n_epochs:  # type: ignore[attr-defined]
-                self.resumed = None  # else at the start of training, before which Lightning may reload
+            self._resume(self.resumed, mine, rounds, trainer)
         for extension in federation.extensions:
             extension.before_sampler()
         federation.sampler = strategy.make_sampler(
@@ -149,7 +153,7 @@ class DataLoading:
         )
         if federation.phases[-1].after_mix and not federation.joint_index:
             federation.set_cohorts()  # they may depend on where epochs and the fit end
-        federation.sampler.advances_idle_clients = federation.legacy_data_order
+        federation.sampler.advances_idle_clients = federation.data.legacy_data_order
         federation.sampler.pads_rounds = federation.participation.may_be_empty
         if sources is not None:
             self.dataset, self._labels = sources.dataset, None
@@ -158,12 +162,28 @@ class DataLoading:
         self.dataset, self._labels = loader.dataset, None
         return loader
 
+    def _training_data(self, loader: object, joins: bool = True) -> Any:
+        warn_of_data_in_buffers(self.federation, data := unwrap(loader, self.federation.num_clients, joins))
+        return data
+
+    def _clients_loaders(self, loader: object) -> HostedLoaders | None:
+        return self.fit.evaluation_data.loaders(loader, self.dataset)
+
+    def _client_ids(self, loader: object) -> list[str] | None:
+        return client_ids_of(loader)
+
+    def _resume(self, saved: FederationCheckpoint, settings: dict[str, Any], rounds: int, trainer: Trainer) -> None:
+        require_equal(saved.header["settings"], settings, str(saved.path))
+        self.federation.position.begin_epoch(saved.epoch_start(rounds))
+        if not trainer.reload_dataloaders_every_n_epochs:  # type: ignore[attr-defined]
+            self.resumed = None  # else at the start of training, before which Lightning may reload
+
     def _shards_of(self, loader: Any) -> list[np.ndarray]:
         federation, num_clients = self.federation, self.federation.num_clients
         if num_clients > 1 and not is_partitioned(loader) and len(loader.dataset) == 1:
             share_full_batch(federation)
             return [np.zeros(1, dtype=np.int64)] * num_clients
-        return client_shards(loader.dataset, num_clients, federation.seed, sort=not federation.legacy_data_order)
+        return client_shards(loader.dataset, num_clients, federation.seed, sort=not federation.data.legacy_data_order)
 
     def settings(self, work: LocalWork, rounds: int) -> dict[str, Any]:
         """What the training data decides, and a resumed run must share."""
@@ -171,10 +191,7 @@ class DataLoading:
         if (sources := federation.sources) is None:
             return data_settings(work, rounds, federation.shards, self._order)
         settings = data_settings(work, rounds, [], self._order)
-        if not federation.ranks.are_sites:
-            return settings | {"minibatches per client": sources.batches, "ranks per loader": work.ranks_per_client}
-        del settings["batch_size"]  # each site has its own
-        return settings
+        return settings | {"minibatches per client": sources.batches, "ranks per loader": work.ranks_per_client}
 
     def labels_of(self, client: int) -> np.ndarray:
         """The classes of a client's training samples."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from operator import attrgetter
 from typing import Any, Literal, cast
 
 import numpy as np
@@ -28,7 +29,6 @@ from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_g
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.rounds.client_pass import Measure, each_client
-from lightning_fed.federation.rounds.consensus import consensus_distance, refresh_consensus
 from lightning_fed.federation.rounds.ends import hold_rows
 from lightning_fed.federation.steps.replicas import MeanOverReplicas
 from lightning_fed.federation.steps.rules import LocalRule
@@ -37,19 +37,11 @@ from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.processes import FederationProcesses
 
 
-def of_federation(name: str, says: str = "") -> Any:
-    """A property that reads and writes a field of ``self.federation``, its only home."""
-    return property(
-        lambda self: getattr(self.federation, name), lambda self, value: setattr(self.federation, name, value), doc=says
-    )
-
-
-def of_policy(name: str) -> Any:
-    """The same for a setting that the federation's policy holds."""
-    return property(
-        lambda self: getattr(self.federation.policy, name),
-        lambda self, value: setattr(self.federation.policy, name, value),
-    )
+def of_federation(path: str, says: str = "") -> Any:
+    """A property that reads and writes a field of ``self.federation``, or of one of its parts."""
+    owner, _, name = f"federation.{path}".rpartition(".")
+    read, owner_of = attrgetter(f"federation.{path}"), attrgetter(owner)
+    return property(lambda self: read(self), lambda self, value: setattr(owner_of(self), name, value), doc=says)
 
 
 class FederationFacts(FederationProcesses):
@@ -62,30 +54,30 @@ class FederationFacts(FederationProcesses):
     fit: Fit
     _data_loading: DataLoading
 
-    round: int = of_federation("round", "Rounds that are over.")
-    joint_index: int = of_federation("joint_index", "Joint steps that are done in the present round.")
+    round: int = of_federation("position.round", "Rounds that are over.")
+    joint_index: int = of_federation("position.joint_index", "Joint steps that are done in the present round.")
     seed: int = of_federation("seed", "Of all streams; a resumed run goes on with that of the run that it resumes.")
     cohort: np.ndarray = of_federation("cohort", "The clients of the present round, sorted, int64.")
     contributors: np.ndarray = of_federation("contributors", "Those of the cohort that were not dropped.")
-    dropped: np.ndarray = of_federation("dropped", "Clients left out of the present round.")
-    shards: list[np.ndarray] = of_federation("shards", "Of each client, the numbers of its samples.")
+    dropped: np.ndarray = of_federation("position.dropped", "Clients left out of the present round.")
+    shards: list[np.ndarray] = of_federation("data.shards", "Of each client, the numbers of its samples.")
     participation: Participation = of_federation("participation", "The rule of the cohort.")
     clock: VirtualClock | None = of_federation("clock", "Simulated time.")
     exchange: Exchange = of_federation("exchange", "How the clients' rows meet.")
     bank: ClientBank = of_federation("bank", "The clients of this rank. Exists from the set-up of a fit on.")
     sampler: ClientBatchSampler = of_federation("sampler", "What plans the rounds.")
-    joint_batch: JointBatch = of_federation("joint_batch", "This rank's minibatches of the present joint step.")
+    joint_batch: JointBatch = of_federation("position.joint_batch", "This rank's minibatches of the joint step.")
     local_rules: list[LocalRule] = of_federation("rules", "Changes to the local step; callbacks may add some.")
 
-    local_epochs: int = of_policy("local_epochs")
-    local_steps: int | None = of_policy("local_steps")
-    rounds_per_epoch: int | Literal["pass"] = of_policy("rounds_per_epoch")
-    optimizer_state_policy: str = of_policy("optimizer_state")
-    float_buffers: str = of_policy("float_buffers")
-    evaluate: str = of_policy("evaluate")
-    clients_per_step: int | Literal["auto", "heuristic"] = of_policy("clients_per_step")
-    rows_device: str = of_policy("rows_device")
-    on_nonfinite: str = of_policy("on_nonfinite")
+    local_epochs: int = of_federation("policy.local_epochs")
+    local_steps: int | None = of_federation("policy.local_steps")
+    rounds_per_epoch: int | Literal["pass"] = of_federation("policy.rounds_per_epoch")
+    optimizer_state_policy: str = of_federation("policy.optimizer_state")
+    float_buffers: str = of_federation("policy.float_buffers")
+    evaluate: str = of_federation("policy.evaluate")
+    clients_per_step: int | Literal["auto", "heuristic"] = of_federation("policy.clients_per_step")
+    rows_device: str = of_federation("policy.rows_device")
+    on_nonfinite: str = of_federation("policy.on_nonfinite")
 
     @property
     def client_id(self) -> str | None:
@@ -270,7 +262,7 @@ class FederationFacts(FederationProcesses):
 
     def refresh_consensus(self) -> None:
         """Make the module the consensus model of the rows as they are now; a collective call."""
-        refresh_consensus(self.federation)
+        self.federation.consensus.refresh()
 
     def consensus_distance(self) -> float:
         """``sqrt(mean_i ||x_i - x_bar||^2)`` over all clients' parameters, x_bar their mean; a collective call.
@@ -278,4 +270,4 @@ class FederationFacts(FederationProcesses):
         Of clients that keep no rows: over the last cohort, as it was when its round ended. With fault tolerance:
         over this rank's clients, around the consensus model that this rank has.
         """
-        return consensus_distance(self.federation)
+        return self.federation.consensus.distance()

@@ -5,24 +5,43 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Protocol, cast
 
 import torch.distributed as dist
 
 from lightning_fed._lightning import PACKAGE, Trainer, _Launcher
 from lightning_fed._lightning.patches import Patch, Patches
-from lightning_fed.features.hub_transport.backend.group import hub_group
-from lightning_fed.features.hub_transport.early_stops import remember_early_stop
-from lightning_fed.features.hub_transport.start import unlimited_barrier
 from lightning_fed.federation.exchange.process_groups import destroy_groups
 from lightning_fed.federation.exchange.ranks import Ranks, metrics_within
 from lightning_fed.federation.exchange.single_rank_group import has_single_rank_group, init_single_rank_group
+from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.trainer.checkpoint_folders import adapt_connector
-from lightning_fed.hub.membership import current_membership
 
 DATA_CONNECTOR = sys.modules[f"{PACKAGE}.trainer.connectors.data_connector"]
 RESULTS = "lightning_fed"  # among those that forked or spawned ranks return
+
+
+class Launched(Protocol):
+    federation: Federation
+
+    def _select_features(self) -> None: ...
+    def _worker_results(self) -> dict[str, Any]: ...
+    def _take_worker_results(self, trainer: Trainer, results: dict[str, Any]) -> None: ...
+
+
+@dataclass
+class TrainerCall:
+    """A whole call of ``fit``, ``validate``, ``test`` or ``predict`` in one process."""
+
+    trainer: Trainer
+    federation: Federation
+
+    def run(self, call: Callable[[], Any]) -> Any:
+        with Patches() as patches:
+            adapt_connector(self.trainer, patches)
+            return call()
 
 
 class InProcessLauncher(_Launcher):
@@ -93,25 +112,19 @@ def launch(launcher: _Launcher, function: Any, *args: Any, trainer: Trainer | No
 
 
 def run(trainer: Trainer, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    with Patches() as patches:
-        adapt_connector(trainer, patches)
-        if current_membership() is not None:
-            strategy: Any = trainer.strategy
-            remember_early_stop(trainer, strategy.federation, patches)
-            barrier = DATA_CONNECTOR._InfiniteBarrier
-            patches.set(DATA_CONNECTOR, "_InfiniteBarrier", lambda: unlimited_barrier() if hub_group() else barrier())
-        result = function(*args, **kwargs)
-    if (group := hub_group()) is not None:  # a forked process ends without running exit handlers
-        group.router.flush(group.router.timeout)
-    return result
+    strategy = cast(Launched, trainer.strategy)
+    strategy._select_features()
+    return strategy.federation.class_for(TrainerCall)(trainer, strategy.federation).run(
+        partial(function, *args, **kwargs)
+    )
 
 
 def collect_results(launcher: Any, trainer: Trainer) -> dict[str, Any]:
-    strategy: Any = trainer.strategy
+    strategy = cast(Launched, trainer.strategy)
     return {**type(launcher).get_extra_results(launcher, trainer), RESULTS: strategy._worker_results()}
 
 
 def take_results(launcher: Any, trainer: Trainer, extra: dict[str, Any]) -> None:
-    strategy: Any = trainer.strategy
+    strategy = cast(Launched, trainer.strategy)
     type(launcher).update_main_process_results(launcher, trainer, extra)
     strategy._take_worker_results(trainer, extra[RESULTS])

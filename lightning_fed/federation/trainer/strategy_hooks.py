@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import Tensor
@@ -13,13 +13,10 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from lightning_fed._lightning import (
+    LightningModule,
     TrainerFn,
 )
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.features.sharding.gradients import weigh_loss
-from lightning_fed.features.sharding.module import sharded_state
-from lightning_fed.features.sites.changes.resizing import adapt_trainer
-from lightning_fed.features.sites.changes.scores import forget_scores
 from lightning_fed.federation.checkpoints.choosing import choose_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
@@ -33,7 +30,6 @@ from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.trainer.callback_roles import assign_roles
 from lightning_fed.federation.trainer.checkpointing import Checkpointing
 from lightning_fed.federation.trainer.facts import FederationFacts
-from lightning_fed.sharpness.batch_graph import first_pass_options
 
 
 class StrategyHooks(FederationFacts):
@@ -42,6 +38,17 @@ class StrategyHooks(FederationFacts):
     _checkpointing: Checkpointing
     _until_teardown: Patches
     _is_optimizer_state_auto: bool
+    _settings: dict[str, Any]
+    _overridden_defaults: dict[str, Any]
+    _given_own_parameters: Sequence[str]
+    on_missing_state: Literal["raise", "restart"]
+
+    if TYPE_CHECKING:  # of `FederatedStrategy`, where algorithms override them
+
+        @property
+        def fixed_settings(self) -> dict[str, Any]: ...
+        def _agree_on_model(self, module: LightningModule, fitting: bool) -> None: ...
+        def _begin(self, module: LightningModule) -> None: ...
 
     # ------------------------------------------------------------------------------------------------------ training
 
@@ -52,13 +59,9 @@ class StrategyHooks(FederationFacts):
     @override
     def on_train_start(self) -> None:
         module = self._connected_module
-        self._data_loading.resumed = None
         assign_roles(self.fit, module)
         self.fit.evaluation_data.announce_test_clients()
-        if self.federation.is_resized:
-            adapt_trainer(module.trainer, self.federation, self.fit.patches)
-        if self._checkpointing.sites.has_changed:
-            forget_scores(module.trainer, self.fit.patches)
+        self._checkpointing.end_resuming(module.trainer)
         finish_epoch(self.fit.running)
         warn_of_summed_buffers(self.federation, module)
         warn_of_schedule_length(self.federation, module.trainer)
@@ -110,11 +113,8 @@ class StrategyHooks(FederationFacts):
     @override
     def backward(self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any) -> Tensor:
         backward = super().backward
-        local, sharding = self.fit.joint_step.local, self.federation.sharding
-        if sharding is not None and local.part is not None and not local.module.automatic_optimization:
-            weigh_loss(closure_loss, local.part.weight, sharding)
-        if local.passes.rule is not None and local.part is not None:
-            kwargs |= first_pass_options(local.module, local.part.batch)
+        local = self.fit.joint_step.local
+        kwargs |= local.prepare_backward(closure_loss)
         return local.backward(lambda: backward(closure_loss, optimizer, *args, **kwargs))
 
     @override
@@ -144,10 +144,7 @@ class StrategyHooks(FederationFacts):
 
     def _gathering(self, step: Callable[..., Any]) -> Callable[..., Any]:
         """The step, with the weights of a sharded client gathered as it needs them."""
-        sharding = self.federation.sharding
-        return step if sharding is None else lambda *args, **kwargs: sharding.run(partial(step, *args, **kwargs))
-
-    # --------------------------------------------------------------------------------------------------- checkpoints
+        return lambda *args, **kwargs: self.federation.sharding.run(partial(step, *args, **kwargs))
 
     @override
     def lightning_module_state_dict(self) -> dict[str, Any]:
@@ -165,9 +162,7 @@ class StrategyHooks(FederationFacts):
 
     @override
     def load_checkpoint(self, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:
-        path, directory = choose_checkpoint(
-            self._checkpointing.sites.readers, self.checkpoint_io, path_of(checkpoint_path)
-        )
+        path, directory = choose_checkpoint(self._checkpointing.readers, self.checkpoint_io, path_of(checkpoint_path))
         weights_only = loads_weights_only(weights_only)
         checkpoint = super().load_checkpoint(str(path), weights_only=weights_only)
         self._checkpointing.open(self, checkpoint, path, directory, weights_only)
@@ -175,9 +170,7 @@ class StrategyHooks(FederationFacts):
 
     @override
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
-        if (sharding := self.federation.sharding) is not None:
-            checkpoint = {"state_dict": sharded_state(checkpoint["state_dict"], self._connected_module, sharding)}
-        super().load_model_state_dict(checkpoint, strict)
+        super().load_model_state_dict(self._checkpointing.loadable(checkpoint, self._connected_module), strict)
 
     @override
     def load_optimizer_state_dict(self, checkpoint: dict[str, Any]) -> None:  # type: ignore[override]
@@ -203,7 +196,7 @@ class StrategyHooks(FederationFacts):
         """Leave an ordinary module with the consensus weights; the rows stay, for a later fit or evaluation."""
         if self.federation.has_bank:
             self.bank.own.stop_tracking()
-            if self.federation.consensus_is_stale and self.world_size == 1:
+            if self.federation.consensus.is_stale and self.world_size == 1:
                 self.refresh_consensus()
             self.bank.export()
             self.bank.to(torch.device("cpu"))

@@ -20,14 +20,13 @@ def batch_norm_within_clients(fit: Fit, all_layers: bool, patches: Patches) -> N
         all_layers: whether other batch normalization layers are synchronized too, as with ``sync_batchnorm=True``.
         patches: that end with the strategy's teardown.
     """
-    plain, group, is_sharded = _BatchNorm.forward, fit.federation.ranks.replicas, fit.federation.sharding is not None
+    plain, group, sharding = _BatchNorm.forward, fit.federation.ranks.replicas, fit.federation.sharding
 
     def forward(layer: _BatchNorm, input: Tensor) -> Tensor:
         part = fit.joint_step.local.part if layer.training and fit.has_joint_step else None
         if part is None or group is None:
             return plain(layer, input)
-        # The gradients of a sharded client are weighted before the backward pass, and all others after it.
-        return synchronized(layer, input, float(part.weight > 0) if is_sharded else part.weight, group)
+        return synchronized(layer, input, sharding.pending_weight(part.weight), group)
 
     patches.set(nn.SyncBatchNorm, "forward", plain if group is None else forward)
     if all_layers and group is not None:

@@ -26,7 +26,7 @@ def start_nodes(strategy: FederatedStrategy, rules: Rules) -> LiveFederation:
         strategy.layout,
         rules,
         strategy.seed,
-        round=max(strategy.round, strategy.federation.first_round) + 1,
+        round=max(strategy.round, strategy.federation.position.first_round) + 1,
         model=model_of_module(strategy),
         sent_bytes=strategy.exchange.sent_bytes,
         last_round=epochs + 1 if epochs is not None and epochs >= 0 else math.inf,

@@ -58,7 +58,7 @@ class HyperFLStrategy(FedRepStrategy):
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         super().start_round(rows, buffers, exchange)
-        if self.round < self.federation.first_round:  # a missed round has no server step
+        if self.round < self.federation.position.first_round:  # a missed round has no server step
             self._generate_bodies()
 
     def _generate_bodies(self) -> None:

@@ -130,7 +130,7 @@ class PersonalizedStrategy(ServerStrategy):
     def start_phase(self, phase: str, rows: Tensor, exchange: Exchange) -> None:
         """Like an evaluation, the download before an adaptation is not counted as communication."""
         first = next((each for each in self.federation.phases if each.after_mix), None)
-        if first is None or phase != first or self.round + 1 < self.federation.first_round:
+        if first is None or phase != first or self.round + 1 < self.federation.position.first_round:
             return
         self.adapted_in, models = self.round, self.models_named(first.model)
         for client in exchange.share_of(self.cohort_in(phase)).tolist():
@@ -153,11 +153,11 @@ class PersonalizedStrategy(ServerStrategy):
     def on_train_start(self) -> None:
         super().on_train_start()
         has_state = self.bank.num_shared < self.bank.rows.width or self.extra_models or not self.sends_model
-        if has_state and not self.fine_tunes_all and self.federation.first_round and not self.round:
+        if has_state and not self.fine_tunes_all and self.federation.position.first_round and not self.round:
             warnings.warn(
-                f"This site joins in round {self.federation.first_round} without a checkpoint, so its personal model "
-                "starts untrained. To keep it across restarts, use ModelCheckpoint(dirpath, save_last=True) and "
-                "ckpt_path='last'.",
+                f"This site joins in round {self.federation.position.first_round} without a checkpoint, so its "
+                "personal model starts untrained. To keep it across restarts, use "
+                "ModelCheckpoint(dirpath, save_last=True) and ckpt_path='last'.",
                 stacklevel=1,
             )
 

@@ -8,10 +8,9 @@ import torch
 
 from lightning_fed._lightning import Trainer
 from lightning_fed.checks import check_counts, check_numbers, given
-from lightning_fed.features.sample_privacy.checks import reject
-from lightning_fed.features.sharding.module import check_optimizers
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
 from lightning_fed.federation.rounds.momentum import check_sgd
+from lightning_fed.federation.selection import load
 from lightning_fed.privacy import UserLevelPrivacy, announce, check_buffers, check_frozen, check_schedulers
 
 
@@ -40,14 +39,15 @@ def check_options(strategy: Any, is_sampled: bool) -> None:
     if privacy is not None:
         privacy.check_algorithm(type(strategy).__name__, strategy.declares("is_plain_average"), is_sampled)
     if strategy.sample_privacy is not None:
-        reject(
+        load("sample_privacy.checks").reject(
             (not isinstance(weighting, str), f"weighting={weighting!r}, which may read data", "Use 'samples'"),
             (privacy is not None, "user-level privacy in the same run", "Remove one of them"),
         )
     if strategy.federation.policy.shard_client:
         if not isinstance(weighting, str):
             raise ValueError(f"weighting={weighting!r} may read whole models: use a name, or set shard_client=False.")
-        check_optimizers([server_optimizer([torch.zeros(1, requires_grad=True)])] if server_optimizer else [])
+        if server_optimizer:
+            load("sharding.module").check_optimizers([server_optimizer([torch.zeros(1, requires_grad=True)])])
 
 
 def check_plain_steps(strategy: Any) -> None:

@@ -16,15 +16,15 @@ from lightning_fed.features.fault_tolerance.network.links import Received
 from lightning_fed.features.fault_tolerance.network.meetings import Meetings
 from lightning_fed.features.fault_tolerance.network.snapshots import Snapshots
 from lightning_fed.features.fault_tolerance.network.survivors import Survivors
+from lightning_fed.features.sites.ranks import SiteRanks
 from lightning_fed.features.sites.report_history import ReportHistory
 from lightning_fed.features.sites.store.addresses import INTERFACE_VARIABLE
-from lightning_fed.federation.clients.logs import LogEntry, Logs
+from lightning_fed.federation.clients.logs import ClientLogs, LogEntry, Logs
 from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.launch.environment import START_TIMEOUT
 from lightning_fed.hub.membership import site_name
 
-# How long ranks wait at first for those that start more slowly, and how often they look.
-START_TIMEOUT = 60.0
-LOOK_INTERVAL = 0.02
+LOOK_INTERVAL = 0.02  # seconds, while waiting for ranks to start
 
 
 class Peers:
@@ -298,8 +298,13 @@ class ElasticRanks(Ranks):
     def gather_logs(self, logs: Logs) -> list[Logs]:
         return [logs]
 
-    def gather_training_logs(self, logs: Logs) -> list[Logs]:
-        return [logs] if self.peers is None else self.peers.gather_logs(logs)
+    def publish_training_logs(self, logs: ClientLogs) -> None:
+        logs.publish_epoch(self.gather_logs if self.peers is None else self.peers.gather_logs)
+
+    def refuse(self, why: str) -> NoReturn:
+        if self.peers is not None:
+            self.peers.object_to(why)
+        raise ValueError(why)
 
     def part(self) -> None:
         """The fit is over."""
@@ -307,3 +312,7 @@ class ElasticRanks(Ranks):
         peers, self.peers = self.peers, None
         if peers is not None:
             peers.close()
+
+
+class ElasticSiteRanks(SiteRanks, ElasticRanks):
+    pass

@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from lightning_fed._lightning import Trainer, TrainerFn
 from lightning_fed._lightning.patches import Patches
@@ -23,6 +23,7 @@ from lightning_fed.features.sites.report_history import HISTORY_KEY, ReportHisto
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.folders import saves
 from lightning_fed.federation.checkpoints.manifest import KEY
+from lightning_fed.federation.trainer.rank_settings import RankSettings
 from lightning_fed.hub.membership import site_name
 
 
@@ -58,14 +59,15 @@ class FaultTolerantSites(Sites):
 
     def training_loader(self, data: Any, plan_rounds: Callable[[], object]) -> object:
         federation = self.federation
-        is_first, loader = not federation.has_met_peers, plan_rounds()
+        is_first, loader = not federation.ranks.has_met_peers, plan_rounds()
         if not is_first:
             return loader
         is_personal = federation.policy.own_parameters or federation.algorithm.extra_models
-        if is_personal and federation.first_round and not (federation.round or federation.joint_index):
+        if is_personal and federation.position.first_round and not (federation.round or federation.joint_index):
             warnings.warn(
-                f"{site_name(federation.exchange.host)} joins in round {federation.first_round} without a checkpoint, "
-                "so its personal model is untrained. If it has taken part before, restart it with its ckpt_path.",
+                f"{site_name(federation.exchange.host)} joins in round {federation.position.first_round} without a "
+                "checkpoint, so its personal model is untrained. If it has taken part before, restart it with its "
+                "ckpt_path.",
                 stacklevel=2,
             )
         self._fast_forward.skip_rounds()
@@ -97,7 +99,7 @@ class FaultTolerantSites(Sites):
     def _meet_for_evaluation(self, trainer: Trainer) -> None:
         evaluations = current_evaluations()
         if evaluations is not None and evaluations.network.num_ranks == self.federation.layout.num_hosts:
-            strategy: Any = trainer.strategy
+            strategy = cast(RankSettings, trainer.strategy)
             self._ranks.evaluations = evaluations
             evaluations.begin("test" if trainer.testing else "validate", strategy.start_timeout)
 

@@ -15,7 +15,6 @@ import torch
 from lightning_fed._lightning import Trainer
 from lightning_fed.features.sites.changes.newcomers import finetuning_callbacks, trainer_progress
 from lightning_fed.federation.checkpoints.manifest import KEY
-from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.exchange.ranks import decode, encode
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
@@ -38,12 +37,12 @@ class FastForward:
     def skip_rounds(self) -> None:
         """Go to the newest position that a site has resumed from, before any joint step is planned."""
         federation, peers, bank = self.federation, self.federation.peers, self.federation.bank
-        if federation.first_round <= federation.round or federation.sources is None:
+        if federation.position.first_round <= federation.round or federation.sources is None:
             return
         if type(federation.sampler) is not ClientBatchSampler or finetuning_callbacks(self.trainer):
             return  # MoDeST's sites count their own steps, and fine-tuning must see every epoch
         offers = federation.ranks.site.of_first(lambda: [*peers.told("resumed").values()] if peers else [])
-        ahead = [each for each in offers if federation.round < each["round"] <= federation.first_round]
+        ahead = [each for each in offers if federation.round < each["round"] <= federation.position.first_round]
         newest = max(ahead, key=itemgetter("round"), default=None)
         if newest is None or newest["longest"] == max(federation.sources.batches):
             return
@@ -51,10 +50,11 @@ class FastForward:
             bank.rows.overwrite(bank.consensus[0], torch.arange(bank.rows.width) < bank.num_shared)
             bank.buffers.overwrite(bank.consensus[1])
             bank.seal()
-        federation.round, federation.joint_index, federation.applied_rates = newest["round"], 0, AppliedRates()
-        federation.epoch_start = max(newest["epoch_start"], federation.round - federation.sampler.rounds_per_epoch + 1)
+        earliest = newest["round"] - federation.sampler.rounds_per_epoch + 1
+        federation.position.go_to(newest["round"])
+        federation.position.begin_epoch(max(newest["epoch_start"], earliest))
         federation.set_cohorts()
-        federation.is_resized, self._progress = True, decode(b64decode(newest["progress"]))
+        federation.position.is_resized, self._progress = True, decode(b64decode(newest["progress"]))
 
     def run(self, run: Callable[[], None]) -> None:
         """Wraps the fit loop, before which Lightning has restored this site's own checkpoint."""

@@ -61,9 +61,9 @@ class FitEnd:
         loop.setup_data()  # meets the other sites, and fetches their state
         is_over = self.ranks.site.of_first(lambda: peers is not None and peers.survivors.is_over)
         if loop.skip:
-            if federation.has_met_peers and not is_over:
+            if federation.ranks.has_met_peers and not is_over:
                 self._serve_final_model()
-        elif is_over and federation.first_round <= federation.round:
+        elif is_over and federation.position.first_round <= federation.round:
             warnings.warn(
                 "The other sites have finished the fit, so this site keeps the model that it started with. To get the "
                 "final model, start all sites again with ckpt_path='last'.",

@@ -11,6 +11,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -20,6 +21,7 @@ from torch import Tensor
 
 from lightning_fed.features.hub_transport.backend.collectives import Collective
 from lightning_fed.features.hub_transport.backend.router import Router
+from lightning_fed.federation.exchange.process_groups import MessageGroup
 from lightning_fed.federation.exchange.single_rank_group import completed, leaves
 from lightning_fed.federation.exchange.waiting import message_kind
 
@@ -71,7 +73,7 @@ def _operation(kind: str, function: Callable[..., None], arity: int) -> Any:
     return method
 
 
-class HubGroup(dist.ProcessGroup):
+class HubGroup(MessageGroup):
     """A group of any ranks. Some collectives have several names, which depend on the version of torch."""
 
     supports_coalescing = False
@@ -112,6 +114,14 @@ class HubGroup(dist.ProcessGroup):
         key = f"{self._name}/{sequence}/{next(self._counters[sequence])}"
         timeout = self.router.timeout if self._is_default else self._timeout
         return Collective(self.router, self._ranks, key, message_kind.get() or kind, timeout)
+
+    def gather_bytes(self, content: bytes) -> list[bytes]:
+        return self.collective("control").gather_bytes(content)
+
+    def all_send(self, content: bytes, seconds: float) -> bool:
+        with suppress(ConnectionError):
+            return self.collective("control", "failed").all_send(content, seconds)
+        return False
 
     def shutdown(self) -> None:
         if self._is_default:

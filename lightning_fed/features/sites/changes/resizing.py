@@ -10,7 +10,6 @@ from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.features.sites.changes.shared_state import obstacle
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
-from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.sources.sizes import ABSENT
 from lightning_fed.federation.steps.scheduler_steps import update_unfinished
@@ -44,10 +43,10 @@ def adapt_to_sizes(saved: FederationCheckpoint, federation: Federation, rounds_p
     }
     if not (resized or saved.has_other_sites):
         return
-    federation.is_resized = True
+    federation.position.is_resized = True
     if federation.joint_index:
         require_repeatable_round(saved, federation)
-        federation.joint_index, federation.applied_rates = 0, AppliedRates()
+        federation.position.go_to(federation.round)
         resized |= {*sources.feeds}
     for client, position in saved.positions.items():
         if client in sources.feeds and (client in resized or saved.has_other_sites):

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch import Tensor, nn
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.features.sites.changes.matching import (
@@ -14,7 +15,6 @@ from lightning_fed.features.sites.changes.matching import (
     local_origins,
     renumber,
     require_known_sites,
-    roster_names,
 )
 from lightning_fed.features.sites.changes.newcomers import load_callback_states, shared_checkpoint
 from lightning_fed.features.sites.changes.resizing import require_repeatable_round, start_of_pass
@@ -27,6 +27,7 @@ from lightning_fed.features.sites.changes.shared_state import (
 from lightning_fed.features.sites.report_history import HISTORY_KEY
 from lightning_fed.federation.checkpoints.optimizer_states import guard
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
+from lightning_fed.federation.clients.rows import names_like
 from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.module.initial_model import common_tensors
@@ -115,7 +116,7 @@ class SiteChanges:
                 require_repeatable_round(saved, federation)
                 saved.header.update(joint_index=0, applied_rates=None)
         if self._sender is not None:
-            common, content = common_tensors(module, federation), b""
+            common, content = shared_tensors(module, federation), b""
             if saved is not None and federation.ranks.global_rank == self._sender:
                 content = encode(shared_checkpoint(saved, module, federation, common))
             content = federation.ranks.broadcast_bytes(content, self._sender)
@@ -154,7 +155,7 @@ class SiteChanges:
     def share_state(self) -> None:
         """Give new sites the algorithm's restored state, and update its means over clients; a collective call."""
         federation, ranks = self.federation, self.federation.ranks
-        federation.is_resized = self._was_resized
+        federation.position.is_resized = self._was_resized
         if self._sender is not None:
             content = encode(state_for_others(federation)) if ranks.global_rank == self._sender else b""
             content = ranks.broadcast_bytes(content, self._sender)
@@ -169,6 +170,8 @@ def may_change_sites(federation: Federation) -> bool:
     return federation.ranks.are_sites and federation.num_clients == federation.layout.num_hosts
 
 
-def save_membership(federation: Federation, checkpoint: dict[str, Any]) -> None:
-    if federation.ranks.are_sites:
-        checkpoint[SITES_KEY] = {"names": roster_names(), "is_resized": federation.is_resized}
+def shared_tensors(module: nn.Module, federation: Federation) -> dict[str, Tensor]:
+    """The parameters and buffers that all sites must have: not the personalized and local ones."""
+    personal = names_like(federation.policy.own_parameters, [*dict(module.named_parameters())], "own_parameters")
+    common = common_tensors(module, [True] if federation.policy.float_buffers == "mix" else [])
+    return {name: tensor for name, tensor in common.items() if name not in personal}

@@ -1,0 +1,39 @@
+"""Selected by ``on_peer_loss="drop"``, which has no effect on a single rank."""
+
+from __future__ import annotations
+
+from lightning_fed.features.fault_tolerance.checkpoints import LeaderCheckpointing, PeerDisk, PeerSiteCheckpointing
+from lightning_fed.features.fault_tolerance.connection import PeerConnection, PeerSiteConnection
+from lightning_fed.features.fault_tolerance.consensus import PeerConsensus, PeerSiteConsensus
+from lightning_fed.features.fault_tolerance.extension import FaultTolerance
+from lightning_fed.features.fault_tolerance.setup import PeerSetup, PeerSiteSetup, PeerSources
+from lightning_fed.features.fault_tolerance.sites.extension import FaultTolerantSites
+from lightning_fed.federation.extension import Extension
+from lightning_fed.federation.strategy import FederatedStrategy
+
+
+def check_run(strategy: FederatedStrategy) -> None:
+    if strategy.is_elastic and not strategy.supports_fault_tolerance:
+        raise ValueError(
+            f"{type(strategy).__name__} does not declare fault tolerance (supports_fault_tolerance), which "
+            "on_peer_loss='drop' requires. Use on_peer_loss='raise', and resume from a checkpoint after a failure."
+        )
+
+
+def overrides(strategy: FederatedStrategy) -> list[type]:
+    if not strategy.is_elastic:
+        return []
+    if strategy.federation.policy.data == "own":
+        return [
+            PeerSiteConnection,
+            PeerSiteConsensus,
+            PeerSiteSetup,
+            PeerSiteCheckpointing,
+            PeerDisk,
+            FaultTolerantSites,
+        ]
+    return [PeerConnection, PeerConsensus, PeerSetup, LeaderCheckpointing, PeerDisk, PeerSources]
+
+
+def extensions(strategy: FederatedStrategy) -> list[Extension]:
+    return [FaultTolerance(strategy.federation)] if strategy.is_elastic else []

@@ -1,0 +1,24 @@
+"""Selected by ``data="own"``. A single rank simulates the sites."""
+
+from __future__ import annotations
+
+from lightning_fed.features.sites.checkpoints import SiteCheckpointing, SiteWriter
+from lightning_fed.features.sites.connection import SiteConnection
+from lightning_fed.features.sites.consensus import SiteConsensus
+from lightning_fed.features.sites.data import OwnDataLoading, SiteDataLoading, SiteSources
+from lightning_fed.features.sites.evaluation import SiteEvaluation, SiteResults
+from lightning_fed.features.sites.extension import Sites
+from lightning_fed.features.sites.setup import SiteSetup
+from lightning_fed.federation.extension import Extension
+from lightning_fed.federation.strategy import FederatedStrategy
+
+
+def overrides(strategy: FederatedStrategy) -> list[type]:
+    if strategy.world_size == 1:
+        return [SiteConnection, OwnDataLoading]
+    training = SiteConnection, SiteDataLoading, SiteSources, SiteSetup, SiteConsensus
+    return [*training, SiteEvaluation, SiteResults, SiteCheckpointing, SiteWriter]
+
+
+def extensions(strategy: FederatedStrategy) -> list[Extension]:
+    return [strategy.federation.class_for(Sites)(strategy.federation, strategy.fit)] if strategy.world_size > 1 else []

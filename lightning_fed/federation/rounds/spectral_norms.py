@@ -1,0 +1,67 @@
+"""Adapts the buffers of spectral normalization to the averaged weights."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.utils import parametrize
+from torch.nn.utils.spectral_norm import SpectralNorm
+
+from lightning_fed.federation.clients.placement import moved
+from lightning_fed.federation.federation import Federation
+
+POWER_ITERATIONS = 30
+
+
+def was_settled(federation: Federation, vectors: Sequence[Tensor]) -> bool:
+    """Whether a model is the one whose norms were settled last, as a server's is on resuming or within a round."""
+    pairs = zip(federation.bank.consensus[:2], vectors[:2])
+    may_be = federation.round > 0 and bool(power_iterations(federation.bank.module))
+    return may_be and all(torch.equal(old, new.to(old)) for old, new in pairs)
+
+
+def settle_norms(federation: Federation) -> None:
+    """Make unit vectors of means of some, and let power iterations find the singular vectors of mean weights.
+
+    These are buffers of ``spectral_norm``, new and old; a server sends them out with its model.
+    """
+    bank = federation.bank
+    iterations = power_iterations(bank.module)
+    if federation.num_clients == 1 or not (iterations or bank.unit_vectors):
+        return
+    before = bank.consensus[1].clone()
+    bank.unit_vectors.restore(bank.consensus[1])
+    bank.rows.align()
+    with torch.no_grad():
+        for iterate in iterations * POWER_ITERATIONS:
+            iterate()
+    bank.absorb()
+    changed = before != bank.consensus[1]
+    if bool(changed.any()):
+        federation.algorithm.overwrite_buffers(*moved((changed, bank.consensus[1]), bank.placement.storage))
+        bank.seal()
+
+
+def power_iterations(module: nn.Module) -> list[Callable[[], Any]]:
+    """What takes a step of the power iteration of each layer with a spectral norm."""
+    found: list[Callable[[], Any]] = []
+    for part in module.modules():
+        hooks = part._forward_pre_hooks.values()
+        found += [partial(hook.compute_weight, part, True) for hook in hooks if isinstance(hook, SpectralNorm)]
+        if parametrize.is_parametrized(part):
+            for name, chain in part.parametrizations.items():  # type: ignore[union-attr,operator]
+                if any(buffer.is_floating_point() for buffer in chain.buffers()):
+                    found.append(partial(compute_in_training, part, name, chain))
+    return found
+
+
+def compute_in_training(part: nn.Module, name: str, chain: nn.Module) -> None:
+    """Compute a parametrized weight as a training step does, which takes a step of its power iteration."""
+    was_training = chain.training
+    chain.train()
+    getattr(part, name)
+    chain.train(was_training)
