@@ -59,7 +59,5 @@ class Policy:
         check_flags(cross_evaluate=self.cross_evaluate, secure_aggregation=self.secure_aggregation)
         if self.cross_evaluate and self.evaluate == "consensus":
             raise ValueError("cross_evaluate=True needs the clients' own models. Set evaluate='both' or 'clients'.")
-        if self.cross_evaluate and self.data == "own":
-            raise ValueError("cross_evaluate=True needs all clients' data on every rank. Remove it with data='own'.")
         check_choice("rows_device", self.rows_device, "device", "cpu")
         check_choice("on_nonfinite", self.on_nonfinite, "raise", "drop")

@@ -268,7 +268,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         self._given_own_parameters = policy.own_parameters
         self._create_parts()
         self._given_seed = seed
-        self._counts_clients = num_clients is None and data != "own"
+        self._counts_clients = num_clients is None
         self._until_teardown = Patches()
         self._sample_privacy = self.sample_privacy = sample_privacy
         self.on_missing_state = on_missing_state

@@ -428,7 +428,7 @@ def test_auto_resumes_with_its_choice(tmp_path, monkeypatch):
     [(8, 1, [], 1), (4, 1, [], 0), (8, 4, [], 0), (8, 1, [Watches()], 0)],
 )
 def test_a_sequential_fit_suggests_auto_once(num_clients, clients_per_step, callbacks, hints, monkeypatch, caplog):
-    monkeypatch.setattr(f"{ClientsPerStep.__module__}.HINT_STEPS", 2)
+    monkeypatch.setattr("lightning_fed.federation.steps.vectorizable.HINT_STEPS", 2)
     strategy = GossipStrategy(num_clients=num_clients, clients_per_step=clients_per_step)
     with caplog.at_level("INFO"):
         silent_trainer(strategy, max_epochs=2, callbacks=callbacks).fit(Plain(), loaders(clients(num_clients, 8, 0))[0])

@@ -178,7 +178,7 @@ MOVED = {
     "federation.vectorized_step": "features.vectorized.step",
     "federation.virtual_clock": "federation.plan.virtual_clock",
     "federation.wandb_logging": "features.wandb_logging",
-    "federation.wave_logs": "features.vectorized.logs",
+    "federation.wave_logs": "features.vectorized.step",
     "federation.waves": "features.vectorized.groups",
     "labels": "data.labels",
     "launch": "cli.launch",

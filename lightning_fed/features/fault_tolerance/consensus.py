@@ -23,6 +23,14 @@ class PeerConsensus(Consensus):
     def _squared_distances(self, rows: Tensor) -> np.ndarray:
         return squared_distances_to(self.federation.bank.consensus[0][: rows.shape[1]].to(rows), rows)
 
+    def after_loading(self, is_edited: bool) -> bool:
+        if is_edited:
+            raise ValueError(
+                "on_load_checkpoint has changed weights in checkpoint['state_dict'], which is not supported with "
+                "fault tolerance. Leave them unchanged, or resume with on_peer_loss='raise'."
+            )
+        return False  # the ranks cannot communicate yet
+
     def _coherence(self) -> None:
         return None
 

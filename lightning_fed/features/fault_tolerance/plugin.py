@@ -6,10 +6,19 @@ from lightning_fed.features.fault_tolerance.checkpoints import LeaderCheckpointi
 from lightning_fed.features.fault_tolerance.connection import PeerConnection, PeerSiteConnection
 from lightning_fed.features.fault_tolerance.consensus import PeerConsensus, PeerSiteConsensus
 from lightning_fed.features.fault_tolerance.extension import FaultTolerance
-from lightning_fed.features.fault_tolerance.setup import PeerSetup, PeerSiteSetup, PeerSources
+from lightning_fed.features.fault_tolerance.setup import LeaderLoaders, PeerSetup, PeerSiteSetup, PeerSources
 from lightning_fed.features.fault_tolerance.sites.extension import FaultTolerantSites
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.strategy import FederatedStrategy
+
+
+def configure(strategy: FederatedStrategy) -> None:
+    if (ranks_per_client := strategy.ranks_per_client) > 1 and strategy.federation.policy.data != "own":
+        raise ValueError(
+            f"ranks_per_client={ranks_per_client} averages gradients across ranks at every step, which is not "
+            "supported with on_peer_loss='drop' on shared data. Use ranks_per_client=1, on_peer_loss='raise', or "
+            "data='own'."
+        )
 
 
 def check_run(strategy: FederatedStrategy) -> None:
@@ -32,7 +41,7 @@ def overrides(strategy: FederatedStrategy) -> list[type]:
             PeerDisk,
             FaultTolerantSites,
         ]
-    return [PeerConnection, PeerConsensus, PeerSetup, LeaderCheckpointing, PeerDisk, PeerSources]
+    return [PeerConnection, PeerConsensus, PeerSetup, LeaderCheckpointing, PeerDisk, PeerSources, LeaderLoaders]
 
 
 def extensions(strategy: FederatedStrategy) -> list[Extension]:

@@ -15,6 +15,7 @@ from lightning_fed.federation.launch.agreement import require_agreement
 from lightning_fed.federation.module.initial_model import digest_of
 from lightning_fed.federation.plan.sources.client_sources import ClientSources
 from lightning_fed.federation.plan.sources.loaders import Strided, independent, length_of
+from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
 from lightning_fed.federation.trainer.client_setup import ClientSetup
 
 SAME_START = (
@@ -61,3 +62,8 @@ class PeerSources(SourceSetup):
         )
         step = self.federation.num_clients
         return self._own(lambda client: Strided(independent(data), client, step), shares_seed=True)
+
+
+class LeaderLoaders(HostedLoaders):
+    def _hosted(self, clients: list[int], federation: Federation) -> list[int]:
+        return clients  # the leader validates alone

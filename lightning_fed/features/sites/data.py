@@ -15,6 +15,7 @@ from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.data.data_checks import require_same_classes
 from lightning_fed.federation.data.training_data import SourceSetup
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.launch.agreement import SAME_PROGRAM
 from lightning_fed.federation.plan.loader import batching_of, is_indexed, loading_of
 from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.sources.feed import Feed
@@ -35,6 +36,8 @@ class OwnDataLoading(DataLoading):
 
 
 class SiteDataLoading(OwnDataLoading):
+    _fix_of_plans = SAME_PROGRAM
+
     def _client_ids(self, loader: object) -> None:
         return None
 

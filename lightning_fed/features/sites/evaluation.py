@@ -7,10 +7,17 @@ from functools import partial
 from typing import Any
 
 from lightning_fed.features.sites.logs import SiteLogs
+from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.sources.loaders import batch_size_of
 from lightning_fed.federation.rounds.client_metrics import ClientValues
 from lightning_fed.federation.rounds.client_results import ClientResults
 from lightning_fed.federation.rounds.evaluation import Evaluation, suffix_of
+from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
+
+
+class SiteLoaders(HostedLoaders):
+    def _share(self, mine: list[int], of_ranks: list[Any], federation: Federation) -> list[int]:
+        return mine
 
 
 class SiteResults(ClientResults):

@@ -123,7 +123,7 @@ def agree_on_checkpoint(
         if may_join and confirmed:
             sites = {ranks.site_of[k] for k in machines if confirmed & {part["token"] for part in reports[k]["parts"]}}
             machines = [rank for rank in machines if ranks.site_of[rank] in sites]
-        return newest_common(ranks, wanted, parts, {rank: reports[rank] for rank in machines}, all(asks))
+        return newest_common(ranks, wanted, parts, {rank: reports[rank] for rank in machines}, all(asks), may_join)
     lacking = [rank for rank, report in enumerate(reports) if not report["there"]]
     if lacking and len(lacking) < len(reports):
         if may_join:
@@ -136,7 +136,7 @@ def agree_on_checkpoint(
 
 
 def newest_common(
-    ranks: Ranks, wanted: Path | None, parts: dict[str, Part], reports: dict[int, Any], all_ask: bool
+    ranks: Ranks, wanted: Path | None, parts: dict[str, Part], reports: dict[int, Any], all_ask: bool, may_join: bool
 ) -> Path | None:
     """Choose among checkpoints that were saved on several disks; ``reports`` tell what each machine has."""
     held = {rank: {each["token"]: each for each in report["parts"]} for rank, report in reports.items()}
@@ -174,7 +174,7 @@ def newest_common(
     raise ValueError(
         f"No checkpoint is complete on all disks; these are the rounds of each: {rounds}. Restore the missing or "
         "damaged files from a backup, or load the weights with `load_from_checkpoint` and fit without ckpt_path."
-        + (" A site that has left the run rejoins with an empty checkpoint folder." if ranks.are_sites else "")
+        + (" A site that has left the run rejoins with an empty checkpoint folder." if may_join else "")
     )
 
 

@@ -45,13 +45,13 @@ class ClientEvaluationData:
         if isinstance(loader, HostedLoaders):  # a CombinedLoader keeps those of an earlier call
             loader = loader.data
         if isinstance(loader, ClientLoaders):
-            return HostedLoaders(loader, self._clients_of(loader), self.federation)
+            return self.federation.class_for(HostedLoaders)(loader, self._clients_of(loader), self.federation)
         needs_parts = policy.evaluate == "personal" or policy.cross_evaluate
         if not (needs_parts or (policy.evaluate == "consensus" and self._can_split(loader))):
             return None
         parts = self._split(loader, trained_on)
         clients = self._clients_of(parts, may_pair=not is_split_by_column(getattr(loader, "dataset", None)))
-        return HostedLoaders(parts, clients, self.federation, whole=loader)
+        return self.federation.class_for(HostedLoaders)(parts, clients, self.federation, whole=loader)
 
     def announce_test_clients(self) -> None:
         """Before training, name the clients that only the data module's test set has."""

@@ -22,7 +22,7 @@ from lightning_fed.data.sample_checksums import (
     spread,
 )
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.launch.agreement import SAME_PROGRAM, find_difference, require_agreement
+from lightning_fed.federation.launch.agreement import find_difference, require_agreement
 from lightning_fed.federation.plan.loader import JointDataset, as_loaded, loading_of
 from lightning_fed.federation.plan.sources.loaders import members_of
 from lightning_fed.federation.plan.sources.state import digest
@@ -103,12 +103,6 @@ def warn_of_data_in_buffers(federation: Federation, loader: Any) -> None:
         if id(buffer) in data:
             problem = f"The buffer {layer.name!r} holds the training data, and is sent and averaged with the model."
             warnings.warn(f"{problem} Register it with persistent=False.", stacklevel=1)
-
-
-def require_same_plan(federation: Federation, settings: dict[str, Any]) -> None:
-    """Raise a ValueError if the ranks' loaders lead to different rounds; a collective call."""
-    if is_compared(federation):
-        require_agreement(federation, "plan", settings, SAME_PROGRAM if federation.ranks.are_sites else OWN_DATA)
 
 
 def is_compared(federation: Federation) -> bool:

@@ -117,6 +117,11 @@ class Consensus:
         """Views of what other ranks may see of a model's three vectors."""
         return vectors
 
+    def after_loading(self, is_edited: bool) -> bool:
+        """Compute it from restored rows. Returns whether any rank has edited the checkpoint's weights."""
+        self.refresh()
+        return any(self.federation.ranks.gather_plain(is_edited))
+
     def written(self) -> list[Tensor]:
         """A whole copy on the host, if hooks have written what clients get only before their next step."""
         bank = self.federation.bank

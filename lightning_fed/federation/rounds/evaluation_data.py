@@ -58,24 +58,29 @@ class HostedLoaders:
         self._keeps_workers = isinstance(federation.participation, FullParticipation)
         self.owners: deque[int] = deque()
         self.is_repeated = False
-        ranks, exchange = federation.ranks, federation.exchange
-        validates_alone = ranks.is_elastic and not ranks.are_sites  # as the leader
-        held_out = [client for client in clients if client >= federation.num_clients]
-        hosted = {*exchange.clients, *held_out[exchange.host :: federation.layout.num_hosts]}
-        opened = {client: self.open(client) for client in sorted(clients) if validates_alone or client in hosted}
+        opened = {client: self.open(client) for client in self._hosted(sorted(clients), federation)}
         mine = [(client, length) for client, loader in opened.items() if (length := length_of(loader)) != 0]
-        of_ranks = ranks.site.gather_plain(mine)
+        of_ranks = federation.ranks.site.gather_plain(mine)
         self.lengths = {client: length for of_rank in of_ranks for client, length in of_rank}
-        if not (self.lengths or ranks.are_sites):
-            raise ValueError("No client has evaluation samples. Add data, or increase client_eval_split.")
-        share = [client for client, _ in mine]
-        is_movable = federation.policy.evaluate == "consensus" and not (ranks.are_sites or callable(data.clients))
-        if is_movable and len(of_ranks) > 1 and (whole is not None or not all(of_ranks)):
-            # Every rank has the global model, and needs samples to synchronize metrics that keep them in lists.
-            has_enough, everyone = len(self.lengths) >= ranks.world_size, sorted(self.lengths)
-            share = everyone[ranks.global_rank :: ranks.world_size] if has_enough else everyone
-            self.is_repeated = not has_enough and ranks.global_rank > 0
+        share = self._share([client for client, _ in mine], of_ranks, federation)
         self.loaders = {client: opened[client] if client in opened else self.open(client) for client in share}
+
+    def _hosted(self, clients: list[int], federation: Federation) -> list[int]:
+        held_out, exchange = [each for each in self._places if each >= federation.num_clients], federation.exchange
+        hosted = {*exchange.clients, *held_out[exchange.host :: federation.layout.num_hosts]}
+        return [client for client in clients if client in hosted]
+
+    def _share(self, mine: list[int], of_ranks: list[Any], federation: Federation) -> list[int]:
+        """The clients whose data this rank reads."""
+        if not self.lengths:
+            raise ValueError("No client has evaluation samples. Add data, or increase client_eval_split.")
+        is_movable = federation.policy.evaluate == "consensus" and not callable(self.data.clients)
+        if not (is_movable and len(of_ranks) > 1 and (self._whole is not None or not all(of_ranks))):
+            return mine
+        # Every rank has the global model, and needs samples to synchronize metrics that keep them in lists.
+        ranks, everyone = federation.ranks, sorted(self.lengths)
+        self.is_repeated = len(everyone) < ranks.world_size and ranks.global_rank > 0
+        return everyone if len(everyone) < ranks.world_size else everyone[ranks.global_rank :: ranks.world_size]
 
     def __getattr__(self, name: str) -> Any:
         """Hooks find this in ``trainer.val_dataloaders``, and may read the ``batch_size`` of the user's loader."""

@@ -70,15 +70,7 @@ def take_over_loaded(
         ValueError: if there are any, and ranks may die.
     """
     is_edited = any(bool(mask.any()) for mask in edits)
-    if federation.ranks.is_elastic:  # which cannot talk yet
-        if is_edited:
-            raise ValueError(
-                "on_load_checkpoint has changed weights in checkpoint['state_dict'], which is not supported with "
-                "fault tolerance. Leave them unchanged, or resume with on_peer_loss='raise'."
-            )
-        return
-    federation.consensus.refresh()
-    if any(federation.ranks.gather_plain(is_edited)):
+    if federation.consensus.after_loading(is_edited):
         for vector, values, changed in zip(federation.bank.consensus, loaded, edits):
             vector[changed] = values[changed]
         take_over_written(federation, begin)

@@ -35,7 +35,6 @@ from lightning_fed.federation.checkpoints.stopped_fits import (
 from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
 from lightning_fed.federation.exchange.ranks import Ranks
-from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.numbering import require_unplanned
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
@@ -240,8 +239,19 @@ class Checkpointing:
                 self.fit.running.resume(logged)
             trainer = self.fit.joint_step.module.trainer
             correct_resumed_epoch(trainer, self.federation, self.resume.header, self.fit.patches)
-            warn_of_missing_clients(self.federation, self.resume)
+            self._warn_of_missing_clients(self.resume)
             self.resume = None
+
+    def _warn_of_missing_clients(self, resume: FederationCheckpoint) -> None:
+        """A fault-tolerant leader saves only its own clients."""
+        missing = self.federation.num_clients - sum(stop - start for start, stop in resume.header["blocks"])
+        has_state = self.federation.algorithm.keeps_rows or self.federation.policy.optimizer_state == "keep"
+        if missing > 0 and has_state and "hosts" not in resume.header:
+            rank_zero_warn(
+                f"{str(resume.path)!r} was saved with on_peer_loss='drop' and lacks {missing} clients, which "
+                "resume from the consensus model with new optimizers. To save all clients, use "
+                "on_peer_loss='raise' or data='own'."
+            )
 
     def remove(self, filepath: str | Path, io: CheckpointIO) -> None:
         """Delete a checkpoint, on the rank that has written it."""
@@ -251,17 +261,6 @@ class Checkpointing:
     def _deletes(self, path: Path) -> bool:
         known = [writes for folder, writes in self.fit.folders.is_writer.items() if path.is_relative_to(folder)]
         return known[0] if known else self.federation.ranks.is_global_zero
-
-
-def warn_of_missing_clients(federation: Federation, resume: FederationCheckpoint) -> None:
-    """A fault-tolerant leader saves only its own clients."""
-    missing = federation.num_clients - sum(stop - start for start, stop in resume.header["blocks"])
-    has_state = federation.algorithm.keeps_rows or federation.policy.optimizer_state == "keep"
-    if missing > 0 and has_state and not federation.ranks.are_sites and "hosts" not in resume.header:
-        rank_zero_warn(
-            f"{str(resume.path)!r} was saved with on_peer_loss='drop' and lacks {missing} clients, which resume from "
-            "the consensus model with new optimizers. To save all clients, use on_peer_loss='raise' or data='own'."
-        )
 
 
 def optimizer_names(optimizers: Sequence[Optimizer]) -> dict[str, str]:

@@ -16,14 +16,16 @@ from lightning_fed.data.labels import labels_in_batches, labels_of
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
 from lightning_fed.federation.data.data_checks import (
+    OWN_DATA,
+    is_compared,
     require_common_dataset,
     require_same_classes,
-    require_same_plan,
     warn_of_data_in_buffers,
 )
 from lightning_fed.federation.data.full_batch import share_full_batch
 from lightning_fed.federation.data.training_data import SourceSetup, unwrap, uses_indices
 from lightning_fed.federation.fit import Fit
+from lightning_fed.federation.launch.agreement import require_agreement
 from lightning_fed.federation.plan.loader import batching_of, check_shards, client_shards, federated_loader, order_of
 from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.numbering import apply_numbering, check_files, client_ids_of
@@ -51,6 +53,8 @@ class DataLoading:
         dataset: the indexed training data, if there is any.
         resumed: the checkpoint of the fit, until its settings have been compared with the training loader.
     """
+
+    _fix_of_plans = OWN_DATA  # for ranks whose loaders lead to different rounds
 
     def __init__(self, fit: Fit) -> None:
         self.fit, self.federation = fit, fit.federation
@@ -127,7 +131,9 @@ class DataLoading:
         rounds = rounds if isinstance(rounds, int) else work.rounds_per_pass(planned)
         work, rounds = self.fit.epoch_limit.apply(trainer, work, rounds, max(map(len, planned)))
         mine = self.settings(work, rounds)
-        require_same_plan(federation, {name: mine[name] for name in mine if not name.startswith("minibatches")})
+        if is_compared(federation):
+            plan = {name: mine[name] for name in mine if not name.startswith("minibatches")}
+            require_agreement(federation, "plan", plan, self._fix_of_plans)
         if self.resumed is not None:
             self._resume(self.resumed, mine, rounds, trainer)
         for extension in federation.extensions:

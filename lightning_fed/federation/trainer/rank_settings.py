@@ -68,12 +68,6 @@ class RankSettings(DDPStrategy):
         timeout = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         check_seconds(timeout=timeout, ping_timeout=ping_timeout, **given(start_timeout=start_timeout))
         check_backend(process_group_backend)
-        if on_peer_loss == "drop" and ranks_per_client > 1 and federation.policy.data != "own":
-            raise ValueError(
-                f"ranks_per_client={ranks_per_client} averages gradients across ranks at every step, which is not "
-                "supported with on_peer_loss='drop' on shared data. Use ranks_per_client=1, on_peer_loss='raise', or "
-                "data='own'."
-            )
         self.federation = federation  # first: Lightning's constructor reads properties
         super().__init__(
             process_group_backend=process_group_backend,
