@@ -11,8 +11,8 @@ from torch.utils.data import Dataset
 
 from lightning_fed.checks import check_arrays, given
 from lightning_fed.data.labels import labels_of, one_for_each
+from lightning_fed.files.client_ids import NaturalShards
 from lightning_fed.files.values import as_array, in_client_order
-from lightning_fed.partition.natural_clients import NaturalShards
 
 Indices = Sequence[Any] | Mapping[Any, Any]
 

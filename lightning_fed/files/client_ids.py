@@ -7,6 +7,8 @@ import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+import numpy as np
+
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.files.numbers import parse_number
 
@@ -56,3 +58,21 @@ def compare_ids(where: str, clients: Mapping[Any, int], data_ids: Sequence[str])
         raise ValueError(f"{problem} {fix}, or use the numbers 0 to {len(data_ids) - 1} in the file.")
     if first in known and len(clients) < len(data_ids):
         rank_zero_warn(f"{problem} A file that omits clients is read by their numbers from 0; to use ids, name all.")
+
+
+class NaturalShards(list[np.ndarray]):
+    """The sample indices of clients that have one id each.
+
+    Attributes:
+        ids: of each client.
+        size_order: the clients from the largest down, which is how earlier checkpoints number them.
+    """
+
+    def __init__(self, shards: Iterable[np.ndarray], ids: list[Any], size_order: list[int]) -> None:
+        super().__init__(shards)
+        self.ids = ids
+        self.size_order = size_order
+
+    @property
+    def is_in_size_order(self) -> bool:
+        return self.size_order == sorted(self.size_order)

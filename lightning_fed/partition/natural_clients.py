@@ -2,34 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from heapq import heapreplace
 from typing import Any, Literal
 from unicodedata import normalize
 
 import numpy as np
 
-from lightning_fed.files.client_ids import id_order
+from lightning_fed.files.client_ids import NaturalShards, id_order
 
 ClientOrder = Literal["id", "size"]
-
-
-class NaturalShards(list[np.ndarray]):
-    """The sample indices of clients that have one id each.
-
-    Attributes:
-        ids: of each client.
-        size_order: the clients from the largest down, which is how earlier checkpoints number them.
-    """
-
-    def __init__(self, shards: Iterable[np.ndarray], ids: list[Any], size_order: list[int]) -> None:
-        super().__init__(shards)
-        self.ids = ids
-        self.size_order = size_order
-
-    @property
-    def is_in_size_order(self) -> bool:
-        return self.size_order == sorted(self.size_order)
 
 
 def count_groups(name: str, values: np.ndarray) -> int:
