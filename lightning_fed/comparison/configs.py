@@ -180,7 +180,7 @@ def listed(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value] if isinstance(value, dict) else []
 
 
-def fits(callback: Config, strategy: Any) -> bool:
+def fits(callback: Config, strategy: Config | str) -> bool:
     """Whether a callback of the base has its place in a run: no bar, and without a federation none that draws it."""
     place, _, name = callback["class_path"].rpartition(".")
     kind = getattr(import_module(place), name)

@@ -13,20 +13,21 @@ from lightning_fed.federation.clients import logs
 from lightning_fed.federation.plan import sampler
 from lightning_fed.federation.plan.participation import FullParticipation
 from lightning_fed.federation.steps import local_step
+from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.federation.trainer import companion, processes
 
 
 class Companion(companion.Companion):
     replaced_by = f"{companion.__name__}.Companion"
 
-    def __init__(self, strategy: Any) -> None:
+    def __init__(self, strategy: FederatedStrategy) -> None:
         super().__init__(strategy.fit)
 
 
 class LocalStep(local_step.LocalStep):
     replaced_by = f"{local_step.__name__}.LocalStep"
 
-    def __init__(self, strategy: Any, module: Any) -> None:
+    def __init__(self, strategy: FederatedStrategy, module: Any) -> None:
         super().__init__(strategy.federation, module)
 
 

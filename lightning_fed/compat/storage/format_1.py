@@ -66,7 +66,7 @@ class FromFormat1(Migration):
         migrate_algorithm(stored)
 
 
-def existing_arguments(strategy: Any) -> list[str]:
+def existing_arguments(strategy: object) -> list[str]:
     """The arguments that a run may have set without format 1 recording them, also those of a user's subclass."""
     names = set(ARGUMENTS.split())
     for kind in type(strategy).__mro__:

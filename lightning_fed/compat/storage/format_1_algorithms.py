@@ -33,7 +33,7 @@ def migrate_algorithm(stored: StoredFederation) -> None:
         _modest(stored, state)
 
 
-def _is_a(strategy: Any, name: str) -> bool:
+def _is_a(strategy: object, name: str) -> bool:
     return any(base.__name__ == name for base in type(strategy).__mro__)
 
 

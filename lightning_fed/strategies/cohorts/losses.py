@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from lightning_fed.federation.plan.participation import Course
 from lightning_fed.federation.rounds.client_pass import Measure
+from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.second_pass import training_loss
 from lightning_fed.strategies.server.server import ServerStrategy
 
@@ -53,14 +54,14 @@ def sample_losses_of(clients: np.ndarray, course: Course, loss: Measure | None) 
 
 def server_of(course: Course, fix_of_manual: str | None) -> Any:
     """The strategy, which must have a global model; and automatic optimization, unless ``fix_of_manual`` is None."""
-    strategy: Any = course.algorithm
+    strategy = cast(FederatedStrategy, course.algorithm)
     rule, has_server = type(strategy.participation).__name__, isinstance(strategy, ServerStrategy)
     if not has_server:
         raise ValueError(
             f"participation={rule} needs the losses of a global model, which {type(strategy).__name__} does not have. "
             "Use FedAvgStrategy or another strategy with a server."
         )
-    if fix_of_manual is not None and not strategy.lightning_module.automatic_optimization:
+    if fix_of_manual is not None and not strategy._connected_module.automatic_optimization:
         raise ValueError(
             f"participation={rule} calls training_step to measure losses, which would train the model under manual "
             f"optimization. {fix_of_manual}."

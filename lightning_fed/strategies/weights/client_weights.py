@@ -5,13 +5,19 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from inspect import signature
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 import torch
 
 from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.federation import Federation
+
+
+class ComparesUpdates(Protocol):
+    """The strategy of a rule that sets ``looks_at_updates``."""
+
+    def products_of_updates(self) -> np.ndarray: ...
 
 
 class ClientWeights(ABC):

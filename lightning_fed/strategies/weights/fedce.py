@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, cast
 
 import numpy as np
 import torch
 
 from lightning_fed.checks import check_choice
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.second_pass import training_loss
-from lightning_fed.strategies.weights.client_weights import ClientWeights
+from lightning_fed.strategies.weights.client_weights import ClientWeights, ComparesUpdates
 
 
 class FedCE(ClientWeights):
@@ -35,8 +36,7 @@ class FedCE(ClientWeights):
         self.combine = combine
 
     def check_data(self, federation: Federation) -> None:
-        strategy: Any = federation.algorithm
-        if not strategy.lightning_module.automatic_optimization:
+        if not cast(FederatedStrategy, federation.algorithm)._connected_module.automatic_optimization:
             raise ValueError(
                 f"weighting={self!r} calls training_step to measure losses, which would train the model under manual "
                 "optimization. Use another weighting."
@@ -44,9 +44,8 @@ class FedCE(ClientWeights):
 
     def of(self, contributors: np.ndarray, federation: Federation) -> np.ndarray:
         weights, rounds, cosines, losses = self.history
-        strategy: Any = federation.algorithm
         last = weights[contributors] if weights.any() else np.ones(len(contributors))
-        found = cosines_with_others(strategy.products_of_updates(), last)
+        found = cosines_with_others(cast(ComparesUpdates, federation.algorithm).products_of_updates(), last)
         rounds[contributors] += 1
         cosines[contributors] += (found - cosines[contributors]) / rounds[contributors]
         weights[:] = 0

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import numpy as np
 
 from lightning_fed.checks import check_choice, check_numbers
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.strategies.weights.client_weights import ClientWeights
 
 
@@ -35,7 +36,7 @@ class FedDisco(ClientWeights):
 
     def check_data(self, federation: Federation) -> None:
         if self._shards is not federation.shards:
-            strategy: Any = federation.algorithm
+            strategy = cast(FederatedStrategy, federation.algorithm)
             ranks = federation.ranks
             clients = federation.exchange.clients if ranks.are_sites else range(federation.num_clients)
             try:

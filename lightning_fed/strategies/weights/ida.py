@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import cast
 
 import numpy as np
 
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.federation import Federation
-from lightning_fed.strategies.weights.client_weights import ClientWeights
+from lightning_fed.strategies.weights.client_weights import ClientWeights, ComparesUpdates
 
 
 class IDA(ClientWeights):
@@ -28,8 +28,7 @@ class IDA(ClientWeights):
         self.eps = eps
 
     def of(self, contributors: np.ndarray, federation: Federation) -> np.ndarray:
-        strategy: Any = federation.algorithm
-        return self.weights(strategy.products_of_updates())
+        return self.weights(cast(ComparesUpdates, federation.algorithm).products_of_updates())
 
     def weights(self, products: np.ndarray) -> np.ndarray:
         """Compute client weights from the inner products of the updates, ``[S, S]``."""
