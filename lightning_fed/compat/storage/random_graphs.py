@@ -6,8 +6,6 @@ import copy
 from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar
 
-from lightning_fed.topology import random_graphs
-
 PAIRWISE = "pairwise_random_graph"  # among a checkpoint's settings; false if absent
 AnyTopology = TypeVar("AnyTopology")
 
@@ -30,6 +28,8 @@ def topologies_in(value: Any, seen: set[int]) -> Iterator[Any]:
 
 def depends_on_release(topology: Any, num_clients: int) -> bool:
     """Whether a checkpoint decides which edges a topology has. A custom one may create a random graph."""
+    from lightning_fed.topology import random_graphs
+
     return num_clients > random_graphs.PAIRWISE_CLIENTS and any(
         isinstance(each, random_graphs.ErdosRenyi) or not type(each).__module__.startswith("lightning_fed.")
         for each in topologies_in(topology, set())

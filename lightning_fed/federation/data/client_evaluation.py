@@ -12,7 +12,6 @@ import numpy as np
 from torch.utils.data import DataLoader
 
 from lightning_fed._lightning import CombinedLoader, Trainer, TrainerFn, isolate_rng, rank_zero_info, rank_zero_warn
-from lightning_fed.data.client_data_module import ClientDataModule
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.client_index import are_off_by_one, listed, match_clients
@@ -58,6 +57,8 @@ class ClientEvaluationData:
         data, known = self.trainer.datamodule, self.federation.data.ids  # type: ignore[attr-defined]
         if known is None:
             return
+        from lightning_fed.data.client_data_module import ClientDataModule
+
         dataset = getattr_static(data, "test_dataset", None)  # a user's property may need `setup("test")`
         dataset = data.test_dataset if dataset is ClientDataModule.test_dataset else dataset
         if (ids := ids_of(dataset)) is None or self._needs_held_out_samples(dataset):
@@ -108,6 +109,8 @@ class ClientEvaluationData:
         data = self.trainer.datamodule  # type: ignore[attr-defined]
         if self.federation.algorithm.has_consensus or not is_split_by_column(dataset):
             return False
+        from lightning_fed.data.client_data_module import ClientDataModule
+
         if not isinstance(data, ClientDataModule) or not data.client_eval_split or data._validates_by_id:
             return False
         clients = match_clients(ids_of(dataset) or [], ids_of(data.train_dataset), data.num_clients)

@@ -13,9 +13,7 @@ from typing import Any
 import numpy as np
 
 from lightning_fed.checks import check_numbers, check_paths, content_of, given
-from lightning_fed.federation.plan.latency_matrix import read_latency_matrix
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
-from lightning_fed.federation.plan.tables import check_table_ids, read_table
 from lightning_fed.topology.mixing_matrix import Matrix, entries_of
 
 # Of no paper: round numbers for a computer at home that trains a small model.
@@ -192,6 +190,8 @@ class VirtualClock:
 
     def check_ids(self, ids: Sequence[str]) -> None:
         """Raise a ValueError if a file uses these ids of the data's clients for other clients."""
+        from lightning_fed.federation.plan.tables import check_table_ids
+
         if self.devices_csv is not None:
             check_table_ids("devices_csv", self.devices_csv, DEVICE_COLUMNS, 1, ids)
         if self.latency_csv is not None:
@@ -206,6 +206,8 @@ class VirtualClock:
 
     def _latencies(self, num_clients: int, seed: int) -> np.ndarray:
         """Seconds from row to column ``[N + 1, N + 1]``; the last row and column are the server's."""
+        from lightning_fed.federation.plan.latency_matrix import read_latency_matrix
+
         if self.latency_csv is not None:
             return read_latencies(self.latency_csv, num_clients)
         if self.latency_matrix_ms is not None:
@@ -364,6 +366,8 @@ def read_devices(path: str, num_clients: int) -> tuple[np.ndarray, np.ndarray, n
     Raises:
         ValueError: for a client that is unknown, named twice or missing, and for numbers out of range.
     """
+    from lightning_fed.federation.plan.tables import read_table
+
     columns = DEVICE_COLUMNS[1:]
     devices = np.full((num_clients, len(columns)), np.nan)
     for line in read_table("devices_csv", path, DEVICE_COLUMNS, id_columns=["client"], num_clients=num_clients):
@@ -391,6 +395,8 @@ def read_latencies(path: str, num_clients: int) -> np.ndarray:
     Raises:
         ValueError: for a client that is unknown, a pair that is named twice or missing, and a time out of range.
     """
+    from lightning_fed.federation.plan.tables import read_table
+
     latency = np.full((num_clients, num_clients), np.nan, dtype=np.float64)
     for line in read_table("latency_csv", path, LATENCY_COLUMNS, id_columns=["from", "to"], num_clients=num_clients):
         pair, seconds = (line.client("from", num_clients), line.client("to", num_clients)), line.values["seconds"]

@@ -7,7 +7,6 @@ from contextlib import nullcontext, suppress
 from typing import Any
 
 from lightning_fed._lightning import Callback, CombinedLoader, Trainer, TrainerFn, _request_dataloader, isolate_rng
-from lightning_fed.data.client_data_module import ClientDataModule
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.data.training_data import WholeData
 from lightning_fed.federation.fit import Fit
@@ -46,8 +45,11 @@ class ClientCount:
         if not self._is_fit and policy.evaluate == "consensus":
             return setup_environment()
         count = None if self._source.is_module() else count_clients(data)
-        if isinstance(data, ClientDataModule) and not is_in_use("train_dataloader", data, ClientDataModule):
-            count = data.num_clients
+        if datamodule is not None:
+            from lightning_fed.data.client_data_module import ClientDataModule
+
+            if isinstance(data, ClientDataModule) and not is_in_use("train_dataloader", data, ClientDataModule):
+                count = data.num_clients
         self._use(count)
         is_known = self._is_fit and (count is not None or not self._source.is_module())
         if is_known or strategy.is_elastic or policy.shard_client:  # these cannot connect twice

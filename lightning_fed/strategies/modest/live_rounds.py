@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -11,16 +12,20 @@ from torch import Tensor
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.modest.live import LiveFederation
 from lightning_fed.modest.rules import Rules
 from lightning_fed.modest.simulation import SEED_MODEL, Model
 from lightning_fed.strategies.modest.models import Models
+
+if TYPE_CHECKING:
+    from lightning_fed.modest.live import LiveFederation
 
 
 def start_nodes(strategy: FederatedStrategy, rules: Rules) -> LiveFederation:
     """Start this rank's nodes from the module's current model."""
     assert strategy.lightning_module is not None and strategy.peers is not None
     epochs, survivors = strategy.lightning_module.trainer.max_epochs, strategy.peers.survivors
+    from lightning_fed.modest.live import LiveFederation  # needs the fault tolerance feature
+
     return LiveFederation(
         strategy.peers,
         strategy.layout,

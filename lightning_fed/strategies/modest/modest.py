@@ -6,7 +6,7 @@ Shapes: N = clients (the nodes), C = clients on this rank, P = numbers in a row.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
 import torch
@@ -28,12 +28,14 @@ from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.task_sampler import TaskSampler
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.modest.live import LiveFederation
 from lightning_fed.modest.rules import SIMULATION, Rules
 from lightning_fed.modest.simulation import SEED_MODEL, FederationDied, Model, RoundPlan, Simulation
 from lightning_fed.strategies.modest import live_rounds
 from lightning_fed.strategies.modest.last_checkpoint import last_checkpoint
 from lightning_fed.strategies.modest.models import Models
+
+if TYPE_CHECKING:
+    from lightning_fed.modest.live import LiveFederation
 
 UNDER_WAY = (
     "weights were written into the module while the nodes of MoDeSTStrategy(on_peer_loss='drop') are training other "
