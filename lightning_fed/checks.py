@@ -16,6 +16,8 @@ from numbers import Integral, Real
 from pathlib import Path
 from typing import Any
 
+from lightning_fed._lazy import import_all
+
 MAX_CLIENTS = 5_000_000
 MAX_FILE_BYTES = 500_000_000  # of a table, a graph or an attribute file
 
@@ -257,6 +259,7 @@ def check_pairs(interval: str, /, **pairs: Any) -> None:
 def _object_meant(value: Any, kinds: Iterable[type]) -> str:
     """The end of a message, if somebody has passed a class, or its name in any spelling, instead of an object."""
     name = value.__name__ if isinstance(value, type) else value
+    import_all()
     derived: type
     for kind in kinds:
         for derived in kind.__subclasses__():

@@ -5,14 +5,12 @@ Lightning would reject them before any of our code runs, as an "invalid strategy
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from functools import wraps
-from importlib.abc import MetaPathFinder
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 from typing import Any
 
+from lightning_fed._lazy import after_import
 from lightning_fed._lightning import PACKAGE, Callback, LightningDataModule, LightningModule, Strategy, StrategyRegistry
 from lightning_fed._lightning.choice import STANDALONE, UNIFIED, VARIABLE
 
@@ -26,25 +24,7 @@ FIX = (
 
 def install() -> None:
     """Check the arguments of the other package's Trainer, from now on or from when the program imports it."""
-    if TRAINER_MODULE in sys.modules:
-        _guard(sys.modules[TRAINER_MODULE])
-    else:
-        sys.meta_path.insert(0, _Finder())
-
-
-class _Finder(MetaPathFinder):
-    def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(fullname, path) if fullname == TRAINER_MODULE else None
-        if spec is None or not isinstance(spec.loader, SourceFileLoader):
-            return None
-        spec.loader = _Loader(fullname, spec.loader.path)
-        return spec
-
-
-class _Loader(SourceFileLoader):
-    def exec_module(self, module: ModuleType) -> None:
-        super().exec_module(module)
-        _guard(module)
+    after_import(TRAINER_MODULE, _guard)
 
 
 def _guard(module: ModuleType) -> None:

@@ -9,6 +9,8 @@ from contextlib import suppress
 from difflib import get_close_matches
 from types import TracebackType
 
+from lightning_fed._lazy import import_all
+
 KEY = re.compile(r'Parser key "([^"]+)":')
 TYPE_NAMES = {
     "int": "an integer",
@@ -60,7 +62,8 @@ def package_of(error: BaseException) -> str:
 
 
 def subclasses(base: type[object]) -> Iterator[type]:
-    """The imported subclasses of a class, at any depth."""
+    """The built-in and the imported subclasses of a class, at any depth."""
+    import_all()
     for child in base.__subclasses__():
         yield child
         yield from subclasses(child)

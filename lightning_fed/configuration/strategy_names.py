@@ -67,7 +67,7 @@ def unknown_strategy(name: str) -> str:
     """The error for an unknown name, with the strategy that was probably meant."""
     if recipe := RECIPES.get(_short(name)):
         return f"--trainer.strategy {name} is not a strategy of its own: use {recipe}."
-    classes = [exported for exported in lightning_fed.__all__ if exported.endswith("Strategy")]
+    classes = [exported for exported in dir(lightning_fed) if exported.endswith("Strategy")]
     nearest = get_close_matches(name, [*SHORT_NAMES, *classes], n=1)
     meant = f": did you mean {nearest[0]}?" if nearest else "."
     return (

@@ -88,6 +88,8 @@ def takes_bank(setup: Any) -> bool:
 
 def adapt(cls: Any) -> None:
     """Connect the deprecated hooks of a new subclass."""
+    if cls.__module__.startswith("lightning_fed.strategies."):
+        return
     for hook, declaration in STATE_HOOKS.items():
         if getattr(cls, hook) is not getattr(Algorithm, hook) and StateHooks not in cls.__mro__:
             warn(f"`{cls.__name__}.{hook}`", f"the class attribute `{declaration}` to declare the state")

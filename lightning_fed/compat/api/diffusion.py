@@ -10,7 +10,6 @@ from typing import Any, Literal
 from torch import Tensor
 
 import lightning_fed.modules.diffusion as diffusion
-from lightning_fed.compat.api import imports
 from lightning_fed.compat.api.deprecation import (
     DEPRECATED_KEYWORDS,
     Keyword,
@@ -116,7 +115,6 @@ def adapt_weighting(cls: Any) -> None:
 
 def install() -> None:
     """Call once, at the end of ``lightning_fed.modules.diffusion``."""
-    imports.install()
     translate_constructor(diffusion.FDistill, F_DISTILL, translate_f_distill)
     attach(diffusion.FDistill, save_hyperparameters=save_hyperparameters)
     rename_keyword(diffusion.EDMDenoiser, "__init__", "time_embedding", "parametrisation", TimeEmbedding)

@@ -1,16 +1,26 @@
-"""Installs the deprecated API of everything that ``import lightning_fed`` loads."""
+"""Installs the deprecated API of the engine and the strategies."""
 
+from types import ModuleType
+
+from lightning_fed._lazy import after_import
 from lightning_fed.aggregation.robust import CoordinateMedian, TrimmedMean
-from lightning_fed.compat.api import algorithm_hooks, imports, pickles, renamed_members, rule_hooks, strategies
+from lightning_fed.compat.api import algorithm_hooks, imports, pickles, renamed_members, rule_hooks
 from lightning_fed.compat.api.deprecation import rename_attribute, rename_keyword
 from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.strategies import FedAvgStrategy, FederatedStrategy
 
 
+def add_keywords(module: ModuleType) -> None:
+    from lightning_fed.compat.api import strategies
+
+    strategies.install(module)
+
+
 def install() -> None:
-    """Call once, after the strategies are imported."""
+    """Call once."""
     imports.install()
-    strategies.install()
+    after_import("lightning_fed.strategies.gossip.gossip", add_keywords)
+    after_import("lightning_fed.strategies.compressed.econtrol", add_keywords)
     algorithm_hooks.install()
     rule_hooks.install()
     renamed_members.install()

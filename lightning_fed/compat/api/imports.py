@@ -1,4 +1,4 @@
-"""Makes the old paths in ``moved.py`` importable."""
+"""Makes the old paths in ``moved.py`` importable, and hides that modules are imported on first use."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from importlib.util import find_spec, spec_from_file_location
 from types import ModuleType
 from typing import Any
 
+from lightning_fed._lazy import after_import, has_submodule, import_all
 from lightning_fed.compat.api.deprecation import warn
 from lightning_fed.compat.api.moved import MOVED
 
@@ -48,7 +49,7 @@ def moved_attribute(path: str, name: str) -> Any:
     if f"{path}.{name}".removeprefix(PREFIX) in MOVED:
         return import_module(f"{path}.{name}")
     for module in () if name.startswith("__") else new_modules(path):
-        if name in vars(module):
+        if name in dir(module):
             value = vars(module)[name]
             if not is_external(value):  # a star import also asks for what the module itself imports
                 warn(f"`{path}.{name}`", f"`{getattr(value, 'replaced_by', f'{module.__name__}.{name}')}`")
@@ -66,15 +67,43 @@ class MovedModules(MetaPathFinder, Loader):
         return ModuleSpec(fullname, self, is_package=True) if new_paths(fullname) else None
 
     def exec_module(self, module: ModuleType) -> None:
-        names = {name for new in new_modules(module.__name__) for name in vars(new) if not name.startswith("_")}
+        names = {name for new in new_modules(module.__name__) for name in dir(new) if not name.startswith("_")}
         vars(module).update(__getattr__=partial(moved_attribute, module.__name__), __all__=sorted(names))
 
 
+def forward_attributes(module: ModuleType) -> None:
+    """Let a module's attributes include the submodules that are not imported yet, and the names that have moved."""
+    namespace, path = vars(module), module.__name__
+    if "__path__" not in namespace and path.removeprefix(PREFIX) not in MOVED:
+        return
+    exported = namespace.get("__getattr__")
+
+    def __getattr__(name: str) -> Any:
+        if exported and name in namespace.get("__all__", ()):
+            return exported(name)
+        return import_module(f"{path}.{name}") if has_submodule(module, name) else moved_attribute(path, name)
+
+    namespace["__getattr__"] = __getattr__
+
+
+def find_lazy_subclasses(typehints: Any) -> None:
+    """Let jsonargparse resolve short names, such as ``class_path: Ring``, of classes that are not imported yet."""
+    find = getattr(typehints, "get_all_subclass_paths", None)
+    if find is None:  # the function is private
+        import_all()
+        return
+
+    def get_all_subclass_paths(*args: Any, **kwargs: Any) -> Any:
+        import_all()
+        return find(*args, **kwargs)
+
+    typehints.get_all_subclass_paths = get_all_subclass_paths
+
+
 def install() -> None:
-    """Register the finder, and forward from imported modules that still exist but have lost names or submodules."""
-    if not any(isinstance(finder, MovedModules) for finder in sys.meta_path):
-        sys.meta_path.append(MovedModules())
-    for old in MOVED:
-        for path in (PREFIX + old, (PREFIX + old).rpartition(".")[0]):
-            if path in sys.modules:
-                vars(sys.modules[path]).setdefault("__getattr__", partial(moved_attribute, path))
+    """Register the finder of old paths, and adapt modules as they are imported."""
+    if any(isinstance(finder, MovedModules) for finder in sys.meta_path):
+        return
+    sys.meta_path.append(MovedModules())
+    after_import("lightning_fed", forward_attributes)
+    after_import("jsonargparse._typehints", find_lazy_subclasses)

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from lightning_fed._lazy import after_import
 from lightning_fed._version import __version__
 from lightning_fed.compat.api.deprecation import attach
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.federation.privacy_options import SampleLevelPrivacy
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.strategies.personalized.head import Head
 
 ENGINE = {
     *("federation", "fit", "_auxiliary", "_checkpointing", "_client_setup", "_data_loading", "_dp_sgd"),
@@ -22,7 +22,7 @@ ENGINE = {
 OPTIONS = ("participation", "clock", "rules", "given_seed", "client_options")  # of a federation
 
 
-def set_state(strategy: Any, state: dict[str, Any]) -> None:
+def set_state(strategy: FederatedStrategy, state: dict[str, Any]) -> None:
     if state.get("_version") != __version__:
         type(strategy).__init__(strategy, **state["_arguments"])
         earlier = vars(state["federation"])
@@ -37,6 +37,6 @@ def set_state(strategy: Any, state: dict[str, Any]) -> None:
 def install() -> None:
     """Also gives the objects inside a strategy defaults for the attributes that they have gained."""
     attach(FederatedStrategy, __setstate__=set_state)
-    attach(Head, is_binary=False)
+    after_import("lightning_fed.strategies.personalized.head", lambda module: attach(module.Head, is_binary=False))
     attach(SampleLevelPrivacy, target_epsilon=None)
     attach(VirtualClock, latency_matrix_ms=None)

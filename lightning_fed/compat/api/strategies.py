@@ -3,25 +3,17 @@
 from __future__ import annotations
 
 from functools import cache
+from types import ModuleType
 from typing import Any, Literal
 
+from lightning_fed import strategies
 from lightning_fed._lightning import OptimizerCallable
 from lightning_fed.checks import check_choice, given
 from lightning_fed.compat.api.deprecation import Keyword, translate_constructor, warn
 from lightning_fed.compression import Compressor
 from lightning_fed.federation.plan.participation import FullParticipation
+from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.proximal import ProximalOperator
-from lightning_fed.strategies import (
-    BEERStrategy,
-    CDProxSGTStrategy,
-    ChocoStrategy,
-    DSGTStrategy,
-    EControlStrategy,
-    FedEControlStrategy,
-    GossipStrategy,
-)
-from lightning_fed.strategies.gossip.compressed import CompressedGossipStrategy
-from lightning_fed.strategies.gossip.tracking import TrackingStrategy
 
 COMPRESSED = "ChocoStrategy, BEERStrategy or CDProxSGTStrategy"
 GOSSIP = {
@@ -39,10 +31,13 @@ ECONTROL = {
 }
 
 
-def translate_gossip(strategy: Any, old: dict[str, Any], arguments: dict[str, Any]) -> type | None:
+def translate_gossip(strategy: FederatedStrategy, old: dict[str, Any], arguments: dict[str, Any]) -> type | None:
     """Turn a ``GossipStrategy`` into the class that its ``method`` names."""
     if not (old := given(**old)):
         return None
+    from lightning_fed.strategies.gossip.compressed import CompressedGossipStrategy
+    from lightning_fed.strategies.gossip.tracking import TrackingStrategy
+
     name, keywords = type(strategy).__name__, ", ".join(old)
     if isinstance(strategy, (CompressedGossipStrategy, TrackingStrategy)):
         first = next(iter(old))
@@ -55,17 +50,17 @@ def translate_gossip(strategy: Any, old: dict[str, Any], arguments: dict[str, An
     if method == "average":
         warn(f"Passing {keywords} to {name}", f"{name} without them; plain averaging ignores them")
         return None
-    tracking = CDProxSGTStrategy if "compressor" in old else DSGTStrategy
-    new: type = {"choco": ChocoStrategy, "beer": BEERStrategy, "tracking": tracking}[method]
-    arguments |= given(proximal=old.get("proximal")) if new is DSGTStrategy else old
+    tracking = strategies.CDProxSGTStrategy if "compressor" in old else strategies.DSGTStrategy
+    new: type = {"choco": strategies.ChocoStrategy, "beer": strategies.BEERStrategy, "tracking": tracking}[method]
+    arguments |= given(proximal=old.get("proximal")) if new is strategies.DSGTStrategy else old
     rounds = arguments.setdefault("rounds_per_epoch", 1)
     rules = "local_rule=..., " if arguments.get("local_rule") else ""
     warn(f"`{name}(method={method!r})`", f"`{new.__name__}({rules}rounds_per_epoch={rounds!r})`")
-    strategy.__class__ = rebased(strategy.__class__, GossipStrategy, new)
+    strategy.__class__ = rebased(strategy.__class__, strategies.GossipStrategy, new)
     return new
 
 
-def translate_econtrol(strategy: Any, old: dict[str, Any], arguments: dict[str, Any]) -> type | None:
+def translate_econtrol(strategy: FederatedStrategy, old: dict[str, Any], arguments: dict[str, Any]) -> type | None:
     """Turn an ``EControlStrategy`` with several local steps into a ``FedEControlStrategy``."""
     steps = old.get("local_steps", 1)
     if steps is None and old.get("local_epochs", 1) is None:  # a plain LightningCLI passes every default
@@ -88,8 +83,8 @@ def translate_econtrol(strategy: Any, old: dict[str, Any], arguments: dict[str, 
         f"`EControlStrategy(local_steps={steps})`",
         f"`FedEControlStrategy(local_steps={steps}, rounds_per_epoch={rounds!r})`",
     )
-    strategy.__class__ = rebased(strategy.__class__, EControlStrategy, FedEControlStrategy)
-    return FedEControlStrategy
+    strategy.__class__ = rebased(strategy.__class__, strategies.EControlStrategy, strategies.FedEControlStrategy)
+    return strategies.FedEControlStrategy
 
 
 @cache
@@ -113,7 +108,9 @@ def blank_instance(cls: type, old: type, new: type) -> Any:
     return object.__new__(rebased(cls, old, new))
 
 
-def install() -> None:
-    """Add the deprecated keywords."""
-    translate_constructor(GossipStrategy, GOSSIP, translate_gossip)
-    translate_constructor(EControlStrategy, ECONTROL, translate_econtrol)
+def install(module: ModuleType) -> None:
+    """Add the deprecated keywords to the strategy of a module that has just been imported."""
+    if module.__name__.endswith(".gossip"):
+        translate_constructor(module.GossipStrategy, GOSSIP, translate_gossip)
+    else:
+        translate_constructor(module.EControlStrategy, ECONTROL, translate_econtrol)
