@@ -6,7 +6,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from lightning_fed.federation.clients.rows import ALIGNMENT_BYTES, ModuleBuffers, Rows, trainable_parameters
+from lightning_fed.federation.clients.module_buffers import ModuleBuffers
+from lightning_fed.federation.clients.parameters import trainable_parameters
+from lightning_fed.federation.clients.rows import ALIGNMENT_BYTES, Rows
 
 
 def network() -> nn.Sequential:

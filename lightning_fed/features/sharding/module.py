@@ -23,7 +23,7 @@ from lightning_fed._lightning.patches import Patch
 from lightning_fed.features.sharding.checks import OR_WHOLE, ShardChecks
 from lightning_fed.features.sharding.shards import Sharding, StepRoot, sharding_of
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO
-from lightning_fed.federation.clients.rows import trainable_parameters
+from lightning_fed.federation.clients.parameters import trainable_parameters
 from lightning_fed.federation.clients.values import HOST
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.spectral_norms import power_iterations

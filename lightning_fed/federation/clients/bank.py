@@ -17,10 +17,12 @@ from torch import Tensor, nn
 from lightning_fed.compression import Layer
 from lightning_fed.federation.clients.columns import Columns
 from lightning_fed.federation.clients.mixed_rows import rows_for
+from lightning_fed.federation.clients.module_buffers import ModuleBuffers
 from lightning_fed.federation.clients.optimizer_attributes import OptimizerAttributes
 from lightning_fed.federation.clients.own_values import OwnValues
+from lightning_fed.federation.clients.parameters import names_like, trainable_parameters
 from lightning_fed.federation.clients.placement import Placement, moved
-from lightning_fed.federation.clients.rows import ModuleBuffers, Rows, names_like, trainable_parameters
+from lightning_fed.federation.clients.rows import Rows
 from lightning_fed.federation.clients.stacked_states import parts_of
 from lightning_fed.federation.clients.training_states import TrainingStates
 from lightning_fed.federation.clients.unit_vectors import UnitVectors

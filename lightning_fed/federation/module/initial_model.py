@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from lightning_fed._lightning import _sync_module_states
-from lightning_fed.federation.clients.rows import ModuleBuffers
+from lightning_fed.federation.clients.module_buffers import ModuleBuffers
 from lightning_fed.federation.clients.values import strided_parts
 from lightning_fed.federation.exchange.process_groups import communication_device
 from lightning_fed.federation.exchange.ranks import Ranks

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed.federation.clients.rows import names_like
+from lightning_fed.federation.clients.parameters import names_like
 from lightning_fed.federation.federation import Federation
 
 

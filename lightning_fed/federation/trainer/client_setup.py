@@ -13,7 +13,7 @@ from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checks.runtime_checks import new_parameters
 from lightning_fed.federation.checks.settings import rows_include_frozen
 from lightning_fed.federation.clients.bank import ClientBank
-from lightning_fed.federation.clients.rows import trainable_parameters
+from lightning_fed.federation.clients.parameters import trainable_parameters
 from lightning_fed.federation.clients.shared_memory import tie_identical_buffers
 from lightning_fed.federation.clients.state import declared
 from lightning_fed.federation.data.client_evaluation import ClientEvaluationData

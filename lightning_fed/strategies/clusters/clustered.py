@@ -18,7 +18,7 @@ from lightning_fed.checks import check_counts
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.federation.clients.models import Model
-from lightning_fed.federation.clients.rows import names_like
+from lightning_fed.federation.clients.parameters import names_like
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.phases import Phase
 from lightning_fed.federation.plan.randomness import Stream, permutation

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from lightning_fed._lightning import rank_zero_info
 from lightning_fed.checks import check_choice, check_numbers, given
 from lightning_fed.federation.checks.settings import listed_patterns
-from lightning_fed.federation.clients.rows import names_like
+from lightning_fed.federation.clients.parameters import names_like
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.layer_search import forward_positions, in_order
 from lightning_fed.strategies.submodels.depths import DepthStrategy

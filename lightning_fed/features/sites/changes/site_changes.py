@@ -27,7 +27,7 @@ from lightning_fed.features.sites.changes.shared_state import (
 from lightning_fed.features.sites.report_history import HISTORY_KEY
 from lightning_fed.federation.checkpoints.optimizer_states import guard
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
-from lightning_fed.federation.clients.rows import names_like
+from lightning_fed.federation.clients.parameters import names_like
 from lightning_fed.federation.exchange.ranks import Ranks, decode, encode
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.module.initial_model import common_tensors

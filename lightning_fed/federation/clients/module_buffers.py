@@ -1,0 +1,120 @@
+"""Keeps a module's buffers in the rows when user code replaces or resizes them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Mapping, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.clients.places import Place
+from lightning_fed.module_state.checksums import mark
+
+
+class ModuleBuffers:
+    """The persistent buffers of one kind, which stay the same tensor objects even if the module replaces them.
+
+    A buffer that a hook has resized is common to all clients, and one that a step has resized is per client. Its
+    columns stay in the rows, unused.
+
+    Args:
+        module: the user's.
+        floating: the float buffers, or else the int64 ones.
+        left_out: submodules whose buffers are not wanted.
+        shapes: by name, the shapes of buffers at the start of the fit that is resumed.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        floating: bool,
+        *,
+        left_out: Sequence[nn.Module] = (),
+        shapes: Mapping[str, Sequence[int]] | None = None,
+    ) -> None:
+        self._slots: list[tuple[nn.Module, str, Tensor]] = []
+        self._resized: dict[int, tuple[int, ...]] = {}  # by slot: the mark of the module's buffer
+        self.paths: list[str] = []
+        first_paths = {id(buffer): path for path, buffer in module.named_buffers()}
+        for owner in (owner for owner in module.modules() if owner not in left_out):
+            for name, buffer in owner.named_buffers(recurse=False):
+                is_of_kind = buffer.is_floating_point() if floating else buffer.dtype == torch.int64
+                is_dense = buffer.layout == torch.strided  # no graph's adjacency
+                if is_of_kind and is_dense and name not in owner._non_persistent_buffers_set:
+                    self.paths.append(first_paths[id(buffer)])
+                    if shapes and (shape := torch.Size(shapes.get(self.paths[-1], buffer.shape))) != buffer.shape:
+                        self._resized[len(self._slots)], buffer = mark(buffer), buffer.new_zeros(shape)
+                    self._slots.append((owner, name, buffer))
+        uses = Counter(id(buffer) for owner in module.modules() for buffer in owner._buffers.values())
+        self._tied = {number for number, buffer in enumerate(self.tensors) if uses[id(buffer)] > 1}
+        self._views: dict[int, Tensor] = {}  # by slot: the part of the row, while a buffer has storage of its own
+        self._may_resize_in_place = any(not buffer.numel() for buffer in self.tensors)
+
+    @property
+    def names(self) -> list[str]:
+        return [name for _, name, _ in self._slots]
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        return [buffer for _, _, buffer in self._slots]
+
+    def protect_first_turn(self) -> None:
+        """Give buffers their own storage if some are empty: quantization calls ``resize_``, also on others."""
+        for number, buffer in enumerate(self.tensors) if self._may_resize_in_place else ():
+            self._views[number], buffer.data = buffer.data, buffer.data.clone()
+        self._may_resize_in_place = False
+
+    def take_back(self, path: str, shape: Sequence[int], values: Sequence[Tensor]) -> None:
+        """Let a buffer that was resized be in the rows again, with the first of some values if there is any."""
+        owner, name, buffer = self._slots[number := self.paths.index(path)]
+        owner._buffers[name] = buffer = values[0].clone() if values else buffer.new_zeros(shape)
+        self._slots[number] = owner, name, buffer
+        self._resized.pop(number, None)
+
+    def absorb(self, per_client: Container[str], may_resize: bool, may_keep: bool) -> list[tuple[Place, Tensor]]:
+        """Copy values of buffers that the module re-assigned (``self.center = ...``) into the bound row.
+
+        Args:
+            per_client: the paths of those that have left the rows.
+            may_resize: the change is a hook's, for all clients.
+            may_keep: a client may keep a buffer of another shape.
+
+        Returns:
+            The place and the earlier value of each buffer that the client keeps.
+
+        Raises:
+            ValueError: for another change of shape, or a client's change of a buffer that a hook has resized.
+        """
+        kept = []
+        while self._views:
+            number, view = self._views.popitem()
+            owner, name, buffer = self._slots[number]
+            if owner._buffers[name] is buffer and buffer.shape != view.shape:
+                owner._buffers[name] = buffer.detach()
+            buffer.data = view.copy_(buffer) if buffer.shape == view.shape else view
+        for number, (owner, name, buffer) in enumerate(self._slots):
+            current = owner._buffers[name]
+            if current is buffer or current is None or self.paths[number] in per_client:
+                continue
+            if current.shape == buffer.shape and number not in self._resized:
+                if number in self._tied:
+                    rank_zero_warn(
+                        f"The buffer {name!r} of {type(owner).__name__} was assigned a new tensor, and buffers that "
+                        "shared its memory get the same values. To keep them separate, register a clone()."
+                    )
+                buffer.data.copy_(current)
+                owner._buffers[name] = buffer
+            elif may_resize:
+                self._resized[number] = mark(current)
+            elif may_keep and number not in self._resized:
+                kept.append((Place(self.paths[number], owner._buffers, name, owner, None, False, True), buffer.clone()))
+            elif self._resized.get(number) != mark(current):
+                raise ValueError(
+                    f"A training step has changed the buffer {name!r} of {type(owner).__name__}, whose shape was "
+                    f"{list(buffer.shape)} at the start of the fit and is {list(current.shape)} now. Only buffers of "
+                    "a fixed shape can be averaged. Allocate the final shape, change the buffer only in epoch hooks, "
+                    "or register it with persistent=False to give each client its own."
+                )
+        return kept
