@@ -11,6 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_fed as fed
+from lightning_fed.federation.clients.exported import is_exported_unchanged
 
 
 class Mixed(LightningModule):
@@ -82,4 +83,4 @@ def test_a_write_between_rounds_reaches_the_clients():
     writes = LambdaCallback(on_train_epoch_start=lambda _, module: module.head.bias.data.fill_(100))
     strategy = fed.GossipStrategy(num_clients=4)
     assert fit(module := Mixed(), strategy, callbacks=[writes])["head.bias"].min() > 10
-    assert strategy.bank.is_exported_unchanged(module)
+    assert is_exported_unchanged(strategy.bank, module)

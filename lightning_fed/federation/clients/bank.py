@@ -27,7 +27,7 @@ from lightning_fed.federation.clients.stacked_states import parts_of
 from lightning_fed.federation.clients.training_states import TrainingStates
 from lightning_fed.federation.clients.unit_vectors import UnitVectors
 from lightning_fed.federation.clients.unsharded import Unsharded
-from lightning_fed.federation.clients.values import HOST, copied
+from lightning_fed.federation.clients.values import HOST
 from lightning_fed.module_state.checksums import Checksum
 from lightning_fed.module_state.tensor_subclasses import local_part
 
@@ -131,22 +131,8 @@ class ClientBank:
     def _tensors(self) -> list[Tensor]:
         return [tensor for rows in self.matrices for tensor in rows.tensors]
 
-    def reshaped_buffers(self) -> dict[str, list[int]]:
-        """The float buffers to which all clients with rows have given the same new shape."""
-        names = [layer.name for layer in self.buffer_layers if layer.name in self.own.places]
-        shapes = {name: {self.own.value_of(client, name).shape for client in self.present} for name in names}
-        return {name: [*found.pop()] for name, found in shapes.items() if len(found) == 1}
-
-    def unmixed_buffers(self) -> list[str]:
-        """The persistent float buffers that steps have created or reshaped, and that the rows therefore lack."""
-        buffers = [each for each in self.own.places.values() if each.is_registered and not each.is_frozen]
-        names = [each.name for each in buffers if each.key not in each.owner._non_persistent_buffers_set]
-        values = [(name, self.own.value_of(client, name)) for name in names for client in self.present]
-        floats = [(name, value) for name, value in values if torch.is_tensor(value) and value.is_floating_point()]
-        return [name for name, value in floats if value.shape != getattr(self.own.value_of(None, name), "shape", None)]
-
     def grow(self, unfrozen: Mapping[str, nn.Parameter], shapes: Mapping[str, Sequence[int]]) -> Columns:
-        """Add parameters and :meth:`reshaped_buffers` to the rows. Clients keep all that they have."""
+        """Add parameters and reshaped buffers to the rows. Clients keep all that they have."""
         self.bind_consensus()
         before, layers = [rows.matrix for rows in self.matrices], [self.shared_layers, self.layers, self.buffer_layers]
         values = {name: [self.own.value_of(client, name) for client in self.present] for name in shapes}
@@ -468,21 +454,6 @@ class ClientBank:
         for rows in self.matrices:
             rows.release()
         self.training.detach()
-
-    def is_exported_unchanged(self, module: nn.Module) -> bool:
-        """Whether the module still holds what :meth:`export` left in it, in the same tensors."""
-        known = {*map(id, self.parameters)}
-        return all(id(parameter) in known for parameter in module.parameters() if parameter.requires_grad) and all(
-            torch.equal(rows.gather().to(vector.device), rows.rounded(vector))
-            for rows, vector in zip(self.matrices, self.consensus)
-        )
-
-    def state_dict(self) -> dict[str, Any]:
-        """That of the module, with copies of all but the frozen parameters that clients share."""
-        own = {*map(id, self.parameters), *(id(place.stored) for place in self.own.places.values())}
-        named = self.module.named_parameters(remove_duplicate=False)
-        shared = {name for name, parameter in named if not (parameter.requires_grad or id(parameter) in own)}
-        return {name: value if name in shared else copied(value) for name, value in self.module.state_dict().items()}
 
     def has_state(self, client: int) -> bool:
         """Whether a client keeps anything between steps beside its rows."""

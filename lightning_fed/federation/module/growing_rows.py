@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
+from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.columns import Columns
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.optimizer_trials import parameters_of
@@ -67,7 +68,7 @@ class GrowingRows:
         may_shape = mixes_buffers and federation.round == 0 and bank.buffer_layers and not self._unsupported()
         shapes: dict[str, list[int]] = {}
         if may_shape or (self._ranks_may_differ and not self._unsupported()):
-            mine = bank.reshaped_buffers() if may_shape else {}
+            mine = reshaped_buffers(bank) if may_shape else {}
             answers = federation.ranks.gather_plain([bank.rows.names, mine, len(bank.present)])
             unfrozen = [name for name in self.frozen if any(name in names for names, _, _ in answers)]
             first, *others = [theirs for _, theirs, clients in answers if clients] or [{}]
@@ -75,7 +76,7 @@ class GrowingRows:
             if unfrozen or shapes:
                 self._grow(unfrozen, shapes)
             self._ranks_may_differ = bool(self._held(self.frozen))
-        if mixes_buffers and (names := bank.unmixed_buffers()):
+        if mixes_buffers and (names := unmixed_buffers(bank)):
             rank_zero_warn(
                 f"A training step has changed the shape of the buffer {names[0]!r}, so each client keeps its own "
                 "instead of an average. Allocate its final shape in __init__, or register it with persistent=False."
@@ -133,3 +134,19 @@ class GrowingRows:
             is_new = columns.new_in(bank.shared_layers).to(bank.rows_device)
             if is_new.any():
                 algorithm.overwrite(is_new, bank.consensus[0][: bank.num_shared].to(bank.rows_device))
+
+
+def reshaped_buffers(bank: ClientBank) -> dict[str, list[int]]:
+    """The float buffers to which all clients with rows have given the same new shape."""
+    names = [layer.name for layer in bank.buffer_layers if layer.name in bank.own.places]
+    shapes = {name: {bank.own.value_of(client, name).shape for client in bank.present} for name in names}
+    return {name: [*found.pop()] for name, found in shapes.items() if len(found) == 1}
+
+
+def unmixed_buffers(bank: ClientBank) -> list[str]:
+    """The persistent float buffers that steps have created or reshaped, and that the rows therefore lack."""
+    buffers = [each for each in bank.own.places.values() if each.is_registered and not each.is_frozen]
+    names = [each.name for each in buffers if each.key not in each.owner._non_persistent_buffers_set]
+    values = [(name, bank.own.value_of(client, name)) for name in names for client in bank.present]
+    floats = [(name, value) for name, value in values if torch.is_tensor(value) and value.is_floating_point()]
+    return [name for name, value in floats if value.shape != getattr(bank.own.value_of(None, name), "shape", None)]

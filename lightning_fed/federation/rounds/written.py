@@ -5,14 +5,12 @@ A hook may load weights before the first round, or prune, project or replace the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 import torch
 from torch import Tensor
 
 from lightning_fed.federation.federation import Federation
-from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part
 
 
 @torch.no_grad()
@@ -76,28 +74,6 @@ def take_over_loaded(
         take_over_written(federation, begin)
         federation.consensus.invalidate()
         federation.consensus.refresh()
-
-
-@contextmanager
-def keeping_edits(federation: Federation) -> Iterator[None]:
-    """Around binding the consensus model after a fit: changes to the module reach that model; a collective call."""
-    bank, sharding, edits = federation.bank, federation.sharding, []
-    named = dict(bank.module.named_parameters())
-    bank.absorb()
-    for name, parameter in bank.named_parameters():  # the module may have other objects by now, such as whole ones
-        if (now := named.get(name, parameter)) is not parameter and now.shape == parameter.shape:
-            values = local_part(now).detach()
-            if not is_sharded(now):  # those of the first rank, which are saved
-                values = sharding.part_of(sharding.reduce(torch.zeros_like(values) if sharding.index else values))
-            local_part(parameter).detach().copy_(values)
-    for index, rows in enumerate(bank.matrices):
-        values, exported = rows.gather(), rows.rounded(bank.consensus[index])
-        if values.shape == exported.shape and (changed := values.to(exported) != exported).any():
-            edits.append((index, changed, values.to(exported)[changed]))
-    yield
-    for index, changed, values in edits:
-        bank.consensus[index][changed] = values
-    bank.sync()
 
 
 def spread(federation: Federation, written: list[Tensor]) -> None:

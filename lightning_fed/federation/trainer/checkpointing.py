@@ -33,12 +33,12 @@ from lightning_fed.federation.checkpoints.stopped_fits import (
     stops_within_epoch,
 )
 from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
+from lightning_fed.federation.clients.exported import copied_state_dict, keeping_edits
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.numbering import require_unplanned
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
-from lightning_fed.federation.rounds.written import keeping_edits
 from lightning_fed.federation.trainer.data_loading import DataLoading
 
 # A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
@@ -111,9 +111,9 @@ class Checkpointing:
             bank, bound = federation.bank, federation.bank.bound
             warn_of_last_model(federation, "a checkpoint", "save with every_n_epochs (resuming is exact in both cases)")
             with self.fit.between_steps.engine_at_work():
-                with keeping_edits(federation) if is_after_fit else nullcontext():
+                with keeping_edits(bank, federation.sharding) if is_after_fit else nullcontext():
                     trainer.strategy.refresh_consensus()  # type: ignore[attr-defined]
-                state = bank.state_dict()
+                state = copied_state_dict(bank)
                 if bound is not None:
                     bank.bind_client(bound)
         else:

@@ -13,6 +13,7 @@ from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checks.runtime_checks import new_parameters
 from lightning_fed.federation.checks.settings import rows_include_frozen
 from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.exported import is_exported_unchanged
 from lightning_fed.federation.clients.parameters import trainable_parameters
 from lightning_fed.federation.clients.shared_memory import tie_identical_buffers
 from lightning_fed.federation.clients.state import declared
@@ -157,7 +158,7 @@ class ClientSetup:
         self._start_alike(module, fitting, self._continues(module))
 
     def _is_unchanged(self, module: LightningModule) -> bool:
-        return self.federation.bank.is_exported_unchanged(module)
+        return is_exported_unchanged(self.federation.bank, module)
 
     def _common_tensors(self, module: LightningModule) -> dict[str, Tensor]:
         return common_tensors(module)

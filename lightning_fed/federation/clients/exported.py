@@ -1,0 +1,54 @@
+"""The module after a fit: its state, and what the user has changed in it since."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+
+from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.unsharded import Unsharded
+from lightning_fed.federation.clients.values import copied
+from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part
+
+
+def copied_state_dict(bank: ClientBank) -> dict[str, Any]:
+    """The module's state, with copies of all but the frozen parameters that clients share."""
+    own = {*map(id, bank.parameters), *(id(place.stored) for place in bank.own.places.values())}
+    named = bank.module.named_parameters(remove_duplicate=False)
+    shared = {name for name, parameter in named if not (parameter.requires_grad or id(parameter) in own)}
+    return {name: value if name in shared else copied(value) for name, value in bank.module.state_dict().items()}
+
+
+def is_exported_unchanged(bank: ClientBank, module: nn.Module) -> bool:
+    """Whether the module still holds what ``ClientBank.export`` left in it, in the same tensors."""
+    known = {*map(id, bank.parameters)}
+    return all(id(parameter) in known for parameter in module.parameters() if parameter.requires_grad) and all(
+        torch.equal(rows.gather().to(vector.device), rows.rounded(vector))
+        for rows, vector in zip(bank.matrices, bank.consensus)
+    )
+
+
+@contextmanager
+def keeping_edits(bank: ClientBank, sharding: Unsharded) -> Iterator[None]:
+    """Around binding the consensus model after a fit: changes to the module reach that model; a collective call."""
+    edits = []
+    named = dict(bank.module.named_parameters())
+    bank.absorb()
+    for name, parameter in bank.named_parameters():  # the module may have other objects by now, such as whole ones
+        if (now := named.get(name, parameter)) is not parameter and now.shape == parameter.shape:
+            values = local_part(now).detach()
+            if not is_sharded(now):  # those of the first rank, which are saved
+                values = sharding.part_of(sharding.reduce(torch.zeros_like(values) if sharding.index else values))
+            local_part(parameter).detach().copy_(values)
+    for index, rows in enumerate(bank.matrices):
+        values, exported = rows.gather(), rows.rounded(bank.consensus[index])
+        if values.shape == exported.shape and (changed := values.to(exported) != exported).any():
+            edits.append((index, changed, values.to(exported)[changed]))
+    yield
+    for index, changed, values in edits:
+        bank.consensus[index][changed] = values
+    bank.sync()
