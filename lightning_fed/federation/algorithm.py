@@ -59,7 +59,7 @@ class RoundFacts:
 
 
 class Local:
-    """The clients that are taking a local step: one (M = 1), or a wave.
+    """The clients that are taking a local step: one (M = 1), or a vectorized group.
 
     Attributes:
         clients: who they are.

@@ -124,7 +124,7 @@ def fit_warming(world_size: int, directory: str, resume: str | None = None) -> n
     saving = ModelCheckpoint(directory, "{step}", save_top_k=-1, every_n_train_steps=1)
     trainer = silent_trainer(strategy, world_size, max_epochs=6, callbacks=[saving], enable_checkpointing=True)
     trainer.fit(module, loaders(clients(5))[0], ckpt_path=resume)
-    assert strategy.exchange.deals_evenly
+    assert strategy.exchange.balances_cohorts
     return np.append(torch.cat([value.flatten() for value in module.state_dict().values()]).numpy(), module.steps)
 
 

@@ -146,15 +146,15 @@ def test_ranks_must_start_from_one_model() -> None:
 
 def start_between_two_reads():
     slow, fast = (Peers(rank, 2, PING_TIMEOUT, 10.0) for rank in range(2))
-    told = slow.told
+    published = slow.published
 
     def outdated(key):
-        seen = told(key)
+        seen = published(key)
         if not fast.has_started:
             fast.start()
         return seen
 
-    slow.told = outdated
+    slow.published = outdated
     slow.start()
     return slow.has_started and fast.has_started
 

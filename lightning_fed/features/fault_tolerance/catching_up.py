@@ -60,7 +60,7 @@ def start_peers(federation: Federation, peers: Peers) -> list[Tensor]:
     peers.network.most_bytes = 8 * sum(rows.width for rows in bank.matrices) * vectors + SMALL
     if peers.are_sites:
         peers.meetings.advance(federation.round, federation.joint_index)
-    elif not peers.has_returned and (first := peers.first_to_tell("round", federation.round)[1]) != federation.round:
+    elif not peers.has_returned and (first := peers.first_to_publish("round", federation.round)[1]) != federation.round:
         federation.ranks.refuse(
             f"rank {peers.network.rank} would begin in round {federation.round}, but another rank in round {first}, "
             "which can happen after a fit was stopped early. Use a new Trainer and strategy, and the same ckpt_path "

@@ -66,7 +66,7 @@ class MaskedExchange(SiteExchange):
                 "update, which secure_aggregation=True must hide. Set weighting='uniform', or use mixed precision."
             )
         # Buffers may hold tiny constants.
-        is_fine = rows_CP.dtype == torch.float64 or (self.riders is not None and rows_CP is self.riders.matrix)
+        is_fine = rows_CP.dtype == torch.float64 or self._are_buffers(rows_CP)
         mean = rows_CP.new_empty(rows_CP.shape[1], dtype=dtype)
         for columns in summed_columns(rows_CP, block_bytes=REMOTE_BLOCK_BYTES) if len(mean) else ():
             part = self._part_of_sum(rows_CP[:, columns], weights_N, torch.float64).cpu()

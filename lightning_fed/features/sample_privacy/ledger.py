@@ -65,9 +65,9 @@ class Ledger:
         if self._is_announced:
             return
         self._is_announced, peers = True, self._federation.peers
-        if peers is not None and (told := peers.told("privacy").get(self._site)):  # by this site's previous process
-            self.account = told["account"]
-            self._take(told)
+        if peers is not None and (published := peers.published("privacy").get(self._site)):  # before a restart
+            self.account = published["account"]
+            self._take(published)
         if not self.account:
             self.account = next((each["account"] for each in self._own_entries() if not each["is_finished"]), "")
         if not self._read() and self._federation.round and self.account:
@@ -77,7 +77,7 @@ class Ledger:
                 stacklevel=2,
             )
         if peers is not None:
-            peers.tell("accounts", self._entry())
+            peers.publish("accounts", self._entry())
 
     def open(self) -> None:
         """Exchange the sites' budgets; a collective call.
@@ -135,7 +135,7 @@ class Ledger:
         self._write(json.dumps(entry).encode())
         self._written = entry
         if (peers := self._federation.peers) is not None:
-            peers.tell("privacy", entry)
+            peers.publish("privacy", entry)
 
     def close(self) -> None:
         """The fit has ended, so a later one without a checkpoint is a new run."""
@@ -165,7 +165,7 @@ class Ledger:
 
     def _exchange(self, topic: str) -> dict[int, Any]:
         peers = self._federation.peers
-        return self._federation.ranks.gather_sites(topic, self._entry()) if peers is None else peers.told(topic)
+        return self._federation.ranks.gather_sites(topic, self._entry()) if peers is None else peers.published(topic)
 
     def _take(self, entry: dict[str, Any]) -> None:
         self._known |= entry["known"]

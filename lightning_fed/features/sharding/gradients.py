@@ -76,7 +76,7 @@ def reduce_unused_parameters(sharding: Sharding) -> None:
 class ShardedLocalStep(LocalStep):
     def begin(self, joint: JointBatch, batch_idx: int) -> None:
         super().begin(joint, batch_idx)
-        sharding_of(self.federation).checks.compares = self.bank.own.looks
+        sharding_of(self.federation).checks.compares = self.bank.own.compares_all
 
     def _step_of(self, part: ClientBatch, step: Callable[..., Any]) -> Callable[..., Any]:
         return partial(self._gathering, super()._step_of(part, step))

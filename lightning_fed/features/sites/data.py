@@ -109,9 +109,9 @@ def sizes_of_sites(federation: Federation, mine: list[Size]) -> list[Size]:
 
     def from_store() -> dict[int, Any]:
         assert peers is not None
-        peers.tell("sizes", mine)
+        peers.publish("sizes", mine)
         peers.await_others()
-        return peers.told("sizes")
+        return peers.published("sizes")
 
     sizes = ranks.site.of_first(from_store) if ranks.is_elastic else ranks.gather_sites("sizes", mine)
     hosts = range(layout.num_hosts)

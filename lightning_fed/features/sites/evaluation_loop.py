@@ -56,7 +56,7 @@ class SiteEvaluationLoop:
             return
         if self._uses_store and self.federation.ranks.has_met_peers:
             peers = self.federation.peers
-            self._counts = self.federation.ranks.site.of_first(lambda: peers.told(TOPIC) if peers else {})
+            self._counts = self.federation.ranks.site.of_first(lambda: peers.published(TOPIC) if peers else {})
         is_needed = any(self._counts.values())
         if is_needed and not self._has_joined:
             self._join()
@@ -67,7 +67,7 @@ class SiteEvaluationLoop:
         if not self._uses_store:
             self._counts = self.federation.ranks.gather_sites(TOPIC, count)
         elif (peers := self.federation.peers) is not None:
-            peers.tell(TOPIC, count)
+            peers.publish(TOPIC, count)
         self._refresh()
 
     def _request(self, request: Callable[[], Any]) -> Any:

@@ -29,7 +29,7 @@ FLIP_DISTANCE = 0.03
 
 
 def check_vectorized(local_step: LocalStep) -> None:
-    """Refuse settings under which the clients of a wave would not train as they do one by one.
+    """Refuse settings under which the clients of a vectorized group would not train as they do one by one.
 
     Raises:
         CannotVectorize: naming the setting.
@@ -45,7 +45,7 @@ def check_optimizer(optimizer: Optimizer) -> None:
         raise CannotVectorize(f"the optimizer {type(optimizer).__name__} {problem}")
 
 
-# ----------------------------------------------------------------------------------------------------- the first wave
+# ---------------------------------------------------------------------------------------------------- the first group
 
 
 class Trial:

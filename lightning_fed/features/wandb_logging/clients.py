@@ -27,10 +27,10 @@ def samples_of_clients(federation: Federation) -> list[int | None]:
         is_counted = [size["samples"] is not None for size in sources.sizes for _ in size["batches"]]
         samples = [count if is_known else None for count, is_known in zip(samples, is_counted)]
     if federation.ranks.are_sites and (peers := federation.peers) is not None:
-        told = peers.told("sizes")  # also by sites that joined late, whose shards here are placeholders
+        published = peers.published("sizes")  # also by sites that joined late, whose shards here are placeholders
         for site in range(federation.layout.num_hosts):
             for place, client in enumerate(federation.layout.clients_of(site)):
-                counts = told[site][place]["samples"] if site in told else None
+                counts = published[site][place]["samples"] if site in published else None
                 samples[client] = counts[0] if counts else None
     return samples
 

@@ -48,7 +48,7 @@ class RunIdentity:
         if self._is_free:
             run_id = self.id or self._stored(checkpoint)
         if peers is not None and self._is_free:
-            agreed = peers.first_to_tell(PROPOSED, run_id or new_id())[1]
+            agreed = peers.first_to_publish(PROPOSED, run_id or new_id())[1]
             run_id = run_id or agreed
         self._use(run_id)
         self.follow_leader()
@@ -82,13 +82,13 @@ class RunIdentity:
     def announce(self) -> None:
         """Tell later leaders which run this rank has opened."""
         if (peers := self.federation.peers) is not None:
-            peers.tell(OPENED, self.id)
+            peers.publish(OPENED, self.id)
 
     def follow_leader(self) -> None:
         """Take the id of the run that an earlier leader has opened, which may differ from the proposed one."""
         peers = self.federation.peers
         if peers is not None and self._is_free and self.loggers[0]._experiment is None:
-            self._use(next(iter(peers.told(OPENED).values()), None))
+            self._use(next(iter(peers.published(OPENED).values()), None))
 
     def save(self, checkpoint: dict[str, Any]) -> None:
         self.follow_leader()

@@ -96,7 +96,7 @@ class BetweenSteps:
             self._seal_client()
             return
         is_one_of_many = len(bank.present) > 1 and not bank.one_model and not self.federation.consensus.is_shown
-        if self._is_seen and bank.own.looks and is_one_of_many:
+        if self._is_seen and bank.own.compares_all and is_one_of_many:
             bank.absorb()  # what the client's own step has put in the place of its tensors
             self._seal_client()
 
@@ -118,7 +118,7 @@ class BetweenSteps:
         federation, bank = self.federation, self.federation.bank
         is_private = federation.algorithm.hides_clients  # whose steps show clients all the same, to other hooks
         shows_client = not bank.one_model and (is_private or not federation.consensus.is_shown)
-        is_due = bank.own.looks and federation.position.joint_batch.index < FIRST_STEPS
+        is_due = bank.own.compares_all and federation.position.joint_batch.index < FIRST_STEPS
         if not (shows_client and is_due and (federation.num_clients > 1 or is_private)):
             self.kept_aside.forget()
         elif (is_private or self._shows_consensus) and not is_within_step:

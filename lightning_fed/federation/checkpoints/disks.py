@@ -58,20 +58,20 @@ def writer_of_each_rank(ranks: Ranks, folder: Path) -> list[int]:
     machines = sorted({*ranks.machine_of})
     if len(machines) == 1:
         return [0] * ranks.world_size
-    is_remote, looks = isinstance(folder, UrlPath), ranks.global_rank in machines
+    is_remote, checks_disk = isinstance(folder, UrlPath), ranks.global_rank in machines
     # A new name, which no network file system remembers as missing.
     mark = uuid.uuid5(uuid.NAMESPACE_URL, str(folder)).hex if is_remote else f".probe-{uuid.uuid4().hex}"
-    if looks and not is_remote:
+    if checks_disk and not is_remote:
         with suppress(OSError):  # the save then reports it
             folder.mkdir(parents=True, exist_ok=True)
             (folder / mark).touch()
     marks, found = ranks.gather_plain(mark), ranks.global_rank
-    if looks:
+    if checks_disk:
         earlier = (rank for rank in machines if rank < ranks.global_rank)
         seen = (k for k in earlier if marks[k] == mark or (not is_remote and os.path.isfile(folder / marks[k])))
         found = next(seen, found)
     writers = ranks.gather_plain(found)
-    if looks and not is_remote:
+    if checks_disk and not is_remote:
         with suppress(OSError):
             (folder / mark).unlink()
     return [writers[machine] for machine in ranks.machine_of]

@@ -62,7 +62,7 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
     federation.data.legacy_data_order = saved.header.get("legacy_data_order", False)
     federation.data.numbers_by_size = saved.header.get("numbers_by_size", True)
     exchange.sent_bytes[:] = np.array(saved.header["sent_bytes"], dtype=np.int64)
-    exchange.deals_evenly &= saved.header.get("sources") is None
+    exchange.balances_cohorts &= saved.header.get("sources") is None
     exchange.server_bytes = saved.header["server_bytes"]
     require_own_clients(saved, federation)
     if federation.clock is not None and saved.header.get("clock") is not None:
@@ -140,10 +140,10 @@ def frozen_parameters(saved: FederationCheckpoint, bank: ClientBank) -> Iterator
 def require_own_clients(saved: FederationCheckpoint, federation: Federation) -> None:
     """Raise a ValueError if this is one disk's part of a checkpoint, and this rank's clients are in another."""
     blocks, hosts, exchange = saved.header["blocks"], saved.header.get("hosts"), federation.exchange
-    if hosts is None or (exchange.deals_evenly and not federation.joint_index):
+    if hosts is None or (exchange.balances_cohorts and not federation.joint_index):
         return
     clients = {client for start, stop in blocks for client in range(start, stop)}
-    if not clients >= {*exchange.clients} or (exchange.deals_evenly and hosts != federation.layout.num_hosts):
+    if not clients >= {*exchange.clients} or (exchange.balances_cohorts and hosts != federation.layout.num_hosts):
         raise ValueError(
             f"The checkpoint {str(saved.path)!r} has only clients {sorted(clients)[:10]}, because its run saved on "
             f"several disks, but {federation.ranks.name(federation.ranks.global_rank)} needs clients "
@@ -239,7 +239,7 @@ def blocks(saved: FederationCheckpoint, federation: Federation) -> Iterator[tupl
     """Yields (start, stop, content) for each file that may tell of this rank's clients."""
     mine, exchange = federation.exchange.clients, federation.exchange
     for start, stop in () if saved.restarts_clients else saved.header["blocks"]:
-        if exchange.deals_evenly or range(max(start, mine.start), min(stop, mine.stop)):
+        if exchange.balances_cohorts or range(max(start, mine.start), min(stop, mine.stop)):
             yield start, stop, saved.load(block_name(start, stop))
 
 
@@ -258,6 +258,6 @@ def clients_of_block(federation: Federation, start: int, stop: int, content: dic
     The position is None for clients that are not at home anywhere, of which only the present ones have a state.
     """
     mine, exchange = federation.exchange.clients, federation.exchange
-    if exchange.deals_evenly:
+    if exchange.balances_cohorts:
         return dict.fromkeys(set(content["present"]) & set(exchange.present.tolist()))
     return {client: client - start for client in range(max(start, mine.start), min(stop, mine.stop))}

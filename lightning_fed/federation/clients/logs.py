@@ -194,7 +194,7 @@ class ClientLogs:
         metric_attribute: str | None = None,
         rank_zero_only: bool = False,
     ) -> None:
-        """What ``self.log`` does meanwhile; ``value`` may be ``[M]`` if the step is that of a wave."""
+        """What ``self.log`` does meanwhile; ``value`` may be ``[M]`` if the step is that of a vectorized group."""
         on_step = self.on_step if on_step is None else on_step
         on_epoch = self.on_epoch if on_epoch is None else on_epoch
         reduction = reduce_fx.lower() if isinstance(reduce_fx, str) else getattr(reduce_fx, "__name__", str(reduce_fx))

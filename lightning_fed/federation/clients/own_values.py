@@ -56,7 +56,7 @@ class OwnValues:
         places: those that are per client, by name.
         detector: finds further ones.
         may_change: whether the module had tensors in no row, or room for them in a plain object, from the start.
-        looks: in this joint step, also compare large tensors to which no write was recorded.
+        compares_all: in this joint step, also compare large tensors to which no write was recorded.
         keeps: whether clients keep what their turns change.
         has_turn: the bound client is taking a turn whose changes it keeps.
         hooks: those that steps have installed, which all clients share.
@@ -81,7 +81,7 @@ class OwnValues:
         self._counters: set[str] = set()  # paths of dictionary entries that steps have created and counted in
         self._pending: dict[int, tuple[dict[str, Any], dict[str, Any], torch.device]] = {}  # restored, without a place
         self._client: int | None = None
-        self._is_training = self._is_in_step = self.has_turn = self._is_due = self.looks = False
+        self._is_training = self._is_in_step = self.has_turn = self._is_due = self.compares_all = False
         self.keeps, self.hooks = True, InstalledHooks()
         self._hook_values = HookValues()
         self.detector = ChangeDetector(module, in_rows, width, shared, self.places, self._drop_replaced)
@@ -90,10 +90,10 @@ class OwnValues:
         self._union = Union(self.detector.common, self._results)
         self.may_change = self.detector.graph.has_room_for_tensors()
 
-    def begin_step(self, looks: bool) -> None:
-        """A joint step begins; see :attr:`looks`."""
+    def begin_step(self, compares_all: bool) -> None:
+        """A joint step begins; see :attr:`compares_all`."""
         self.begin_epoch()  # Lightning skips that hook when it resumes within an epoch
-        self.looks, self._is_training, self._is_in_step, self._is_due = looks, True, True, True
+        self.compares_all, self._is_training, self._is_in_step, self._is_due = compares_all, True, True, True
 
     # ------------------------------------------------------------------------------------------------ a client's turn
 
@@ -110,7 +110,7 @@ class OwnValues:
         self._hide()
         if self._is_due and self._is_in_step:
             self._is_due = False
-            self.detector.refresh(self.looks)
+            self.detector.refresh(self.compares_all)
             self._shared_writes.begin_step()
         self._client, self.has_turn = client, self._is_in_step and self.keeps
         self.hooks.begin_pass(client, is_repeated=not self.has_turn)
@@ -190,7 +190,7 @@ class OwnValues:
 
     def _find(self, client: int, had_turn: bool) -> None:
         has_wrapper = False  # wrappers come first
-        for place, old, begin in self.detector.new_state(self.looks, had_turn):
+        for place, old, begin in self.detector.new_state(self.compares_all, had_turn):
             self._add(place, begin)
             warn_of_weight_views(self._module, [(place.name.removesuffix(CONTENTS), place.stored)])
             has_wrapper |= wraps_layer(place)

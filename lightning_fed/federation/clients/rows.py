@@ -73,7 +73,7 @@ class Rows:
     ) -> None:
         self.tensors = list(tensors)
         self.names = names
-        # With the shapes of one client, which the tensors have not while they are those of a wave.
+        # With the shapes of one client, which the tensors do not have in a vectorized group.
         self.templates = [torch.empty(tensor.shape, device="meta") for tensor in self.tensors]
         self.width = sum(tensor.numel() for tensor in self.tensors)
         self.one_for_all = one_for_all
@@ -251,7 +251,7 @@ class Rows:
         if len(slots) > len(self._working):
             self.forget_views()
             self._working = self._bound.new_empty(self._padded(len(slots)))[:, : self.width]
-        if self.one_for_all:  # a local rule may move the clients of a wave apart
+        if self.one_for_all:  # a local rule may move the clients of a vectorized group apart
             return self._working[: len(slots)].copy_(self._matrix[: len(slots)])
         self._taken = list(slots)
         for row, slot in zip(self._working, slots):

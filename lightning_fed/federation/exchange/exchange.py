@@ -71,7 +71,7 @@ class Exchange(Traffic, ABC):
         host: the host of this rank.
 
     Attributes:
-        deals_evenly: clients leave no state behind, so each cohort is dealt out evenly, whoever is at home where.
+        balances_cohorts: clients leave no state behind, so each cohort is divided evenly among the hosts.
         holders: int64 ``[K]``, the clients that have rows, sorted; by default all.
         present: int64 ``[C]``, those of them on this rank: whose rows ``rows_CP`` are, in this order.
         has_lost_cohort: no client of the last :meth:`upload_mean` was running, so its result is not new.
@@ -81,7 +81,7 @@ class Exchange(Traffic, ABC):
         super().__init__(layout)
         self.host = host
         self.clients = layout.clients_of(host)
-        self.deals_evenly = False
+        self.balances_cohorts = False
         self.hold(np.arange(layout.num_clients))
         self.has_lost_cohort = False
         self._plans: OrderedDict[tuple[Any, ...], tuple[Matrix, MixingPlan]] = OrderedDict()
@@ -96,7 +96,7 @@ class Exchange(Traffic, ABC):
     def share_of(self, clients: np.ndarray, host: int | None = None) -> np.ndarray:
         """Those of some clients (sorted) that a host trains, by default this rank's."""
         host = self.host if host is None else host
-        if self.deals_evenly:
+        if self.balances_cohorts:
             size, larger = divmod(len(clients), self.layout.num_hosts)  # like np.array_split, which is slow
             return np.asarray(clients)[host * size + min(host, larger) :][: size + (host < larger)]
         return among(clients, self.layout.clients_of(host))
@@ -280,7 +280,7 @@ class Exchange(Traffic, ABC):
         receive(self.sum(tensor))
 
     def upload_along(self, rows_CP: Tensor, weights_N: np.ndarray, receive: Callable[[Tensor], None]) -> None:
-        """The same for an :meth:`upload_mean` of the :attr:`riders`."""
+        """The same for an :meth:`upload_mean` of the :attr:`averaged_buffers`."""
         receive(self.upload_mean(rows_CP, weights_N))
 
     def _weighted_sum(self, rows_CP: Tensor, weights_N: np.ndarray, dtype: torch.dtype) -> Tensor:

@@ -23,7 +23,7 @@ class Traffic:
         message_dtype: what ``mix_`` rounds rows to on their way to other clients, on any rank; None: not.
         clock: what the communication takes; None if no time is counted.
         whole_width: of the rows of sharded clients, of which this rank has a part. Bytes are those of whole rows.
-        riders: rows (float buffers) that travel in the messages of others, so that the clock sees one message.
+        averaged_buffers: float buffers that are sent with the parameters, so that the clock sees one message.
     """
 
     def __init__(self, layout: Layout) -> None:
@@ -33,7 +33,7 @@ class Traffic:
         self.wire_bytes = 0
         self.message_dtype: torch.dtype | None = None
         self.clock: VirtualClock | None = None
-        self.riders: Rows | None = None
+        self.averaged_buffers: Rows | None = None
         self.whole_width: int | None = None
 
     @property
@@ -58,17 +58,18 @@ class Traffic:
         self.clock = clock
 
     def message_bytes(self, rows_CP: Tensor) -> int:
-        """Bytes of one message with what rides along; 0 for the riders, which are in a message already."""
-        riders = self.riders.matrix if self.riders is not None else rows_CP[:, :0]
-        return (
-            0
-            if rows_CP is riders
-            else sum(self._width(rows) * self._sent_as(rows).itemsize for rows in (rows_CP, riders))
-        )
+        """Bytes of one message including the averaged buffers; 0 for those, which are in a message already."""
+        buffers = self.averaged_buffers.matrix if self.averaged_buffers is not None else rows_CP[:, :0]
+        if rows_CP is buffers:
+            return 0
+        return sum(self._width(rows) * self._sent_as(rows).itemsize for rows in (rows_CP, buffers))
+
+    def _are_buffers(self, rows_CP: Tensor) -> bool:
+        return self.averaged_buffers is not None and rows_CP is self.averaged_buffers.matrix
 
     def _width(self, rows_CP: Tensor) -> int:
         """The elements that a client sends of such a row."""
-        if self.whole_width is None or not rows_CP.shape[1] or (self.riders and rows_CP is self.riders.matrix):
+        if self.whole_width is None or not rows_CP.shape[1] or self._are_buffers(rows_CP):
             return rows_CP.shape[1]
         return self.whole_width
 
@@ -98,5 +99,5 @@ class Traffic:
         """Count a message of so many bytes from j to every other i with ``support[i, j] != 0``, and its time."""
         self.sent_bytes += messages_sent(support_NN) * message_bytes
         if self.clock is not None:
-            riders = self.riders.row_bytes if self.riders is not None else 0
-            self.clock.mixed(support_NN, message_bytes + riders)
+            buffer_bytes = self.averaged_buffers.row_bytes if self.averaged_buffers is not None else 0
+            self.clock.mixed(support_NN, message_bytes + buffer_bytes)

@@ -102,7 +102,8 @@ class GrowingRows:
             for name in unfrozen:
                 self.frozen[name].requires_grad_(True)
             columns = bank.grow({name: self.frozen.pop(name) for name in unfrozen}, shapes)
-            federation.exchange.riders = None if federation.exchange.riders is None else bank.buffers
+            if federation.exchange.averaged_buffers is not None:
+                federation.exchange.averaged_buffers = bank.buffers
             federation.position.buffers_before = columns.widened(federation.position.buffers_before, None)
             self._begin_algorithm()
             self._restore_algorithm(shared, own, columns)

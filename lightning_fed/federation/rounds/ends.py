@@ -27,7 +27,7 @@ def start_round(federation: Federation) -> None:
     if not algorithm.keeps_rows:
         hold_rows(federation, federation.cohort)
         ranks, layout = federation.ranks, federation.layout
-        may_move = federation.exchange.deals_evenly and layout.num_hosts > 1 and not ranks.is_elastic
+        may_move = federation.exchange.balances_cohorts and layout.num_hosts > 1 and not ranks.is_elastic
         if may_move and federation.may_have_own_values:
             replica = layout.replica_of_rank(ranks.global_rank)
             hand_over(bank, {*federation.cohort.tolist()}, replica, ranks.gather_files)

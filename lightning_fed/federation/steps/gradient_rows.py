@@ -1,4 +1,4 @@
-"""The gradients of one client, or of a wave, as rows that an algorithm can correct.
+"""The gradients of one client, or of a vectorized group, as rows that an algorithm can correct.
 
 Shapes: M = clients that take a local step together, S = elements of a row that algorithms see.
 """

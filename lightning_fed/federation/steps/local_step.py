@@ -93,7 +93,7 @@ class LocalStep:
         self.bank.optimizer_attributes.begin_step(self.module.trainer)
         self.bank.sync()  # a client that stays bound must round like one that is bound again
         # All steps of the rounds 0, 1, 2, 4, 8, ..., and the first one of every round.
-        self.bank.own.begin_step(looks=joint.index == 0 or joint.round & (joint.round - 1) == 0)
+        self.bank.own.begin_step(compares_all=joint.index == 0 or joint.round & (joint.round - 1) == 0)
         self.passes.begin_step(begins_window=joint.index % self.federation.sampler.work.accumulate == 0)
         correctors = *self.federation.rules, self.federation.algorithm  # callbacks may have added rules
         self._corrections = [each.correct for each in correctors if each.corrects]

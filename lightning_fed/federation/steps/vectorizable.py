@@ -11,7 +11,7 @@ SMALL_MODEL = 100_000  # parameters
 
 
 class CannotVectorize(RuntimeError):
-    """A wave of clients cannot be trained in one step; the message says why, and ends without a full stop."""
+    """A group of clients cannot be trained in one step; the message says why, and ends without a full stop."""
 
 
 def check_step_settings(local_step: LocalStep) -> None:

@@ -205,13 +205,13 @@ class ClientSetup:
             buffer_shapes=self._buffer_shapes,
         )
         federation.start_over(bank)
-        exchange.deals_evenly = not has_client_state(federation, module)
+        exchange.balances_cohorts = not has_client_state(federation, module)
         exchange.hold(np.arange(federation.num_clients if algorithm.keeps_rows else 0))
         bank.hold(exchange.present.tolist())
         for extension in federation.extensions:
             extension.reset(module)
         exchange.reset_counts()
-        exchange.riders = bank.buffers if policy.float_buffers == "mix" else None
+        exchange.averaged_buffers = bank.buffers if policy.float_buffers == "mix" else None
         if federation.clock is not None:
             federation.clock.reset()
         self.fit.begin_algorithm()

@@ -125,7 +125,7 @@ class DataLoading:
             setup = federation.class_for(SourceSetup)(federation, trainer, work, limit, self.resumed)
             sources, federation.data.shards = setup.open(dataloader)
             planned = [range(batches * work.client_batch_size) for batches in sources.batches]
-            federation.exchange.deals_evenly = False  # a client stays on the rank that has its source
+            federation.exchange.balances_cohorts = False  # a client stays on the rank that has its source
         federation.sources = sources
         rounds = federation.policy.rounds_per_epoch
         rounds = rounds if isinstance(rounds, int) else work.rounds_per_pass(planned)

@@ -17,7 +17,7 @@ NOTHING: Entry = (BEFORE_ALL, "", BEFORE_ALL)
 # How many steps of one rank wait here for this one, which is behind; no rank is ever so far ahead.
 MOST_STEPS = 16
 # How many times within the ping timeout a rank that waits looks whether the others live.
-LOOKS = 2
+POLLS = 2
 
 
 class PeerMail:
@@ -48,7 +48,7 @@ class PeerMail:
     @property
     def look_interval(self) -> float:
         """Seconds of silence after which a rank that waits should ask whether the others live."""
-        return self.survivors.ping_timeout / LOOKS
+        return self.survivors.ping_timeout / POLLS
 
     def heard(self, message: Received) -> None:
         """Somebody lives."""

@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 # What notes between ranks hold beside their kind.
 NOTE = {"sender": int, "header": dict, "number": int, "to": int, "generation": int, "name": str}
 # How often a rank that waits for a link looks whether the peer has been restarted meanwhile.
-SECONDS_BETWEEN_LOOKS = 0.5
+SECONDS_BETWEEN_POLLS = 0.5
 
 
 class PeerNetwork(Network):
@@ -245,7 +245,7 @@ class PeerNetwork(Network):
                 self._post(rank, incarnation, request)
                 asked = self._linked_incarnation[rank] = incarnation
             with suppress(queue.Empty):
-                return accepted.get(timeout=SECONDS_BETWEEN_LOOKS)
+                return accepted.get(timeout=SECONDS_BETWEEN_POLLS)
             if self._closed or time.monotonic() > deadline:
                 raise ConnectionError(f"rank {rank} did not answer within {self.connect_timeout} s.")
 

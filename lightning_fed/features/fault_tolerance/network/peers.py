@@ -89,16 +89,16 @@ class Peers:
         """What messages call some peers."""
         return ", ".join(site_name(rank) if self.are_sites else f"rank {rank}" for rank in sorted(ranks))
 
-    def first_to_tell(self, key: str, value: Any) -> tuple[int, Any]:
+    def first_to_publish(self, key: str, value: Any) -> tuple[int, Any]:
         """The rank that has first entered a value under a key, and that value."""
         rank, first = self.network.store.value(f"first/{key}", tuple).compare_set(None, (self.network.rank, value))
         return rank, first
 
-    def tell(self, key: str, value: Any) -> None:
-        """Enter this rank's value under a key, for :meth:`told`."""
+    def publish(self, key: str, value: Any) -> None:
+        """Enter this rank's value under a key, for :meth:`published`."""
         self.network.store.value(f"told/{key}/{self.network.rank}", list, owner=self.network.rank).set([value])
 
-    def told(self, key: str) -> dict[int, Any]:
+    def published(self, key: str) -> dict[int, Any]:
         """The values that ranks have entered under a key so far, by rank."""
         store, ranks = self.network.store, range(self.network.num_ranks)
         return {
@@ -127,11 +127,11 @@ class Peers:
         if self._running:
             return
         everyone, deadline = {*range(self.network.num_ranks)}, self.network.clock() + self.start_timeout
-        self.tell("started", True)
+        self.publish("started", True)
         with self.network.waiting(self.start_timeout, "start_timeout") as report:
             while True:
                 is_decided = self._refusal.get() is not None  # read first: a rank enters its start before it decides
-                started = {*self.told("started")}
+                started = {*self.published("started")}
                 if started == everyone or is_decided or self.network.clock() > deadline:
                     break
                 report(everyone - started)
@@ -275,7 +275,7 @@ class ElasticRanks(Ranks):
 
     def first_entered(self, topic: str, value: Any) -> dict[str, Any]:
         def enter(peers: Peers) -> dict[str, Any]:
-            rank, first = peers.first_to_tell(topic, value)
+            rank, first = peers.first_to_publish(topic, value)
             return {peers.names([rank]): first}
 
         return self.site.of_first(lambda: {} if self.peers is None else enter(self.peers))

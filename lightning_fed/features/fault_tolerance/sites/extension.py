@@ -54,7 +54,7 @@ class FaultTolerantSites(Sites):
             self._fast_forward.offer(checkpoint, checkpoint[SITES_KEY]["longest"])
             if directory := checkpoint[KEY].get("directory"):
                 site, name = self.federation.exchange.host, f"owner of {directory} {checkpoint[SITES_KEY]['origin']}"
-                if (first := self.federation.peers.first_to_tell(name, site)[1]) != site:
+                if (first := self.federation.peers.first_to_publish(name, site)[1]) != site:
                     raise copied_checkpoint(first, site)
 
     def training_loader(self, data: Any, plan_rounds: Callable[[], object]) -> object:

@@ -32,7 +32,7 @@ class FastForward:
         if (peers := self.federation.peers) is not None:
             position = {name: checkpoint[KEY][name] for name in ("round", "epoch_start")}
             progress = b64encode(encode(trainer_progress(checkpoint))).decode()
-            peers.tell("resumed", {**position, "longest": longest, "progress": progress})
+            peers.publish("resumed", {**position, "longest": longest, "progress": progress})
 
     def skip_rounds(self) -> None:
         """Go to the newest position that a site has resumed from, before any joint step is planned."""
@@ -41,7 +41,7 @@ class FastForward:
             return
         if type(federation.sampler) is not ClientBatchSampler or finetuning_callbacks(self.trainer):
             return  # MoDeST's sites count their own steps, and fine-tuning must see every epoch
-        offers = federation.ranks.site.of_first(lambda: [*peers.told("resumed").values()] if peers else [])
+        offers = federation.ranks.site.of_first(lambda: [*peers.published("resumed").values()] if peers else [])
         ahead = [each for each in offers if federation.round < each["round"] <= federation.position.first_round]
         newest = max(ahead, key=itemgetter("round"), default=None)
         if newest is None or newest["longest"] == max(federation.sources.batches):

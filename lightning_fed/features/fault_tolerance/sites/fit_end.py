@@ -29,7 +29,7 @@ class FitEnd:
         patches.wrap(loop.epoch_loop.val_loop, "on_run_end", self._end_validation)
         if (peers := self.federation.peers) is not None:
             used, allowed = (int(os.getenv(f"TORCHELASTIC_{name}", "0")) for name in ("RESTART_COUNT", "MAX_RESTARTS"))
-            peers.tell("restarts", used < allowed)
+            peers.publish("restarts", used < allowed)
 
     def meet(self) -> None:
         """Wait for the sites that are catching up, and warn if the best checkpoints differ."""
@@ -52,7 +52,7 @@ class FitEnd:
         peers.open_evaluations()
         peers.meetings.advance(federation.round, END_OF_FIT)
         if not peers.is_stopped and (failed := peers.meetings.failed_sites()):
-            restarts, last_epoch = peers.told("restarts"), federation.round - federation.sampler.rounds_per_epoch
+            restarts, last_epoch = peers.published("restarts"), federation.round - federation.sampler.rounds_per_epoch
             expected = [site for site, round in failed.items() if round >= last_epoch or restarts.get(site)]
             peers.meetings.await_return(expected, peers.start_timeout)
 

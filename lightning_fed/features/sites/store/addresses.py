@@ -44,12 +44,12 @@ def own_address(store_host: str, store: Any) -> str:
         return mine
     if store.check([STORE_HOST_KEY]):
         with suppress(OSError, UnicodeDecodeError):
-            told = store.get(STORE_HOST_KEY).decode()
-            family = socket.AF_INET6 if ":" in told else socket.AF_INET
-            socket.inet_pton(family, told)
+            published = store.get(STORE_HOST_KEY).decode()
+            family = socket.AF_INET6 if ":" in published else socket.AF_INET
+            socket.inet_pton(family, published)
             with socket.socket(family, socket.SOCK_DGRAM) as probe:
-                probe.bind((told, 0))
-            return str(told)
+                probe.bind((published, 0))
+            return str(published)
     return mine
 
 
