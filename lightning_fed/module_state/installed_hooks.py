@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from itertools import chain
@@ -13,7 +13,7 @@ from torch.utils.hooks import RemovableHandle
 
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.module_state.captured import Slot, captured_by, capturing
-from lightning_fed.module_state.objects import parts_of
+from lightning_fed.module_state.objects import children_of, is_plain_object, walk
 
 OF_LAYERS = "forward_hook", "forward_pre_hook", "full_backward_hook", "full_backward_pre_hook"
 OF_PARAMETERS = "hook", "post_accumulate_grad_hook"
@@ -68,7 +68,8 @@ class InstalledHooks:
     def link(self, get: Callable[[], Any]) -> bool:
         """Whether hooks have captured a part of a value that is now per client. They then get each client's own."""
         hooks, is_captured = self._in_place(), False
-        paths = dict(paths_to_parts(get())) if hooks else {}
+        parts = walk(get(), has_parts, DEPTH) if hooks else ()
+        paths = {id(part): path for path, part in parts if has_parts(part) and not isinstance(part, tuple)}
         for each in hooks:
             for slot, value in captured_by(each.store[each.handle.id]).items():
                 if id(value) in paths:
@@ -81,7 +82,7 @@ class InstalledHooks:
             for slot, (get, path) in each.captured.items():
                 value, hook = get(), each.store[each.handle.id]
                 for key in path:
-                    value = (parts_of(value) or {}).get(key)
+                    value = children_of(value).get(key) if has_parts(value) else None
                 if value is not (old := captured_by(hook).get(slot, value)) and type(value) is type(old):
                     each.store[each.handle.id] = capturing(hook, slot, value)
 
@@ -115,12 +116,8 @@ class InstalledHooks:
         self._installed = [each for each in self._installed if not (is_common and each is known)]
 
 
-def paths_to_parts(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[int, tuple[Any, ...]]]:
-    """The id of each mutable collection and plain object in a value, and the keys that lead to it."""
-    if len(path) <= DEPTH and (parts := parts_of(value)) is not None:
-        yield from [] if isinstance(value, tuple) else [(id(value), path)]
-        for key, inner in parts.items():
-            yield from paths_to_parts(inner, (*path, key))
+def has_parts(value: Any) -> bool:
+    return isinstance(value, (dict, list, tuple)) or is_plain_object(value)
 
 
 def code_of(hook: Any) -> Any:

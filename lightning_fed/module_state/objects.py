@@ -1,4 +1,4 @@
-"""Tells plain objects, whose state is their attributes, from those of libraries, and reads and creates them."""
+"""Tells plain objects, whose state is their attributes, from those of libraries, and searches and creates them."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import io
 import sys
 import threading
 from argparse import Namespace
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
-from types import MemberDescriptorType, SimpleNamespace
+from types import FunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 
 # Packages whose code is not the user's.
@@ -100,11 +101,29 @@ def is_plain_object(value: Any) -> bool:
     return is_plain_class(kind) and not any(isinstance(inner, RESOURCES) for inner in [*attributes_of(value).values()])
 
 
-def parts_of(value: Any) -> Mapping[Any, Any] | None:
-    """The entries of a list, tuple, dictionary or plain object."""
-    if isinstance(value, (list, tuple)):
-        return dict(enumerate(value))
-    return value if isinstance(value, dict) else attributes_of(value) if is_plain_object(value) else None
+def children_of(value: Any) -> Mapping[Any, Any]:
+    """What a collection or an object holds, by key, index or name. The caller decides which values to enter."""
+    if isinstance(value, dict):
+        return value
+    is_collection = isinstance(value, (list, tuple)) or type(value) in (deque, set)
+    return dict(enumerate(value)) if is_collection else attributes_of(value)
+
+
+def walk(
+    value: Any, enters: Callable[[Any], bool], max_depth: int | None = None, keys: tuple[Any, ...] = ()
+) -> Iterator[tuple[tuple[Any, ...], Any]]:
+    """A value and all that it holds, depth first, each after the keys that lead to it."""
+    yield keys, value
+    if len(keys) != max_depth and enters(value):
+        for key, child in children_of(value).items():
+            yield from walk(child, enters, max_depth, (*keys, key))
+
+
+def closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
+    """The names and values of a function's closure variables."""
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or ()):
+        with suppress(ValueError):  # not assigned yet
+            yield name, cell.cell_contents
 
 
 def is_ours(kind: type) -> bool:

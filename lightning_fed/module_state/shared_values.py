@@ -22,7 +22,7 @@ from torch.utils.data import Dataset
 from lightning_fed._lightning import LightningModule
 from lightning_fed.module_state.checksums import crc32
 from lightning_fed.module_state.generators import is_generator, position_bytes
-from lightning_fed.module_state.objects import LIBRARIES
+from lightning_fed.module_state.objects import LIBRARIES, closure_of
 
 MAX_VALUES, MAX_ENTRIES, MAX_NUMBERS = 20_000, 200, 1 << 16
 NUMBERS = (int, float, np.number, Tensor, np.ndarray)
@@ -130,10 +130,10 @@ def references(name: Name, value: Any) -> Found:
         for owner in filter(lambda owner: is_users(owner.__module__), value.__mro__):
             yield from attributes(("the class attribute", owner.__name__), owner)
     elif not isinstance(value, ModuleType):
-        yield from parts_of(name, value)
+        yield from held_by(name, value)
 
 
-def parts_of(name: Name, value: Any) -> Found:
+def held_by(name: Name, value: Any) -> Found:
     """An object's attributes and class; of a library's object only those that lead back to user code."""
     if not type(value).__dictoffset__:
         return
@@ -165,9 +165,8 @@ def used_by(function: FunctionType) -> Found:
     if not is_users(function.__globals__.get("__name__")):
         return
     code = function.__code__
-    for variable, cell in zip(code.co_freevars, function.__closure__ or ()):
-        with suppress(ValueError):  # it is empty
-            yield ("the closure variable", f"{function.__name__}.{variable}"), cell.cell_contents
+    for variable, value in closure_of(function):
+        yield ("the closure variable", f"{function.__name__}.{variable}"), value
     positional = zip(reversed(code.co_varnames[: code.co_argcount]), reversed(function.__defaults__ or ()))
     for argument, default in (*positional, *(function.__kwdefaults__ or {}).items()):
         yield ("the default argument", f"{function.__name__}.{argument}"), default

@@ -13,7 +13,7 @@ from functools import lru_cache, partial
 from types import CodeType, FunctionType, MethodType
 from typing import Any
 
-from lightning_fed.federation.plan.data_generators import closure_of
+from lightning_fed.module_state.objects import closure_of
 from lightning_fed.module_state.shared_values import names_in
 
 UNKNOWN: Any = object()  # the value of an expression that cannot be evaluated here
@@ -69,9 +69,7 @@ class Frame:
         code = function.__code__
         self._calls, self._self = calls, next(iter(arguments.values()), UNKNOWN)
         self._values = function.__globals__ | dict.fromkeys(code.co_varnames + code.co_cellvars, UNKNOWN) | arguments
-        for name, cell in zip(code.co_freevars, function.__closure__ or ()):
-            with suppress(ValueError):  # not assigned yet
-                self._values[name] = cell.cell_contents
+        self._values.update(closure_of(function))
 
     def reads_any(self, nodes: Sequence[ast.AST] | Iterator[ast.AST]) -> bool:
         return any(map(self._reads, nodes))
@@ -201,7 +199,7 @@ def user_functions(hook: Any, owner: object) -> list[FunctionType]:
         elif isinstance(value, property):
             pending.append(value.fget)
         elif isinstance(value, FunctionType):
-            pending += closure_of(value)  # where decorators keep the function
+            pending += [inner for _, inner in closure_of(value)]  # where decorators keep the function
             for name in () if is_of_library(value) else names_in(value.__code__):
                 pending += [vars(cls)[name] for cls in classes if name in vars(cls)]
                 if getattr(helper := value.__globals__.get(name), "__module__", None) == value.__module__:

@@ -84,7 +84,7 @@ class WeightsKeptAside:
     def _kept_by(self, owners: Iterable[Any]) -> Iterator[tuple[str, list[Tensor]]]:
         for owner in owners:
             for name, value in vars(owner).items():
-                tensors = [] if type(value) in CONSTANTS else tensors_in(value)
+                tensors = [] if type(value) in CONSTANTS else weights_in(value)
                 kept = [tensor for tensor in tensors if id(tensor) not in self._its_own]
                 if kept and not self._shapes - Counter(tensor.shape for tensor in kept):
                     yield f"{type(owner).__name__}.{name}", kept
@@ -98,7 +98,7 @@ def tensors_of(module: nn.Module) -> list[Tensor]:
     return [*module.parameters(), *module.buffers()]
 
 
-def tensors_in(value: Any, opens: bool = True) -> list[Tensor]:
+def weights_in(value: Any, opens: bool = True) -> list[Tensor]:
     """The tensors of a model, of a plain container of tensors or models, or of an object that has one of these."""
     if isinstance(value, nn.Module):
         return tensors_of(value)
@@ -109,4 +109,4 @@ def tensors_in(value: Any, opens: bool = True) -> list[Tensor]:
         parts = [each for each in tuple(entries) if isinstance(each, (Tensor, nn.Module))]  # threads may add some
         return [tensor for each in parts for tensor in ([each] if isinstance(each, Tensor) else tensors_of(each))]
     attributes = vars(value).values() if opens and hasattr(value, "__dict__") and not isinstance(value, type) else ()
-    return [tensor for inner in attributes for tensor in tensors_in(inner, opens=False)]
+    return [tensor for inner in attributes for tensor in weights_in(inner, opens=False)]

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lightning_fed.federation.clients.values import ABSENT, equal, tensors_in
+from lightning_fed.federation.clients.values import ABSENT, equal, named_tensors
 from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.objects import added_attributes
 from lightning_fed.module_state.references import has_same_entries, is_unchanged
@@ -74,7 +74,7 @@ def plain_optimizer(optimizer: Optimizer) -> Optimizer:
 def hidden_state(*optimizers: Optimizer) -> set[tuple[str, tuple[int, ...]]]:
     """The name and the mark of each tensor that optimizers keep outside their ``state``, other than parameters."""
     attributes = [item for each in optimizers for item in added_attributes(each).items()]
-    found = [(name, tensor) for name, value in attributes for _, tensor in tensors_in(value)]
+    found = [(name, tensor) for name, value in attributes for _, tensor in named_tensors(value)]
     return {(name, mark(tensor)) for name, tensor in found if not isinstance(tensor, nn.Parameter)}
 
 

@@ -19,7 +19,7 @@ from torch import Tensor
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.models import ModelStore
 from lightning_fed.federation.clients.placement import host_mask, moved, placed
-from lightning_fed.federation.clients.values import tensors_in
+from lightning_fed.federation.clients.values import named_tensors
 from lightning_fed.module_state.checksums import mark
 
 
@@ -231,13 +231,13 @@ class DeclaredState:
     def _undeclared(self) -> Iterator[tuple[str, Tensor]]:
         """Tensors in attributes that are as wide as a row and not among what is saved."""
         width = self.bank.shared_rows.shape[1]
-        saved = {place_of(tensor) for _, tensor in tensors_in(self.of_all())}
+        saved = {place_of(tensor) for _, tensor in named_tensors(self.of_all())}
         saved |= {place_of(matrix) for matrix in self.of_clients().values()}
         declared = {*self.shared, *self.own}
         for name, value in vars(self.algorithm).items():
             if name in declared:
                 continue
-            for place, tensor in tensors_in(value, name):
+            for place, tensor in named_tensors(value, name):
                 if tensor.dim() and tensor.shape[-1] == width and place_of(tensor) not in saved:
                     yield place, tensor
 

@@ -20,7 +20,15 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.generators import is_generator, position_of
-from lightning_fed.module_state.objects import MAX_DEPTH, attributes_of, is_plain_object, is_restorable, with_attributes
+from lightning_fed.module_state.objects import (
+    MAX_DEPTH,
+    attributes_of,
+    children_of,
+    is_plain_object,
+    is_restorable,
+    walk,
+    with_attributes,
+)
 from lightning_fed.module_state.references import is_unchanged
 from lightning_fed.module_state.tensor_subclasses import clone, detach, plain_view
 
@@ -70,9 +78,7 @@ def inner_of(value: Any) -> Iterable[Any]:
 
 def entries_of(value: Any) -> Mapping[Any, Any]:
     """What a container or a plain object holds, by key, index or name."""
-    if type(value) in DICTIONARIES:
-        return value
-    return dict(enumerate(value)) if is_container(value) else attributes_of(value) if is_object(value) else {}
+    return children_of(value) if has_entries(value) else {}
 
 
 def paths_in(path: str, keys: Iterable[Any]) -> list[str]:
@@ -111,7 +117,7 @@ def atoms_of(value: Any, common: Container[int] = ()) -> Iterator[Any]:
             continue
         if has_entries(value):
             seen.add(id(value))
-            stack += entries_of(value).values()
+            stack += children_of(value).values()
         else:
             yield value
 
@@ -123,7 +129,7 @@ def is_data_object(value: Any) -> bool:
         if not has_entries(part):
             return is_constant(part) or is_leaf(part)
         is_circular = id(part) in parents or len(parents) > MAX_DEPTH
-        return not is_circular and all(is_data(inner, (*parents, id(part))) for inner in entries_of(part).values())
+        return not is_circular and all(is_data(inner, (*parents, id(part))) for inner in children_of(part).values())
 
     return is_object(value) and is_data(value, ())
 
@@ -154,7 +160,7 @@ def copied(value: Any, memo: dict[int, Any] | None = None, common: Container[int
         memo[id(value)] = value.copy() if isinstance(value, np.ndarray) else copy.deepcopy(value)
     elif has_entries(value):
         made = memo[id(value)] = value if is_container(value) else rebuilt(value, {})  # first, for circular references
-        entries = {memo.get(id(key), key): copied(inner, memo, common) for key, inner in entries_of(value).items()}
+        entries = {memo.get(id(key), key): copied(inner, memo, common) for key, inner in children_of(value).items()}
         if made is value:
             memo[id(value)] = rebuilt(value, entries)
         else:
@@ -167,7 +173,7 @@ def detached(value: Any) -> Any:
     if has_graph(value):
         return detach(value)
     if is_container(value) and len(value) <= SHORT and any(map(has_graph, inner_of(value))):
-        return rebuilt(value, {key: detached(inner) for key, inner in entries_of(value).items()})
+        return rebuilt(value, {key: detached(inner) for key, inner in children_of(value).items()})
     return value
 
 
@@ -207,7 +213,7 @@ def equal(one: Any, other: Any, parents: tuple[int, ...] = ()) -> bool:
         return False
     if type(one) is set or (is_container(one) and len(one) > SHORT and is_unchanged(one, other)):
         return is_unchanged(one, other)
-    these, those, parents = entries_of(one), entries_of(other), (*parents, id(one))
+    these, those, parents = children_of(one), entries_of(other), (*parents, id(one))
     return is_unchanged([*these], [*those]) and all(equal(these[key], those[key], parents) for key in these)
 
 
@@ -225,13 +231,11 @@ def have_same_bytes(one: np.ndarray, other: np.ndarray) -> bool:
     return np.array_equal(np.ravel(np.asarray(one)).view(word), np.ravel(np.asarray(other)).view(word))
 
 
-def tensors_in(value: Any, path: str = "") -> Iterator[tuple[str, Tensor]]:
+def named_tensors(value: Any, path: str = "") -> Iterator[tuple[str, Tensor]]:
     """The tensors in a value and its lists, tuples and dictionaries, each after an expression for it."""
-    if isinstance(value, Tensor):
-        yield path, value
-    elif isinstance(value, (dict, list, tuple)):
-        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from tensors_in(inner, f"{path}[{key!r}]")
+    for keys, part in walk(value, lambda part: isinstance(part, (dict, list, tuple))):
+        if isinstance(part, Tensor):
+            yield path + "".join(f"[{key!r}]" for key in keys), part
 
 
 def marks_of(minibatch: Any) -> list[tuple[int, ...]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from types import FunctionType, MethodType, ModuleType
@@ -15,6 +15,7 @@ import torch
 from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.module_state.generators import GENERATORS, position_of, set_position
+from lightning_fed.module_state.objects import closure_of
 
 # A LightningModule's generators are client state, and the global ones are seeded anyway.
 NOT_SEARCHED = (type, ModuleType, torch.Tensor, LightningModule, Trainer, random.SystemRandom)
@@ -67,7 +68,7 @@ class DataGenerators:
                 if isinstance(value, GENERATORS):
                     found.append(value)
                 elif depth:
-                    found += within((children or {}).get(id(value)) or children_of(value), depth - 1)
+                    found += within((children or {}).get(id(value)) or searched_in(value), depth - 1)
             return found
 
         return within(self._owners, MAX_DEPTH)
@@ -77,7 +78,8 @@ class Attributes(list[Any]):
     """An object's attribute values, which are searched however many they are."""
 
 
-def children_of(value: Any) -> Iterable[Any]:
+def searched_in(value: Any) -> Iterable[Any]:
+    """The order decides the seeds. Unlike ``children_of``, this leaves out slots and copies no list of samples."""
     if isinstance(value, (list, tuple)):
         return value
     if isinstance(value, dict):
@@ -87,16 +89,8 @@ def children_of(value: Any) -> Iterable[Any]:
     if isinstance(value, MethodType):
         return [value.__self__]
     if isinstance(value, FunctionType):
-        return closure_of(value)
+        return [inner for _, inner in closure_of(value)]
     return Attributes(getattr(value, "__dict__", {}).values())
-
-
-def closure_of(function: FunctionType) -> Iterator[Any]:
-    for cell in function.__closure__ or ():
-        try:
-            yield cell.cell_contents
-        except ValueError:  # not assigned yet
-            continue
 
 
 def seeded(generators: Sequence[Any], seed: int) -> AbstractContextManager[Any]:
