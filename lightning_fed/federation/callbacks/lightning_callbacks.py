@@ -24,11 +24,11 @@ from lightning_fed._lightning import (
 )
 from lightning_fed._lightning.early_stopping import check_once_per_round
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.callbacks.learning_rate_finder import find_learning_rate
 from lightning_fed.federation.callbacks.weight_averaging import ConsensusAverage
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.rounds.consensus import has_model_per_round
 
 
 def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Federation, patches: Patches) -> None:
@@ -74,7 +74,7 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
 def is_of_global_model(metric: str, federation: Federation) -> bool:
     """Whether a metric is that of a model which, unlike gossip's, changes only at the end of a round."""
     algorithm, evaluate = federation.algorithm, federation.policy.evaluate
-    is_live = type(algorithm).consensus is Algorithm.consensus or algorithm.one_model or hasattr(algorithm, "topology")
+    is_live = not has_model_per_round(algorithm) or hasattr(algorithm, "topology")
     return not is_live and (evaluate == "consensus" or (evaluate == "both" and "/clients_" not in metric))
 
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.unsharded import Unsharded
@@ -26,10 +26,14 @@ def copied_state_dict(bank: ClientBank) -> dict[str, Any]:
 def is_exported_unchanged(bank: ClientBank, module: nn.Module) -> bool:
     """Whether the module still holds what ``ClientBank.export`` left in it, in the same tensors."""
     known = {*map(id, bank.parameters)}
-    return all(id(parameter) in known for parameter in module.parameters() if parameter.requires_grad) and all(
-        torch.equal(rows.gather().to(vector.device), rows.rounded(vector))
-        for rows, vector in zip(bank.matrices, bank.consensus)
-    )
+    has_same_tensors = all(id(parameter) in known for parameter in module.parameters() if parameter.requires_grad)
+    return has_same_tensors and all(torch.equal(*pair) for pair in present_and_exported(bank))
+
+
+def present_and_exported(bank: ClientBank) -> Iterator[tuple[Tensor, Tensor]]:
+    """For parameters, float buffers and integer buffers: the module's values, and those at the end of the fit."""
+    for rows, vector in zip(bank.matrices, bank.consensus):
+        yield rows.gather().to(vector.device), rows.rounded(vector)
 
 
 @contextmanager
@@ -44,8 +48,7 @@ def keeping_edits(bank: ClientBank, sharding: Unsharded) -> Iterator[None]:
             if not is_sharded(now):  # those of the first rank, which are saved
                 values = sharding.part_of(sharding.reduce(torch.zeros_like(values) if sharding.index else values))
             local_part(parameter).detach().copy_(values)
-    for index, rows in enumerate(bank.matrices):
-        values, exported = rows.gather(), rows.rounded(bank.consensus[index])
+    for index, (values, exported) in enumerate(present_and_exported(bank)):
         if values.shape == exported.shape and (changed := values.to(exported) != exported).any():
             edits.append((index, changed, values.to(exported)[changed]))
     yield

@@ -174,11 +174,15 @@ def squared_distances_to(center: Tensor, rows: Tensor) -> np.ndarray:
     return np.array([float((row - center).square().sum()) for row in rows])
 
 
+def has_model_per_round(algorithm: Algorithm) -> bool:
+    """Whether the algorithm computes the consensus model itself, at the end of a round."""
+    return type(algorithm).consensus is not Algorithm.consensus and not algorithm.one_model
+
+
 def warn_of_last_model(federation: Federation, what: str, way_out: str) -> None:
     """Say that within a round there is no newer model than that of the last one, if the algorithm makes it itself."""
     algorithm = federation.algorithm
-    makes_it = type(algorithm).consensus is not Algorithm.consensus and not algorithm.one_model
-    if federation.joint_index and makes_it:
+    if federation.joint_index and has_model_per_round(algorithm):
         rank_zero_warn(
             f"{what} within a round uses the previous round's model, because {type(algorithm).__name__} updates the "
             f"model only at the end of a round. Either {way_out}, or use shorter rounds (local_steps) and more of "
