@@ -27,7 +27,7 @@ class VectorizedJointStep(JointStep):
         super().__init__(federation, module, manual)
         self._action = f"[Strategy]{type(self._trainer.strategy).__name__}.training_step"  # as Lightning calls it
         self.clients_per_step = clients_per_step_for(self.local)
-        self._vectorized, self._callbacks = VectorizedStep(self.local, self.hooks), None
+        self._vectorized, self._callbacks = VectorizedStep(self.local), None
         self.follow_callbacks()
 
     def follow_callbacks(self) -> None:
@@ -43,7 +43,7 @@ class VectorizedJointStep(JointStep):
         """Drop what vectorized steps know of the rows' layout. Call it between groups, once the rows have changed."""
         if self._vectorized is not None:
             self._vectorized.release()
-            self._vectorized = VectorizedStep(self.local, self.hooks)
+            self._vectorized = VectorizedStep(self.local)
         super().rows_changed()
 
     def _run_clients(
@@ -113,11 +113,11 @@ class VectorizedJointStep(JointStep):
 
     def _end_group(self, result: GroupResult, parts: Sequence[ClientBatch]) -> Outcome:
         losses, _, deferred = result
-        for number, part in enumerate(parts if deferred or self.hooks.see_ends else ()):
+        for number, part in enumerate(parts if deferred or self.local.sees_ends else ()):
             with self.local.turn(part):
                 for finish in deferred:
                     finish(number)
-                if self.hooks.see_ends:
+                if self.local.sees_ends:
                     self.local.flags.after_forward()
                     self.hooks.end({} if losses is None else {"loss": losses[number], **result.extra_of(number)}, part)
         return losses, result.extra_of(-1)

@@ -29,7 +29,6 @@ from lightning_fed.features.vectorized.update import GroupUpdate
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.steps.gradient_step import runs
 from lightning_fed.federation.steps.local_step import LocalStep
-from lightning_fed.federation.steps.module_hooks import ModuleHooks
 from lightning_fed.federation.steps.vectorizable import CannotVectorize, check_step_settings
 
 
@@ -47,9 +46,8 @@ class GroupResult(NamedTuple):
 class VectorizedStep:
     """Trains groups of clients; ``local`` trains them one by one."""
 
-    def __init__(self, local: LocalStep, hooks: ModuleHooks) -> None:
+    def __init__(self, local: LocalStep) -> None:
         self.local, self.module, self.bank = local, local.module, local.bank
-        self._hooks = hooks
         self._groups = ClientGroups(self.bank)
         self._view, self._purity = ClientView(local), Purity(local)
         self._is_tried = False
@@ -70,7 +68,7 @@ class VectorizedStep:
         check_step_settings(self.local)
         self._purity.begin_step()
         metrics = [metric for owner in self._purity.outside.metrics.values() for metric in metrics_in(owner)]
-        keeps_order = bool(metrics) if self._hooks.see_ends else not all(map(only_sums, metrics))
+        keeps_order = bool(metrics) if self.local.sees_ends else not all(map(only_sums, metrics))
         kinds = [each for alike in stackable_parts(joint) for each in self._update.by_scale(joint.parts, alike)]
         if keeps_order:
             kinds = [alike[first:stop] for alike in kinds for first, stop in runs(alike)]
@@ -123,7 +121,7 @@ class VectorizedStep:
             passes.log(first.logged)
             losses, deferred = None if first.losses is None else first.losses.detach(), []
             # A client's hooks must not see the updates of later clients.
-            if passes.metrics.history and (self._hooks.see_ends or passes.metrics.is_out_of_order):
+            if passes.metrics.history and (self.local.sees_ends or passes.metrics.is_out_of_order):
                 passes.metrics.undo()
                 deferred.append(partial(self._replay, passes.metrics))
             step_one = steps and first.fused.groups is None and self._update.step(optimizer, parts, losses, lightning)

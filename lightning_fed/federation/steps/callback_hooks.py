@@ -44,6 +44,7 @@ class CallbackHooks:
     def call_per_client(self, callback: Callback, name: str, patches: Patches) -> None:
         """Call a hook in each client's turn, instead of once per Trainer step."""
         self.per_client[name].append((callback, getattr(callback, name)))
+        self._local.sees_ends |= name == END
         self._intercept(callback, name, patches, is_skipped=True)
 
     def _intercept(self, callback: Callback, name: str, patches: Patches, is_skipped: bool) -> None:

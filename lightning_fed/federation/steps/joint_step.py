@@ -142,7 +142,7 @@ class JointStep:
                 parts = [part for part in parts if part.batch is not None]
         local, gradient_step = self.local, self.local.gradient_step
         take_step: Callable[..., Any] = local.direct_step(optimizer) if self._is_plain else lightning
-        step, see_ends = local.lean(step), self.hooks.see_ends or local.hooks_in_use
+        step, has_hooks = local.lean(step), local.sees_ends or local.hooks_in_use
         for part in parts:
             with local.turn(part):
                 self.hooks.start(part)
@@ -164,7 +164,7 @@ class JointStep:
                     gradient_step.gather([part.client])
                 elif part.steps_optimizer and self.bank.training.keep_gradients:
                     self.bank.training.clear_gradients()
-                if see_ends:
+                if has_hooks:
                     self.bank.rows.align()  # the flat step works on the row
                     loss, extra = outcomes[-1]
                     self.hooks.end({} if loss is None else {"loss": loss, **extra}, part)

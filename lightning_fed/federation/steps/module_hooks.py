@@ -34,8 +34,9 @@ class ModuleHooks:
     """
 
     def __init__(self, local: LocalStep) -> None:
-        self.module, self._local = local.module, local
+        self.module, self.local = local.module, local
         self._own = {hook: getattr(self.module, hook) for hook in HOOKS if is_in_use(hook, self.module)}
+        local.sees_ends = END in self._own
         self.transfer, self.callbacks = TransferHooks(local), CallbackHooks(local)
         self._pending: set[int] = set()  # clients whose `on_train_batch_start` runs just before their step
         self._arguments: tuple[Any, ...] = ()
@@ -45,11 +46,6 @@ class ModuleHooks:
     def need_sequential_steps(self) -> bool:
         """Whether in this joint step each client's ``on_train_batch_start`` must directly precede its step."""
         return bool(self._pending)
-
-    @property
-    def see_ends(self) -> bool:
-        """Whether a hook wants to know when a client's minibatch is over."""
-        return END in self._own or bool(self.callbacks.per_client[END])
 
     def install(self, begin: Callable[[int], JointBatch], patches: Patches) -> None:
         """Replace the module's hooks.
@@ -75,8 +71,8 @@ class ModuleHooks:
         A hook may keep values or change weights until the end of the step, so a client's hooks directly precede its
         step. The first client's run now: their result may end the epoch, and then the others' run now as well.
         """
-        local = self._local
-        self._pending, local.sees_ends = set(), self.see_ends
+        local = self.local
+        self._pending = set()
         if START not in self._own and not self.callbacks.per_client[START]:
             return None
         joint.separate()
@@ -97,11 +93,11 @@ class ModuleHooks:
         if part.client in self._pending:
             self._pending.remove(part.client)
             self._check_answers([False, self.call_start(part)])
-            seed_generators(self._local.passes.seed, self._local.device)
+            seed_generators(self.local.passes.seed, self.local.device)
 
     def call_start(self, part: ClientBatch) -> bool:
         """Call a client's ``on_train_batch_start`` hooks, and tell whether the module's ends the epoch."""
-        local = self._local
+        local = self.local
         with self.named(START):
             seed_generators(derive_seed(Stream.BATCH_START, local.passes.seed), local.device)
             self.callbacks.call(START, part)
@@ -118,14 +114,14 @@ class ModuleHooks:
 
     def end(self, outputs: Any, part: ClientBatch) -> None:
         """A client has taken its step; before it communicates."""
-        if self.see_ends:
+        if self.local.sees_ends:
             with self.named(END), self._counted():
                 as_mapping = {"loss": outputs.detach()} if isinstance(outputs, Tensor) else {}
                 self.callbacks.call(END, part, outputs if isinstance(outputs, Mapping) else as_mapping)
                 if END in self._own:
-                    self._own[END](outputs, part.batch, self._local.batch_idx)
-        if self.see_ends or self._local.hooks_in_use:
-            self._local.flags.end_turn()
+                    self._own[END](outputs, part.batch, self.local.batch_idx)
+        if self.local.sees_ends or self.local.hooks_in_use:
+            self.local.flags.end_turn()
 
     @contextmanager
     def named(self, hook: str) -> Iterator[None]:
