@@ -28,7 +28,7 @@ from lightning_fed.federation.checkpoints.durable_files import (
     path_of,
     read_mapped,
 )
-from lightning_fed.federation.checkpoints.resaved_files import WEIGHTS_CHECKSUM, is_resaved
+from lightning_fed.federation.checkpoints.resaved_files import is_resaved
 
 KEY = "lightning_fed"  # of the federation header in the ordinary file
 MANIFEST = "manifest.json"
@@ -231,10 +231,10 @@ def examine(path: Path) -> tuple[Path | None, list[str]]:
     made_for_it = directories_for(path)
     known = [manifest for place in made_for_it if (manifest := manifests.get(place) or Manifest.read(place))]
     header = peek(path).get(KEY) if made_for_it or any(manifests.values()) else None  # a newer file is not damaged
-    if isinstance(header, dict) and WEIGHTS_CHECKSUM in header:
+    if isinstance(header, dict):
         for directory, manifest in manifests.items():
             is_its_own = manifest and str(header.get("directory")).endswith(DIRECTORY + manifest.token)
-            if manifest and is_its_own and is_resaved(path, manifest.ordinary.size):
+            if manifest and is_its_own and is_resaved(path, header, manifest.ordinary.size):
                 return directory, manifest.damage(directory)
     if made_for_it and not known:
         return None, [f"{made_for_it[0].name}/{MANIFEST} is missing or damaged"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zipfile
 import zlib
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
@@ -41,10 +41,10 @@ def has_intact_records(path: Path) -> bool:
     return True
 
 
-def is_resaved(path: Path, original_size: int) -> bool:
+def is_resaved(path: Path, header: Container[str], original_size: int) -> bool:
     """Whether a loadable file that differs from the original was written by ``torch.save``, and is not damaged."""
     filesystem = get_filesystem(path)
-    if not has_intact_records(path):
+    if WEIGHTS_CHECKSUM not in header or not has_intact_records(path):
         return False
     if filesystem.size(str(path)) != original_size:
         return True

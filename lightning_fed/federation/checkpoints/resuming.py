@@ -136,8 +136,7 @@ class FederationCheckpoint:
                 directory = path.with_name(str(header.get("directory", f"{path.stem}{DIRECTORY}...")))
                 manifest = Manifest.read(directory) if isinstance(io, DurableCheckpointIO) else None
                 # Only now is the header known if the file has objects that need weights_only=False.
-                is_intact = manifest and WEIGHTS_CHECKSUM in header and is_resaved(path, manifest.ordinary.size)
-                if manifest and (not is_intact or manifest.damage(directory)):
+                if manifest and (not is_resaved(path, header, manifest.ordinary.size) or manifest.damage(directory)):
                     raise ValueError(
                         f"The checkpoint {str(path)!r} is damaged: it does not match the checksum in "
                         f"{directory.name}/{MANIFEST}. Restore it from a backup, or resume from another checkpoint."
