@@ -66,10 +66,12 @@ class ClientGroups:
     def bound(self, clients: Sequence[int], *, steps_optimizers: bool, keeps_gradients: bool) -> Iterator[None]:
         """Bind a group. Afterwards the module keeps the stacked shapes until a client is bound or shown."""
         bank, training = self.bank, self.bank.training
+        follows_group = bank.rows.is_stacked  # which has ended with `forget_graphs`
         for rows, matrix in zip(bank.matrices, bank.working_rows(clients)):
             rows.bind_stack(matrix)
         training.clear_gradients()
-        forget_graphs(bank.parameters)
+        if not follows_group:
+            forget_graphs(bank.parameters)
         state = self._state_of(tuple(clients), steps_optimizers)
         training.move(state.optimizers, bank.placement.compute)
         for optimizer, stacked in zip(training.optimizers, state.optimizers):

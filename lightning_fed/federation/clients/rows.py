@@ -100,6 +100,10 @@ class Rows:
         self._aligned.write_back()
         return self._bound
 
+    @property
+    def is_stacked(self) -> bool:
+        return self._bound.dim() == 2
+
     def is_bound_to(self, vector: Tensor) -> bool:
         return self._bound is vector
 
