@@ -223,11 +223,7 @@ class ServerStrategy(LocalWorkMixin):
         """
         x = self.x
         received = x.to(messages[0].dtype).to(x.dtype)
-        whole, start = messages[0], received
-        if len(messages) > 1:
-            whole = torch.cat(messages, dim=1)
-            start = torch.cat([received, x.new_zeros(whole.shape[1] - len(x))])
-        self.clip_updates(whole, start)
+        whole, start = self._join_and_clip(messages, received)
         weights = self._weights_in(phase) if weights is None else weights
         result = self.aggregation.of(whole, start, self._shares(weights), self.federation)
         if not self.client_weights.are_shares:
@@ -241,9 +237,17 @@ class ServerStrategy(LocalWorkMixin):
         """Two messages as :meth:`upload` clips them, for client state that must match what the server receives."""
         if self.max_update_norm is None:
             return rows, other
-        whole = torch.cat([rows, other], dim=1)
-        self.clip_updates(whole, torch.cat([self.x.to(rows), other.new_zeros(other.shape[1])]))
+        whole, _ = self._join_and_clip((rows, other), self.x.to(rows))
         return whole.tensor_split([rows.shape[1]], dim=1)
+
+    def _join_and_clip(self, messages: tuple[Tensor, ...], received: Tensor) -> tuple[Tensor, Tensor]:
+        """Each client's clipped message ``[C, L]``, and the message of a zero update ``[L]``."""
+        whole, start = messages[0], received
+        if len(messages) > 1:
+            whole = torch.cat(messages, dim=1)
+            start = torch.cat([received, received.new_zeros(whole.shape[1] - len(received))])
+        self.clip_updates(whole, start)
+        return whole, start
 
     def clip_updates(self, messages: Tensor, start: Tensor) -> None:
         """Clip the contributors' updates in place to ``max_update_norm``, if it is set.
