@@ -110,7 +110,7 @@ MOVED = {
     "federation.rounds.lockstep": "features.sharding.lockstep",
     "federation.rounds.site_logs": "features.sites.logs",
     "federation.rounds.site_reports": "features.sites.reports",
-    "federation.rows": "federation.clients.rows",
+    "federation.rows": "federation.clients.rows federation.clients.module_buffers federation.clients.parameters",
     "federation.running_values": "federation.checkpoints.running_values",
     "federation.sample_privacy": "features.sample_privacy",
     "federation.sample_privacy.setting": "federation.privacy_options",
