@@ -35,7 +35,7 @@ class MetricReads:
             self._metrics, step = metrics, module.training_step
             patches.set(module, "training_step", update_wrapper(partial(self._run, True, step), step, (), ()))
             patches.hide_from_copies(hooks)
-            for name in ("call_start", "end") if hooks.see_ends else ("call_start",):
+            for name in ("call_start", "end") if hooks.local.sees_ends else ("call_start",):
                 patches.wrap(hooks, name, partial(self._run, False))
 
     def _compute(self, name: str, metric: Metric, flow: DataFlow | None, compute: Callable[[], Any]) -> Any:
