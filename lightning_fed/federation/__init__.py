@@ -1,1 +1,1 @@
-"""The engine: layout, rows, rounds, sampler, exchange, evaluation and checkpoints of a federation."""
+"""The kernel; docs/development/architecture.md is a tour of it."""
