@@ -25,7 +25,7 @@ NOT_DRAWN = {
     "takes a user's implementation of a Lightning interface": "plugins cluster_environment checkpoint_io",
     "is another way to pass the Trainer's precision": "precision_plugin",
     "starts processes, which the search reuses instead": "start_method",
-    "needs failing ranks (tests/distributed)": "on_peer_loss ping_timeout min_sites start_timeout",
+    "needs failing ranks (tests/fault_tolerance)": "on_peer_loss ping_timeout min_sites start_timeout",
     "needs sites with their own data (tests/sites)": "data secure_aggregation",
     "needs FSDP, whose start takes longer than many programs": "shard_client",
     "its accountant takes longer than many programs (tests/privacy)": "privacy sample_privacy",

@@ -23,7 +23,7 @@ OPTIONS = ("participation", "clock", "rules", "given_seed", "client_options")  #
 
 
 def set_state(strategy: FederatedStrategy, state: dict[str, Any]) -> None:
-    if state.get("_version") != __version__:
+    if state.get("_version") != __version__ or "_part_classes" not in state:
         type(strategy).__init__(strategy, **state["_arguments"])
         earlier = vars(state["federation"])
         earlier.setdefault("given_seed", earlier.get("_seed"))
