@@ -5,7 +5,9 @@ from types import ModuleType
 from lightning_fed._lazy import after_import
 from lightning_fed.aggregation.robust import CoordinateMedian, TrimmedMean
 from lightning_fed.compat.api import algorithm_hooks, imports, pickles, renamed_members, rule_hooks
-from lightning_fed.compat.api.deprecation import rename_attribute, rename_keyword
+from lightning_fed.compat.api.deprecation import attach, rename_attribute, rename_keyword
+from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.exported import copied_state_dict, is_exported_unchanged
 from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.strategies import FedAvgStrategy, FederatedStrategy
 
@@ -27,6 +29,7 @@ def install() -> None:
     pickles.install()
     rename_keyword(CoordinateMedian, "combine", "block_KB", "block_LB")
     rename_keyword(TrimmedMean, "combine", "block_KB", "block_LB")
+    attach(ClientBank, state_dict=copied_state_dict, is_exported_unchanged=is_exported_unchanged)
     rename_attribute(LocalRule, "needs_automatic_optimization", "takes_second_pass")
     rename_attribute(FedAvgStrategy, "server_row", "x", lambda self: lambda: self.x)
     rename_attribute(FederatedStrategy, "evaluation", "fit.evaluation")
