@@ -363,7 +363,8 @@ class Exchange(Traffic, ABC):
     def _mixed(self, block: Tensor, remote: Tensor, plan: MixingPlan) -> Tensor:
         """``W X`` of some columns ``[C, columns]``, given those of remote rows ``[H, columns]`` as they were sent."""
         sent = block.to(self._sent_as(block)).to(block.dtype)
-        mixed = plan.weights @ torch.cat([remote[: plan.before], sent, remote[plan.before :]])
+        needed = torch.cat([remote[: plan.before], sent, remote[plan.before :]]) if len(remote) else sent
+        mixed = plan.weights @ needed
         return mixed if sent is block else mixed.addcmul_(plan.own, block - sent)  # the own row has not travelled
 
     def _plan(self, weights_NN: Matrix, rows_CP: Tensor) -> MixingPlan:
