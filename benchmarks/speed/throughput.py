@@ -47,14 +47,20 @@ from benchmarks.speed.workloads import (
     make_data,
     pin_allocator,
     plain,
+    with_default_trainer,
 )
+from lightning_fed._lightning.patches import Patch
+from lightning_fed.federation import selection
 
 BMM, VMAP = STACKED
 BMM_IN_TRAINER = f"{BMM} in a plain Trainer"
 INTERLEAVED = "plain loop, interleaved"
 TRACED, COMPILED = f"{VECTORIZED}, traced", f"{VECTORIZED}, compiled"
 ON_RANKS = "two ranks: "
+DEFAULT, AHEAD = f"{SEQUENTIAL}, default Trainer", f"{SEQUENTIAL}, made to run ahead"
 SIDES = {
+    "default": DEFAULT,
+    "ahead": AHEAD,
     "sequential": SEQUENTIAL,
     "vectorized": VECTORIZED,
     "traced": TRACED,
@@ -128,6 +134,11 @@ def one_rank(name: str, work: Workload, args: argparse.Namespace) -> Iterator[Ro
     yield from (Row(work, side, found, runs[PLAIN], warm_ups[side]) for side, found in runs.items())
 
 
+def running_ahead(work: Workload, data: Data, rounds: int) -> Measured:
+    with Patch(selection, "RUN_AHEAD_PARAMETERS", 0):
+        return federated(work, data, rounds)
+
+
 def one_rank_sides(
     name: str, work: Workload, data: Data, args: argparse.Namespace
 ) -> dict[str, Callable[[int], Measured]]:
@@ -135,6 +146,8 @@ def one_rank_sides(
     together: dict[str, Any] = {"clients_per_step": clients_per_step(clients_together(work, args))}
     sides: dict[str, Callable[[int], Measured]] = {
         PLAIN: lambda rounds: plain(work, data, rounds),
+        DEFAULT: lambda rounds: with_default_trainer(work, data, rounds),
+        AHEAD: lambda rounds: running_ahead(work, data, rounds),
         INTERLEAVED: lambda rounds: interleaved(work, data, rounds),
         SEQUENTIAL: lambda rounds: federated(work, data, rounds, logs_loss=args.log),
         VECTORIZED: lambda rounds: federated(work, data, rounds, logs_loss=args.log, **together),

@@ -10,9 +10,11 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import redirect_stdout
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 from time import perf_counter, process_time
 from typing import Any, Literal, NamedTuple
 
@@ -436,7 +438,7 @@ class Learner(LightningModule):
         images, labels = batch
         loss = cross_entropy(self.net(images), labels)
         if self.logs_loss:
-            self.log("train/loss", loss, on_step=False, on_epoch=True)
+            self.log("train/loss", loss)
         return loss
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
@@ -452,6 +454,7 @@ def federated(
     logs_loss: bool = False,
     callbacks: list[Callback] | None = None,
     strategy: FederatedStrategy | None = None,
+    trainer_options: dict[str, Any] = QUIET,
     **settings: Any,
 ) -> Measured:
     """The same through a Trainer.
@@ -470,7 +473,13 @@ def federated(
         devices=devices,
         max_epochs=rounds,
         callbacks=[clock, *(callbacks or [])],
-        **QUIET,
+        **trainer_options,
     )
     trainer.fit(module, DataLoader(dataset, work.batch, shuffle=False))
     return over_ranks(clock.measured(work.cohort, data.accuracy(module.net.cpu())), devices)
+
+
+def with_default_trainer(work: Workload, data: Data, rounds: int, **options: Any) -> Measured:
+    """With the default progress bar, logger and checkpoint, and a module that logs."""
+    with TemporaryDirectory() as folder, open(os.devnull, "w") as output, redirect_stdout(output):
+        return federated(work, data, rounds, logs_loss=True, trainer_options={"default_root_dir": folder, **options})

@@ -75,7 +75,7 @@ class Fit:
         self.joint_step = joint_step_for(federation, module)
         self.running = RunningValues(module, self.joint_step.local.logs)
         self.between_steps = BetweenSteps(federation, module)
-        self.joint_step.hooks.install(self.begin_joint_step, self.patches)
+        self.joint_step.install(self.begin_joint_step, self.patches)
         of_probes = probe_tensors(federation, module)
         self.growing_rows = GrowingRows(
             federation, module, of_probes, self.begin_algorithm, self.joint_step.rows_changed

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 import torch
@@ -33,6 +34,17 @@ class Position:
     dropped: np.ndarray = field(default_factory=no_clients)  # clients that were left out because they were not finite
     buffers_before: Tensor = field(default_factory=lambda: torch.empty(0))  # float buffers, if steps may be undone
 
+    # By joint step and client: the loss and the recorded logs of local steps that were taken ahead of the Trainer.
+    steps_taken: dict[int, dict[int, list[Any]]] = field(default_factory=dict)
+
+    def has_taken(self, joint: JointBatch) -> bool:
+        taken = self.steps_taken.get(joint.index) if joint.round == self.round else None
+        return taken is not None and all(part.client in taken for part in joint.parts)
+
+    def visit(self, joint: JointBatch) -> None:
+        """Go to any step of the current round."""
+        self.joint_batch, self.joint_index = joint, joint.index
+
     def end_step(self, joint: JointBatch) -> None:
         self.joint_index = joint.index + 1
 
@@ -44,6 +56,7 @@ class Position:
         """Continue in another round, by default at its start."""
         self.round, self.joint_index, self.most_steps = round, joint_index, None
         self.applied_rates = AppliedRates() if rates is None else rates
+        self.steps_taken = {}
 
     def begin_epoch(self, round: int) -> None:
         self.epoch_start = round

@@ -11,11 +11,16 @@ from __future__ import annotations
 
 import os
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Any, Literal, Protocol
+
+from torch.nn.parameter import is_lazy
 
 from lightning_fed._lightning import LightningModule, WandbLogger
 from lightning_fed.federation.options import Policy
 from lightning_fed.hub.membership import IDENTITY_VARIABLE, ROSTER_VARIABLE
+
+RUN_AHEAD_PARAMETERS = 2**20  # for smaller models, the memory is not worth the time that checking the steps takes
 
 
 class Selecting(Protocol):
@@ -30,7 +35,10 @@ class Selecting(Protocol):
 
 def selected(strategy: Selecting, policy: Policy) -> list[str]:
     """The folders of the selected features. Of two that override a class, the earlier one counts."""
-    loggers = getattr(getattr(strategy.lightning_module, "_trainer", None), "loggers", ())
+    module = strategy.lightning_module
+    size = sum(each.numel() for each in module.parameters() if not is_lazy(each)) if module is not None else 0
+    is_large = size >= RUN_AHEAD_PARAMETERS or policy.rows_device == "cpu"
+    loggers = getattr(getattr(module, "_trainer", None), "loggers", ())
     features = {
         "fault_tolerance": strategy.on_peer_loss == "drop",
         "sites": policy.data == "own",
@@ -38,6 +46,7 @@ def selected(strategy: Selecting, policy: Policy) -> list[str]:
         "sample_privacy": strategy._sample_privacy is not None,
         "hub_transport": policy.secure_aggregation or any(map(os.environ.get, (ROSTER_VARIABLE, IDENTITY_VARIABLE))),
         "vectorized": policy.clients_per_step != 1,
+        "run_ahead": policy.clients_per_step == 1 and is_large and find_spec("lightning_fed.features.run_ahead"),
         "wandb_logging": any(isinstance(logger, WandbLogger) for logger in loggers),
     }
     return [name for name, is_selected in features.items() if is_selected]

@@ -19,19 +19,23 @@ class LayerFlags:
         self._postponed: dict[str, bool] = {}
         self._of_steps: dict[str, bool] = {}  # those that steps have changed
 
-    def _read(self) -> list[bool]:
+    def read(self) -> list[bool]:
         return [getattr(owner, name) for owner, name in self._places.values()]
 
+    def write(self, flags: list[bool]) -> None:
+        for place, flag in zip(self._places.values(), flags):
+            setattr(*place, flag)
+
     def begin_step(self) -> None:
-        self._at_step, self._after_forward = self._read(), []
+        self._at_step, self._after_forward = self.read(), []
 
     def after_forward(self) -> None:
-        self._after_forward = self._read()
+        self._after_forward = self.read()
 
     def end_turn(self) -> None:
         """A hook that only undoes a change of this step is not postponed."""
         before, self._after_forward = self._after_forward, []
-        if (flags := self._read()) != before:
+        if (flags := self.read()) != before:
             for name, first, old, new in zip(self._places, self._at_step, before, flags):
                 if first == old != new:
                     self._postponed[name] = new
@@ -40,7 +44,7 @@ class LayerFlags:
     def end_step(self) -> None:
         self.load(self._postponed)
         self._postponed = {}
-        if (flags := self._read()) != self._at_step or self._of_steps:
+        if (flags := self.read()) != self._at_step or self._of_steps:
             changes = zip(self._places, self._at_step, flags)
             self._of_steps |= {name: new for name, old, new in changes if old != new or name in self._of_steps}
 

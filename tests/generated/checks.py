@@ -5,6 +5,8 @@ from functools import cached_property
 
 import torch
 
+from lightning_fed._lightning.patches import Patch
+from lightning_fed.federation import selection
 from tests.generated import schedule
 from tests.generated.fits import fit
 from tests.generated.learner import Learner, flatten
@@ -16,9 +18,18 @@ OBSERVERS = (
     *("collapse", "federation_monitor", "lr_monitor", "sharpness_monitor", "isolation", "logger", "best", "profiler"),
     *("num_sanity_val_steps", "enable_progress_bar", "enable_model_summary", "log_clients", "log_train", "metrics"),
 )
+BETWEEN_STEPS = "isolation", "federation_monitor", "profiler", "accumulate_grad_batches", "averaging", "random_hook"
 VALIDATION = ("val_check_interval", "check_val_every_n_epoch", "cross_evaluate")
 # How often the search runs each check that needs another fit.
-SAMPLED = {"resume": 0.6, "observers": 0.12, "vectorized": 0.2, "traced": 0.04, "ranks": 0.1, "replicas": 0.12}
+SAMPLED = {
+    "resume": 0.6,
+    "observers": 0.12,
+    "vectorized": 0.2,
+    "traced": 0.04,
+    "ranks": 0.1,
+    "replicas": 0.12,
+    "ahead": 0.15,
+}
 
 
 def without(p, *keys):
@@ -41,6 +52,7 @@ def checks_for(p, rng=None):
         # Each replica has its own batch statistics and random numbers.
         "replicas": not {"precision", "limit_val_batches", "batchnorm", "dropout", "random_hook"} & {*p}
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
+        "ahead": True,
     }
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
@@ -208,6 +220,20 @@ class Trial:
             raise Crashed("refuses to vectorize", *refusal.args) from refusal
         self.same_as_sequential(run, 1e-8)
         return "fell back" * any("clients_per_step" in text or "compile_clients" in text for text in run.warnings)
+
+    def ahead(self):
+        """Clients that run ahead have the same bits and logs. The check removes what would usually prevent it."""
+        p = without(self.run and self.p, *BETWEEN_STEPS)
+        try:
+            usual = fit(p, records=False)
+        except Refused as refusal:
+            raise Skipped("it needs one of the removed options") from refusal
+        with Patch(selection, "RUN_AHEAD_PARAMETERS", 0):
+            run = fit(p, records=False)
+        compare_runs(run, usual, 0)
+        if run.global_step != usual.global_step:
+            raise Wrong("global_step differs", f"{run.global_step} instead of {usual.global_step}")
+        return "" if run.rounds_ahead else "fell back"
 
     def traced(self):
         return self.vectorized(compile_clients="trace")

@@ -127,6 +127,7 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
                 torch.use_deterministic_algorithms(False)
     record.weights, record.logged = weights_of(module), metrics_of(trainer, "train_")
     record.bytes, record.global_step = strategy.exchange.total_bytes, trainer.global_step
+    record.rounds_ahead = getattr(strategy.fit.joint_step, "rounds_ahead", 0)
     record.evaluate, record.warnings = strategy.evaluate, [str(each.message) for each in caught]
     return record
 

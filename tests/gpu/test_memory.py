@@ -3,6 +3,7 @@
 import gc
 import math
 import re
+from collections import Counter
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
@@ -10,6 +11,7 @@ from unittest.mock import patch
 import pytest
 import torch
 from federations import samples
+from gpu.emulation.device import sites
 from gpu.processes import run_emulated
 from gpu.training import STRATEGIES, Net, fit, strategy
 from torch import nn
@@ -65,3 +67,24 @@ def test_documented_peak(name):
 @pytest.mark.parametrize("name", ["fedavg", "gossip", "dfedsam"])
 def test_optimizer_state_adds_one_copy_per_client(name):
     assert 0 < run_emulated(peak_copies, name, 0.5) - documented_copies(name) <= CLIENTS - 1 + SLACK
+
+
+def offloaded(clients, steps):
+    """The peak bytes on the device, and the transfers that rows and optimizer states make in one round."""
+    gc.collect()
+    torch.cuda.reset_peak_memory_stats()
+    before, loader = torch.cuda.memory_allocated(), DataLoader(samples(2 * steps * clients), 2)
+    chosen = strategy("fedavg", num_clients=clients, rows_device="cpu")
+    with sites() as seen:
+        fit(chosen, module=partial(wide_network, 0.9), data=[loader], limit_val_batches=0, max_epochs=1)
+    moves = Counter()
+    for (kind, operation, place), count in seen.items():
+        if kind == "ops" and "copy" in operation and re.search(r"\b(rows|training_states)\.py", place):
+            moves[place] += count
+    return torch.cuda.max_memory_allocated() - before, moves.total()
+
+
+def test_offloading_moves_a_client_once_per_round_each_way():
+    (few, moves), (many, more_moves) = run_emulated(offloaded, 10, 3), run_emulated(offloaded, 100, 3)
+    assert many <= 1.1 * few
+    assert more_moves - moves == 2 * 90

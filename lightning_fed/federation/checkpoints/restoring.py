@@ -19,6 +19,7 @@ from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint, 
 from lightning_fed.federation.checkpoints.saving import ALGORITHM, block_name, norm_layers
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.placement import moved
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.phases import MAIN
 from lightning_fed.federation.rounds.ends import hold_rows
@@ -95,6 +96,9 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
             bank.timed_group_size = content.get("clients_per_step")
         saved.positions |= copy.deepcopy(content.get("positions", {}))
         positions = clients_of_block(federation, start, stop, content)
+        for index, taken in content.get("steps_taken", {}).items():
+            mine = copy.deepcopy({client: step for client, step in taken.items() if client in positions})
+            federation.position.steps_taken.setdefault(index, {}).update(moved(mine, bank.placement.compute))
         for clients, state in content["clients"]:
             idle = without_rows if state["own"] else ()  # module attributes persist between rounds
             if rows := {client: row for row, client in enumerate(clients) if client in positions or client in idle}:

@@ -344,6 +344,7 @@ def contents_of(
             "own": {name: on_host(matrix) for name, matrix in own_state.items()},
             "clients": stacked({client: bank.state_of(client) for client in kept if bank.has_state(client)}),
             "running": running,
+            **({"steps_taken": taken} if (taken := federation.position.steps_taken) else {}),
             **({"clients_per_step": bank.timed_group_size} if bank.timed_group_size else {}),
             "positions": {} if sources is None else sources.positions(federation.round, federation.joint_index),
         }

@@ -8,6 +8,7 @@ the user's. Ranks may have logged different things, or nothing: what is publishe
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from numbers import Number
 from operator import attrgetter
@@ -147,7 +148,7 @@ class ClientLogs:
     def __post_init__(self) -> None:
         # Dynamo would trace into the bookkeeping, and compile the user's step anew whenever a sum has changed.
         compiled = getattr(self.module, "_compiler_ctx", None) is not None
-        self._caught = torch.compiler.disable(self.log) if compiled else self.log
+        self._caught: Callable[..., None] = torch.compiler.disable(self.log) if compiled else self.log
         self.ignored = torch.compiler.disable(ignore_log) if compiled else ignore_log
 
     def mute(self) -> None:
@@ -240,6 +241,37 @@ class ClientLogs:
                     value = getattr(value.expand(len(self._clients)), reduction)()
                     weight *= len(self._clients)
                 entry.add(value, weight)
+
+    @contextmanager
+    def recording(self) -> Iterator[list[dict[str, Any]]]:
+        """Inside, the calls of ``self.log`` are only listed, as plain values for :meth:`replay`."""
+        calls: list[dict[str, Any]] = []
+
+        def record(name: str, value: Any, prog_bar: bool = False, *, reduce_fx: Any = "mean", **call: Any) -> None:
+            call |= {"name": name, "prog_bar": prog_bar, "reduce_fx": getattr(reduce_fx, "__name__", reduce_fx)}
+            if isinstance(value, Metric):
+                call["metric"], value = self._attribute_of(value), value._forward_cache
+            elif not isinstance(value, (Number, Tensor)):
+                raise TypeError(name)
+            elif call.get("on_epoch") and call["reduce_fx"].lower() in ("mean", "avg"):
+                call["batch_size"] = int(call.get("batch_size") or extract_batch_size(self._batch))
+            value = None if value is None else torch.as_tensor(value).detach().clone()
+            calls.append({**call, "value": value, "sync_dist_group": None})
+
+        caught, self._caught = self._caught, record
+        try:
+            yield calls
+        finally:
+            self._caught = caught
+
+    def replay(self, client: int, calls: list[dict[str, Any]]) -> None:
+        self.capture(None, clients=(client,))
+        for call in map(dict, calls):
+            if "metric" in call:
+                metric = attrgetter(call.pop("metric"))(self.module)
+                metric._forward_cache, call["value"] = call["value"], metric
+            self.log(**call)
+        self._clients = ()
 
     def _entry_of(self, name: str, entry: LogEntry) -> LogEntry:
         """What the epoch has of this name already; else the new entry.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import cache
 from itertools import count, groupby, islice, starmap
 
@@ -85,6 +86,7 @@ class ClientBatchSampler(Sampler[JointBatch]):
         self.advances_idle_clients = False  # they skip the minibatches of the rounds that they miss
         self.pads_rounds = False  # to the joint steps of the largest client, whoever takes part
         self.first_after_mix: int | None = None  # from this phase on, a rank trains if it does in the next round
+        self.is_taken: Callable[[JointBatch], bool] | None = None  # whether a step needs no minibatches any more
         self._order_shard = order
         self.share_of = share_of or (lambda cohort: cohort[np.isin(cohort, clients)])
 
@@ -120,7 +122,8 @@ class ClientBatchSampler(Sampler[JointBatch]):
         if not len(turns):  # prefetched for `estimated_stepping_batches`, before the clients exist
             return
         for round in range(first, self._epoch_start() + self.rounds_per_epoch):
-            yield from islice(self._round(round, turns), done if round == first else 0, None)
+            for joint in islice(self._round(round, turns), done if round == first else 0, None):
+                yield replace(joint, parts=[], stacked=None) if self.is_taken and self.is_taken(joint) else joint
 
     def __len__(self) -> int:
         """Joint steps an epoch.

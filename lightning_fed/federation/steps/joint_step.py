@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import Closure, ClosureResult, LightningModule, PassThroughProfiler, WarningCache
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
@@ -53,6 +54,9 @@ class JointStep:
         self._callbacks: list[Any] | None = None
         self.follow_callbacks()
 
+    def install(self, begin: Callable[[int], JointBatch], patches: Patches) -> None:
+        self.hooks.install(begin, patches)
+
     def follow_callbacks(self) -> None:
         """Choose how steps run for the Trainer's present callbacks, to which a hook may have added one."""
         if self._callbacks == (callbacks := self._trainer.callbacks):  # type: ignore[attr-defined]
@@ -92,10 +96,10 @@ class JointStep:
         self.runs_clients = True
         try:
             with self.federation.state.on_compute_device(), self._phases.applied(joint.phase):
-                outcomes = self._run_clients(joint, optimizer, closure, step, lightning)
+                outcomes = self._take_step(joint, optimizer, closure, step, lightning)
         finally:
             self.runs_clients = False
-        if joint.parts:
+        if joint.parts or outcomes:
             self._result = mean_result(outcomes)
         result = self._result  # of this rank's last step, if its clients are done: callbacks ask for a loss
         if gradient_step is not None and joint.is_last_of_round:
@@ -117,6 +121,17 @@ class JointStep:
                 f"bypasses the gradient handling of {type(self._trainer.strategy).__name__}. Return the loss from "
                 "training_step instead, or use plain FedAvg or gossip with one rank per client."
             )
+
+    def _take_step(self, joint: JointBatch, optimizer: Optimizer, *calls: Run) -> list[Outcome]:
+        """Clients that have taken it ahead of the Trainer only replay their logs."""
+        outcomes: list[Outcome] = []
+        if taken := self.federation.position.steps_taken.pop(joint.index, None):
+            for client, (loss, logged) in sorted(taken.items()):
+                self.local.logs.replay(client, logged)
+                outcomes.append((loss, {}))
+            joint.separate()
+            joint.parts = [part for part in joint.parts if part.client not in taken]
+        return outcomes + self._run_clients(joint, optimizer, *calls)
 
     def _run_clients(
         self, joint: JointBatch, optimizer: Optimizer, closure: Run, step: Run, lightning: Run

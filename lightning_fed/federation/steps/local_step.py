@@ -85,18 +85,21 @@ class LocalStep:
 
     def begin(self, joint: JointBatch, batch_idx: int) -> None:
         """Lightning has come to the next batch."""
-        self.joint, self.batch_idx = joint, batch_idx
-        self.step_arguments = (batch_idx,) if self.takes_batch_idx else ()
+        self.move_to(joint, batch_idx)
         self.schedulers.begin_step(self.federation, joint)
         self.settle()
         self.flags.begin_step()
         self.bank.optimizer_attributes.begin_step(self.module.trainer)
-        self.bank.sync()  # a client that stays bound must round like one that is bound again
         # All steps of the rounds 0, 1, 2, 4, 8, ..., and the first one of every round.
         self.bank.own.begin_step(compares_all=joint.index == 0 or joint.round & (joint.round - 1) == 0)
         self.passes.begin_step(begins_window=joint.index % self.federation.sampler.work.accumulate == 0)
         correctors = *self.federation.rules, self.federation.algorithm  # callbacks may have added rules
         self._corrections = [each.correct for each in correctors if each.corrects]
+
+    def move_to(self, joint: JointBatch, batch_idx: int) -> None:
+        self.joint, self.batch_idx = joint, batch_idx
+        self.step_arguments = (batch_idx,) if self.takes_batch_idx else ()
+        self.bank.sync()  # a client that stays bound must round like one that is bound again
 
     def rows_changed(self) -> None:
         """Drop what depends on the layout of the rows."""

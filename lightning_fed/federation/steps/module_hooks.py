@@ -43,6 +43,10 @@ class ModuleHooks:
         self.is_stepping = False
 
     @property
+    def are_in_use(self) -> bool:
+        return bool(self._own or self.transfer.are_in_use or any(self.callbacks.per_client.values()))
+
+    @property
     def need_sequential_steps(self) -> bool:
         """Whether in this joint step each client's ``on_train_batch_start`` must directly precede its step."""
         return bool(self._pending)

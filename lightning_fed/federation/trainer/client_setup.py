@@ -144,6 +144,7 @@ class ClientSetup:
             )
         _optimizers_to_device(strategy.optimizers, strategy.root_device)
         strategy._until_teardown.enter_context(layerwise_rnn_dropout(module))
+        strategy._select_features()  # the module has all its layers by now
         self.fit.start_training(module)
         self._checkpointing.keep_last_step(trainer, strategy._settings, strategy._until_teardown)
         for extension in federation.extensions:

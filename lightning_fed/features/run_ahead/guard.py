@@ -1,0 +1,141 @@
+"""Detects and undoes the effects of steps that would make the order of clients visible."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NoReturn
+
+from torch import Tensor
+from torchmetrics import Metric
+from torchmetrics.utilities.data import dim_zero_sum
+
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.data.federated_dataset import unwrapped
+from lightning_fed.federation.plan.loader import JointDataset
+from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.module_state.interception import forbid_lasting_hooks, forbid_output
+from lightning_fed.module_state.outside_state import LARGE, OutsideState, Watch, watch_of_names
+from lightning_fed.module_state.snapshot import Snapshot
+
+
+class NeedsUsualOrder(RuntimeError):
+    """A step does more than train its client, call ``self.log`` and count in metrics."""
+
+
+class Guard:
+    """Serves one round, before whose first step it is created."""
+
+    def __init__(self, local: LocalStep, dataset: JointDataset) -> None:
+        self._local, self._own = local, local.bank.own
+        trainer: Any = local.module.trainer
+        self._own.begin_group()
+        graph = self._own.detector.graph
+        known = {*(id(place.store) for place in graph.stores), *(id(leaf) for _, leaf in graph.leaves)}
+        others = [unwrapped(dataset.data_of_user), dataset.collate_of_user, *trainer.callbacks, trainer.datamodule]
+        self._outside = outside = OutsideState(local.module, others, known | {*map(id, self._own.detector.in_rows)})
+        outside.include(graph.nodes.values(), ())
+        self.has_failed = bool(outside.iterators) or any(map(has_callback, local.bank.parameters))
+
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        self._watches = [*outside.watches, *map(watch_of_tensor, outside.tensors.values())]
+        self._watches += [watch_of_names("", vars(each)) for each in (*schedulers, *local.federation.rules)]
+        stores = [vars(trainer), *(group for each in trainer.optimizers for group in each.param_groups)]
+        self._of_steps = [(watch := watch_of_names("", store), watch.read()) for store in stores]
+        self._flags = local.flags.read()
+        parts = (part for each in outside.metrics.values() for part in each.modules())
+        self._metrics, self._states = [each for each in parts if isinstance(each, Metric)], Snapshot()
+        for metric in outside.metrics.values():
+            self._states.add(metric)
+        self._is_in_metric = self.was_asked_to_stop = False
+
+    def refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
+        self.has_failed = True  # the step may catch the error
+        raise NeedsUsualOrder
+
+    @contextmanager
+    def enforced(self) -> Iterator[None]:
+        """Around some steps, which must leave no other effect."""
+        trainer, before = self._local.module.trainer, [watch.read() for watch in self._watches]
+        try:
+            with Patches() as patches:
+                forbid_output(patches, self._outside.files.values(), self.refuse)
+                forbid_lasting_hooks(patches, self.refuse)
+                patches.set(self._local, "follow_changes", self._check_step)
+                patches.set(self._local.logs, "own_values", self.refuse)  # for `trainer.callback_metrics`
+                patches.set(trainer.strategy, "lightning_module_state_dict", self.refuse)
+                for name in ("reduce", "all_gather", "broadcast", "barrier") if trainer.world_size > 1 else ():
+                    patches.set(trainer.strategy, name, self.refuse)
+                if trainer.loggers:
+                    patches.set(type(trainer), "loggers", property(self.refuse))
+                for metric in self._metrics:
+                    for name in ("forward", "update", "compute", "reset"):
+                        patches.wrap(metric, name, partial(self._call_metric, metric, name))
+                yield
+                self._check_step()
+        finally:
+            self.has_failed |= any([watch.undo(old) for watch, old in zip(self._watches, before)])
+        if self.has_failed or self._own.places:
+            self.refuse()
+
+    def _check_step(self) -> None:
+        """Of what the engine would act on at once."""
+        self.was_asked_to_stop |= self._local.module.trainer.should_stop
+        if any(watch.undo(old) for watch, old in self._of_steps) or self._local.flags.read() != self._flags:
+            self.refuse()
+
+    def end_turn(self) -> None:
+        if not self._own.detector.graph.baseline.is_unchanged():
+            self.refuse()
+
+    def _call_metric(self, metric: Metric, name: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not self._is_in_metric and (name in ("compute", "reset") or not only_counts(metric)):
+            self.refuse()
+        with Patch(self, "_is_in_metric", True):
+            return method(*args, **kwargs)
+
+    def undo(self) -> None:
+        """Restore all but the rows and the optimizer states."""
+        self._own.detector.graph.baseline.restore()
+        self._local.flags.write(self._flags)
+        self._local.bank.put_away()
+        for name in [*self._own.places]:
+            self._own.remove(name)
+        for watch, old in self._of_steps:
+            watch.undo(old)
+        self._states.restore()
+
+
+def has_callback(parameter: Tensor) -> bool:
+    return bool(parameter._backward_hooks or parameter._post_accumulate_grad_hooks)
+
+
+def only_counts(metric: Metric) -> bool:
+    """Whether its states are sums of integers, which no order of updates changes."""
+    is_stock = type(metric).__module__.startswith("torchmetrics.") and not (metric._modules or metric.dist_sync_on_step)
+    reductions = metric._reductions.items()
+    return is_stock and all(by is dim_zero_sum and not getattr(metric, n).is_floating_point() for n, by in reductions)
+
+
+def watch_of_tensor(tensor: Tensor) -> Watch:
+    """A large one is probably data, and is not copied."""
+
+    def read() -> tuple[int, Tensor | None]:
+        return (0, None) if tensor.is_inference() else (tensor._version, tensor.detach().clone() if is_small else None)
+
+    def undo(before: tuple[int, Tensor | None]) -> bool:
+        if tensor.is_inference() or tensor._version == before[0]:
+            return False
+        if before[1] is None:
+            rank_zero_warn(
+                f"A training step writes into a tensor of shape {[*tensor.shape]} outside the module, which some steps "
+                "of this round have done twice. Make it an attribute or a buffer of the module."
+            )
+        else:
+            tensor.detach().copy_(before[1])
+        return True
+
+    is_small = tensor.numel() <= LARGE
+    return Watch("", read, undo)
