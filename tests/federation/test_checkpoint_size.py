@@ -66,3 +66,14 @@ def test_shared_optimizer_state_is_stored_once():
     ((_, state),) = stacked({client: {"momentum": momentum} for client in range(3)})
     assert torch.equal(state["momentum"], momentum.expand(3, 5))
     assert state["momentum"].untyped_storage().nbytes() == momentum.nbytes
+
+
+@pytest.mark.parametrize(("limit", "saves", "count"), [(2**20, True, 1), (2**22, True, 0), (2**20, False, 0)])
+def test_a_fit_says_once_what_omitting_client_models_would_save(limit, saves, count, tmp_path, monkeypatch):
+    said = []
+    monkeypatch.setattr("lightning_fed.federation.trainer.checkpointing.LARGE_SAVING", limit)
+    monkeypatch.setattr("lightning_fed.federation.trainer.checkpointing.rank_zero_info", said.append)
+    trainer = fit(Large(), FedAvgStrategy(num_clients=4, save_client_models=saves))
+    for name in "ab":
+        trainer.save_checkpoint(tmp_path / f"{name}.ckpt")
+    assert ["has 3 MiB. save_client_models=False would save 2 MiB" in text for text in said] == [True] * count

@@ -82,6 +82,7 @@ class CheckpointWriter:
     disk: Disk
     running: Any
     storage_options: Any
+    num_bytes = 0  # on this disk, once its writer has finished
 
     def write(
         self,
@@ -170,6 +171,7 @@ class CheckpointWriter:
             undo.pop_all()
         if disk.is_writer:
             remember(path, file.digest)
+            self.num_bytes = file.digest.size + sum(size for size, _ in files.values())
             with going_on(f"what {str(path)!r} has replaced"):
                 for other in files_in(path.parent) if disk.count > 1 else ():
                     if other.name.startswith(f"{path.name}.") and other.suffix == PREVIOUS:

@@ -31,6 +31,8 @@ def memory_needed(federation: Federation, module: nn.Module) -> str:
     else:
         trainable = [parameter for parameter in module.parameters() if parameter.requires_grad]
         model_bytes, width = sum(p.nbytes for p in trainable), sum(p.numel() for p in trainable)
+    held = federation.bank.training.num_bytes() if federation.has_bank else 0
+    optimizers = f" ({size(held)} so far)" if held else ""
     if federation.policy.rows_device == "cpu":
         return f"Each client that is training needs {size(model_bytes)}, plus gradients and optimizer state."
     clients = len(exchange.clients)
@@ -41,7 +43,8 @@ def memory_needed(federation: Federation, module: nn.Module) -> str:
     state = ", ".join(declared(algorithm, "own"))
     return (
         f"The {count} client {kind} on {federation.ranks.device} need {size(count * each)} ({size(each)} each), plus "
-        f"optimizer state and algorithm state{f' ({state} for each of {clients} clients)' if state else ''}."
+        f"optimizer state{optimizers} and algorithm state"
+        f"{f' ({state} for each of {clients} clients)' if state else ''}."
     )
 
 
@@ -49,10 +52,12 @@ def memory_options(federation: Federation) -> list[str]:
     """The options that are not in use yet."""
     policy, algorithm = federation.policy, federation.algorithm
     is_resident = policy.rows_device != "cpu" and len(federation.exchange.clients) > 1
+    has_states = federation.has_bank and federation.bank.training.num_bytes() > 3 * federation.bank.row_bytes
     options = {
         "set rows_device='cpu' to keep idle clients in host memory": is_resident,
         "use more devices or lower num_clients": is_resident,
         "sample fewer clients per round": is_resident and not algorithm.keeps_rows,
+        "let clients run ahead, so that one has optimizer state (docs/guides/memory.md)": is_resident and has_states,
         "set clients_per_step=1": policy.clients_per_step != 1,
         "lower the batch size": True,
         "train fewer parameters (frozen layers, LoRA)": True,

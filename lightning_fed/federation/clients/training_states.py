@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 from lightning_fed.federation.clients.optimizer_state import (
     ADDED,
@@ -221,6 +222,10 @@ class TrainingStates:
             self._states[client] = states
         if gradients is not None:
             self._gradients[client] = gradients
+
+    def num_bytes(self) -> int:
+        """Of the optimizer states of the clients that train one by one."""
+        return sum(each.numel() * each.element_size() for each in tree_leaves(self._states) if isinstance(each, Tensor))
 
     def has_stepped(self, client: int) -> bool:
         """Whether a client's optimizers have stepped since they were last reset."""

@@ -9,7 +9,7 @@ from typing import Any, Literal, Protocol
 
 from torch.optim import Optimizer
 
-from lightning_fed._lightning import CheckpointIO, LightningModule, Trainer, TrainerFn, rank_zero_warn
+from lightning_fed._lightning import CheckpointIO, LightningModule, Trainer, TrainerFn, rank_zero_info, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.compat.storage import upgrade_checkpoint, versioned
 from lightning_fed.federation.algorithm import AUXILIARY
@@ -46,6 +46,7 @@ LEFT_OUT = (
     "the federated strategy that saved this: without it the clients' models, their optimizers and the server's state "
     "are left out, and training goes on from the consensus model"
 )
+LARGE_SAVING = 100 * 2**20  # bytes
 WAS_CUT = "ended_within_epoch"  # in a checkpoint that cannot go back to its last step
 
 
@@ -74,6 +75,7 @@ class Checkpointing:
         self.was_fitted_in_workers = False
         self._last_step: LastStep | None = None  # of a fit that was stopped within an epoch
         self._is_cut = False  # likewise, but without a copy of that step
+        self._has_suggested = False  # smaller files, in this fit
         self._dtype: object = None  # of the module at the end of the fit
 
     def keep_last_step(self, trainer: Trainer, settings: dict[str, Any], patches: Patches) -> None:
@@ -97,7 +99,7 @@ class Checkpointing:
             if self._last_step is not None:
                 self._last_step.final_weights = weights_checksum(trainer.lightning_module.state_dict())
 
-        self._last_step, self._is_cut = None, False
+        self._last_step, self._is_cut, self._has_suggested = None, False, False
         patches.callback(after_fit)
         patches.wrap(loop, "on_advance_end", after_batch)
 
@@ -169,6 +171,19 @@ class Checkpointing:
         last_step = self._last_step
         add_last_step = None if last_step is None or last_step.is_outdated(module) else last_step.add_to
         writer.write(checkpoint, settings, self.fit.folders.depth_of(path), add_last_step)
+        self._suggest_smaller_files(writer.num_bytes * disk.count)
+
+    def _suggest_smaller_files(self, num_bytes: int) -> None:
+        federation, bank = self.federation, self.federation.bank
+        if self._has_suggested or bank.keeps_rows or federation.joint_index or not federation.policy.save_client_models:
+            return
+        unneeded = len(federation.exchange.holders) * bank.row_bytes * federation.sharding.size
+        if num_bytes > unneeded > max(num_bytes / 2, LARGE_SAVING):
+            self._has_suggested = True
+            rank_zero_info(
+                f"This checkpoint has {num_bytes / 2**20:.0f} MiB. save_client_models=False would save "
+                f"{unneeded / 2**20:.0f} MiB of client models, which client_models reads but resuming does not need."
+            )
 
     def _add_entries(self, checkpoint: dict[str, Any], module: LightningModule) -> None:
         checkpoint["callbacks"] = {**checkpoint.get("callbacks", {}), LEFT_OUT: {}}
