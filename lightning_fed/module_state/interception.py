@@ -28,7 +28,8 @@ def forbid_output(patches: Patches, files: Iterable[Any], refuse: Refuse) -> Non
         return original(text)
 
     def log(logger: logging.Logger, record: logging.LogRecord) -> None:
-        refuse("uses `logging`") if get_ident() == thread else handle(logger, record)
+        is_forbidden = get_ident() == thread and logger.name != "py.warnings"
+        refuse("uses `logging`") if is_forbidden else handle(logger, record)
 
     def open_to_read(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if get_ident() == thread and mode.strip("rbt"):

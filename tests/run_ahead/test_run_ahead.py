@@ -21,7 +21,7 @@ from lightning_fed._lightning.patches import Patch
 from lightning_fed.data import FederatedDataset
 from lightning_fed.federation import selection
 
-SEEN, TOTAL = [], torch.zeros(())
+SEEN, TOTAL = [], torch.zeros(5000)
 
 
 class Program(pl.LightningModule):
@@ -69,7 +69,7 @@ def rounds_ahead(**program):
     for runs_ahead in (False, True):
         trainer = fit(runs_ahead, **program)
         with open(trainer.logger.experiment.metrics_file_path) as file:
-            results.append((trainer.model.state_dict(), file.read(), trainer.global_step, [*SEEN], TOTAL.item()))
+            results.append((trainer.model.state_dict(), file.read(), trainer.global_step, [*SEEN], TOTAL.sum()))
     torch.testing.assert_close(results[1][0], results[0][0], rtol=0, atol=0)
     assert results[1][1:] == results[0][1:]
     return trainer.strategy.fit.joint_step.rounds_ahead
@@ -125,6 +125,7 @@ EFFECTS = {
     "adds a hook": lambda self, loss: self.net.register_forward_hook(lambda _, __, y: 2 * y),
     "reads logs": lambda self, loss: self.log("read", self.trainer.callback_metrics["loss_step"]),
     "computes a metric": lambda self, loss: self.log("so far", self.accuracy.compute()),
+    "reads a metric": lambda self, loss: self.log("hits", self.accuracy.tp.sum().float()),
     "sums floats": lambda self, loss: self.mean(loss),
     "uses the logger": lambda self, loss: self.logger.log_metrics({"own": 1}, 0),
     "prints": lambda self, loss: print("once"),
@@ -135,6 +136,15 @@ EFFECTS = {
 def test_a_late_effect_restarts_its_round_in_the_usual_order(effect, capsys):
     assert rounds_ahead(make=GossipStrategy, module=partial(Program, EFFECTS[effect])) == 1
     assert capsys.readouterr().out.count("once") == 2 * (effect == "prints")
+
+
+def test_a_tensor_that_the_first_step_writes_stays_the_clients_own():
+    class Decays(Program):
+        def training_step(self, batch, batch_idx):
+            self.scale.mul_(0.9)
+            return super().training_step(batch, batch_idx)
+
+    assert rounds_ahead(module=Decays) == 0
 
 
 def test_an_error_is_raised_in_its_own_step():

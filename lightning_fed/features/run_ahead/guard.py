@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, NoReturn
 
+import numpy as np
 from torch import Tensor
-from torchmetrics import Metric
+from torchmetrics import Metric, MetricCollection
 from torchmetrics.utilities.data import dim_zero_sum
 
 from lightning_fed._lightning import rank_zero_warn
@@ -17,8 +19,10 @@ from lightning_fed.data.federated_dataset import unwrapped
 from lightning_fed.federation.plan.loader import JointDataset
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.module_state.interception import forbid_lasting_hooks, forbid_output
-from lightning_fed.module_state.outside_state import LARGE, OutsideState, Watch, watch_of_names
+from lightning_fed.module_state.outside_state import OutsideState, Watch, watch_of_names
 from lightning_fed.module_state.snapshot import Snapshot
+
+COPIED_BYTES = 2**24  # of the tensors and arrays outside the module; larger ones are probably constant data
 
 
 class NeedsUsualOrder(RuntimeError):
@@ -40,7 +44,7 @@ class Guard:
         self.has_failed = bool(outside.iterators) or any(map(has_callback, local.bank.parameters))
 
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        self._watches = [*outside.watches, *map(watch_of_tensor, outside.tensors.values())]
+        self._watches = [*outside.watches]
         self._watches += [watch_of_names("", vars(each)) for each in (*schedulers, *local.federation.rules)]
         stores = [vars(trainer), *(group for each in trainer.optimizers for group in each.param_groups)]
         self._of_steps = [(watch := watch_of_names("", store), watch.read()) for store in stores]
@@ -49,6 +53,15 @@ class Guard:
         self._metrics, self._states = [each for each in parts if isinstance(each, Metric)], Snapshot()
         for metric in outside.metrics.values():
             self._states.add(metric)
+        budget = COPIED_BYTES
+        for value in outside.seen.values():
+            if id(value) in outside.tensors or (type(value) is np.ndarray and value.flags.writeable):
+                if is_copied := (size := value.itemsize * math.prod(value.shape)) <= budget:
+                    self._states.add(value.data if isinstance(value, Tensor) else value)
+                    budget -= size
+                self._watches += [watch_of_tensor(value, is_copied)] if isinstance(value, Tensor) else []
+        collections = (each for each in outside.metrics.values() if isinstance(each, MetricCollection))
+        self._members = {id(part) for each in collections for part in each._modules.values()}  # it reads their states
         self._is_in_metric = self.was_asked_to_stop = False
 
     def refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
@@ -73,6 +86,9 @@ class Guard:
                 for metric in self._metrics:
                     for name in ("forward", "update", "compute", "reset"):
                         patches.wrap(metric, name, partial(self._call_metric, metric, name))
+                    if id(metric) not in self._members:
+                        states = {name: self._hidden(name) for name in metric._defaults}
+                        patches.override(metric, **states, __hash__=object.__hash__)
                 yield
                 self._check_step()
         finally:
@@ -96,6 +112,12 @@ class Guard:
         with Patch(self, "_is_in_metric", True):
             return method(*args, **kwargs)
 
+    def _hidden(self, state: str) -> property:
+        def read(metric: Metric) -> Any:
+            return vars(metric)[state] if self._is_in_metric else self.refuse()
+
+        return property(read, lambda metric, value: vars(metric).update({state: value}))
+
     def undo(self) -> None:
         """Restore all but the rows and the optimizer states."""
         self._own.detector.graph.baseline.restore()
@@ -106,6 +128,7 @@ class Guard:
         for watch, old in self._of_steps:
             watch.undo(old)
         self._states.restore()
+        self._own.detector.refresh(True)
 
 
 def has_callback(parameter: Tensor) -> bool:
@@ -116,26 +139,21 @@ def only_counts(metric: Metric) -> bool:
     """Whether its states are sums of integers, which no order of updates changes."""
     is_stock = type(metric).__module__.startswith("torchmetrics.") and not (metric._modules or metric.dist_sync_on_step)
     reductions = metric._reductions.items()
-    return is_stock and all(by is dim_zero_sum and not getattr(metric, n).is_floating_point() for n, by in reductions)
+    return is_stock and all(by is dim_zero_sum and not vars(metric)[n].is_floating_point() for n, by in reductions)
 
 
-def watch_of_tensor(tensor: Tensor) -> Watch:
-    """A large one is probably data, and is not copied."""
+def watch_of_tensor(tensor: Tensor, is_copied: bool) -> Watch:
+    """It only detects a write."""
 
-    def read() -> tuple[int, Tensor | None]:
-        return (0, None) if tensor.is_inference() else (tensor._version, tensor.detach().clone() if is_small else None)
+    def read() -> int:
+        return 0 if tensor.is_inference() else tensor._version
 
-    def undo(before: tuple[int, Tensor | None]) -> bool:
-        if tensor.is_inference() or tensor._version == before[0]:
-            return False
-        if before[1] is None:
+    def has_changed(before: int) -> bool:
+        if read() != before and not is_copied:
             rank_zero_warn(
-                f"A training step writes into a tensor of shape {[*tensor.shape]} outside the module, which some steps "
-                "of this round have done twice. Make it an attribute or a buffer of the module."
+                f"Training writes into a tensor of shape {[*tensor.shape]} outside the module, which some steps of "
+                "this round have done twice. Make it a buffer of the module, or write into a copy."
             )
-        else:
-            tensor.detach().copy_(before[1])
-        return True
+        return read() != before
 
-    is_small = tensor.numel() <= LARGE
-    return Watch("", read, undo)
+    return Watch("", read, has_changed)

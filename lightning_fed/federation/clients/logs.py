@@ -247,8 +247,9 @@ class ClientLogs:
         """Inside, the calls of ``self.log`` are only listed, as plain values for :meth:`replay`."""
         calls: list[dict[str, Any]] = []
 
-        def record(name: str, value: Any, prog_bar: bool = False, *, reduce_fx: Any = "mean", **call: Any) -> None:
-            call |= {"name": name, "prog_bar": prog_bar, "reduce_fx": getattr(reduce_fx, "__name__", reduce_fx)}
+        def record(name: str, value: Any, *flags: Any, reduce_fx: Any = "mean", **call: Any) -> None:
+            call.update(zip(("prog_bar", "logger", "on_step", "on_epoch")[: len(flags)], flags, strict=True))
+            call |= {"name": name, "reduce_fx": getattr(reduce_fx, "__name__", reduce_fx)}
             if isinstance(value, Metric):
                 call["metric"], value = self._attribute_of(value), value._forward_cache
             elif not isinstance(value, (Number, Tensor)):
