@@ -112,6 +112,8 @@ def is_users_object(value: Any) -> bool:
 
 def watch_of(name: str, value: Any) -> Watch | None:
     """Of a container, an array or a generator."""
+    if isinstance(value, dict) and isinstance(type(value).keys, FunctionType):
+        return None  # its entries are computed, as in the lazy registries of transformers
     if isinstance(value, (list, dict)) and len(value) > LARGE:
         return Watch(name, value.__len__, partial(truncate, value))
     if isinstance(value, (list, dict, set, deque)):

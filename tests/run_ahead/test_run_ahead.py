@@ -147,6 +147,35 @@ def test_a_tensor_that_the_first_step_writes_stays_the_clients_own():
     assert rounds_ahead(module=Decays) == 0
 
 
+@pytest.mark.parametrize(("effect", "rounds"), [(None, 3), ("prints", 1), ("collects", 1)])
+@pytest.mark.parametrize("make", [GossipStrategy, FedAvgStrategy])
+def test_clients_keep_their_own_numbers_and_flags(make, effect, rounds):
+    class Counts(Program):
+        calls = 0
+
+        def training_step(self, batch, batch_idx):
+            self.calls, self.kind = self.calls + 1, "classifier"
+            if self.current_epoch:
+                self.later = getattr(self, "later", 1.0) * 0.9
+                self.log("later", self.later)
+            return super().training_step(batch, batch_idx) * self.calls
+
+        def on_train_epoch_end(self):
+            self.log("calls", float(self.calls))
+
+    assert rounds_ahead(make=make, module=partial(Counts, EFFECTS.get(effect))) == rounds
+
+
+def test_a_lazy_registry_is_not_read():
+    class Lazy(dict):
+        def keys(self):
+            pytest.fail("it would import every entry")
+
+        __iter__ = __len__ = keys
+
+    assert rounds_ahead(module=type("WithRegistry", (Program,), {"registry": Lazy(), "__module__": __name__})) == 3
+
+
 def test_an_error_is_raised_in_its_own_step():
     with pytest.raises(KeyError, match="5"):
         fit(True, module=partial(Program, lambda self, loss: {}[self.global_step]))

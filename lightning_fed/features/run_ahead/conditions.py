@@ -70,7 +70,6 @@ def can_start_again(local: LocalStep) -> bool:
         and not (federation.extensions or federation.client_options.changes_rates or federation.data.shares_full_batch)
         and federation.sources is None
         and federation.ranks.replicas is None
-        and not local.bank.own.places
     )
 
 

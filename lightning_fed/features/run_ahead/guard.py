@@ -16,6 +16,8 @@ from torchmetrics.utilities.data import dim_zero_sum
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.data.federated_dataset import unwrapped
+from lightning_fed.federation.clients.callback_numbers import OUTSIDE
+from lightning_fed.federation.clients.values import ABSENT
 from lightning_fed.federation.plan.loader import JointDataset
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.module_state.interception import forbid_lasting_hooks, forbid_output
@@ -41,7 +43,10 @@ class Guard:
         others = [unwrapped(dataset.data_of_user), dataset.collate_of_user, *trainer.callbacks, trainer.datamodule]
         self._outside = outside = OutsideState(local.module, others, known | {*map(id, self._own.detector.in_rows)})
         outside.include(graph.nodes.values(), ())
-        self.has_failed = bool(outside.iterators) or any(map(has_callback, local.bank.parameters))
+        self._places = {*self._own.places}
+        self._values = {client: dict(values) for client, values in self._own._of.items()}
+        has_hooks = any(each._backward_hooks or each._post_accumulate_grad_hooks for each in local.bank.parameters)
+        self.has_failed = bool(outside.iterators) or has_hooks or not self._has_plain_values()
 
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         self._watches = [*outside.watches]
@@ -93,7 +98,7 @@ class Guard:
                 self._check_step()
         finally:
             self.has_failed |= any([watch.undo(old) for watch, old in zip(self._watches, before)])
-        if self.has_failed or self._own.places:
+        if self.has_failed or not self._has_plain_values():
             self.refuse()
 
     def _check_step(self) -> None:
@@ -103,8 +108,16 @@ class Guard:
             self.refuse()
 
     def end_turn(self) -> None:
-        if not self._own.detector.graph.baseline.is_unchanged():
-            self.refuse()
+        if not (graph := self._own.detector.graph).baseline.is_unchanged():
+            values = (value for place, old in graph.changes() for value in (old, place.stored))
+            if graph.has_other_submodules() or not all(map(is_plain, values)):
+                self.refuse()
+
+    def _has_plain_values(self) -> bool:
+        """Whether clients differ only in the module's numbers, flags and texts, such as a transformer's config."""
+        own = self._own
+        values = (own.value_of(client, name) for name in own.places for client in (None, *own.clients))
+        return all(map(is_plain, values)) and not any(name.startswith(OUTSIDE) for name in own.places)
 
     def _call_metric(self, metric: Metric, name: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if not self._is_in_metric and (name in ("compute", "reset") or not only_counts(metric)):
@@ -123,16 +136,17 @@ class Guard:
         self._own.detector.graph.baseline.restore()
         self._local.flags.write(self._flags)
         self._local.bank.put_away()
-        for name in [*self._own.places]:
+        for name in self._own.places.keys() - self._places:
             self._own.remove(name)
+        self._own._of = self._values
         for watch, old in self._of_steps:
             watch.undo(old)
         self._states.restore()
         self._own.detector.refresh(True)
 
 
-def has_callback(parameter: Tensor) -> bool:
-    return bool(parameter._backward_hooks or parameter._post_accumulate_grad_hooks)
+def is_plain(value: Any) -> bool:
+    return value is ABSENT or value is None or type(value) in (bool, int, float, str)
 
 
 def only_counts(metric: Metric) -> bool:
