@@ -23,13 +23,7 @@ MAX_EXTRA_BYTES = 2**26  # of starting models that are copied although no optimi
 
 
 class RunningAhead(JointStep):
-    """The joint step of sequential clients.
-
-    Attributes:
-        rounds_ahead: the rounds of this fit in which clients have run ahead.
-    """
-
-    rounds_ahead, _is_off = 0, False
+    rounds_ahead, _is_off = 0, False  # of this fit
     _stop_at: int | None = None  # the step of this round in which a request to stop was undone
     _shown = -1  # the last batch of this round that the progress bar has shown in advance
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, runtime_checkable
@@ -101,6 +102,11 @@ class JointDataset(Dataset[JointBatch]):
             key = (self.__seed, plan.round, part.client, part.index, self.__replica)
             yield self.collated_with_seed(part.batch, derive_seed(Stream.DATA, *key), plan.round)
 
+    @property
+    def gathers_tensors(self) -> bool:
+        """Whether the minibatches of a joint step are views of common tensors."""
+        return self.__tensors is not None
+
     def collated_with_seed(self, numbers: torch.Tensor, seed: int, round: int) -> Any:
         """A training minibatch, for which the global generators and the dataset's own are seeded."""
         seed_generators(seed, torch.device("cpu"))
@@ -122,6 +128,18 @@ class JointDataset(Dataset[JointBatch]):
         if hasattr(self.__dataset, "__getitems__"):
             return self.__dataset.__getitems__(numbers)
         return [self.__dataset[number] for number in numbers]
+
+
+def aligned_as_view(batch: list[torch.Tensor], start: int) -> list[torch.Tensor]:
+    """A minibatch at the memory alignment that it has behind ``start`` other samples, on which rounding can depend."""
+
+    def place(tensor: torch.Tensor) -> torch.Tensor:
+        offset = start * math.prod(tensor.shape[1:]) % (64 // tensor.itemsize)
+        if tensor.data_ptr() % 64 == offset * tensor.itemsize:
+            return tensor
+        return tensor.new_empty(offset + tensor.numel())[offset:].view_as(tensor).copy_(tensor)
+
+    return [*map(place, batch)]
 
 
 def as_loaded(batch: Any) -> Any:
