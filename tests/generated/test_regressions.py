@@ -59,6 +59,7 @@ PROGRAMS = {
     "evaluation of idle clients": ("observers", {"strategy": "fedavg", "evaluate": "both", "cohort_size": 3}),
     "a fit that ends before any upload": ("runs", {"strategy": "fedasmu", "unequal": 56, "max_steps": 4}),
     "misaligned minibatches": ("ahead", {"strategy": "fedavg", "unequal": 96, "precision": "32-true"}),
+    "HeteroFL narrows an unfrozen layer": ("resume", {"strategy": "heterofl", "encoder": "unfrozen_later"}),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

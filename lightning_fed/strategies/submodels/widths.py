@@ -36,6 +36,7 @@ class WidthStrategy(MaskedStrategy):
     """
 
     _head_kind: Kind = "layers"
+    _searched: set[str]
 
     def __init__(
         self,
@@ -70,8 +71,20 @@ class WidthStrategy(MaskedStrategy):
     @override
     def on_train_start(self) -> None:
         super().on_train_start()
-        module = self.lightning_module
-        assert module is not None
+        self._find_channels()
+
+    def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
+        if self._trainable() - self._searched:  # frozen layers keep all their channels
+            self.bank.bind_consensus()
+            self._find_channels()
+        super().start_round(rows, buffers, exchange)
+
+    def _trainable(self) -> set[str]:
+        return {name for name, parameter in self.bank.named_parameters() if parameter.requires_grad}
+
+    @torch.enable_grad()
+    def _find_channels(self) -> None:
+        module, self._searched = self._connected_module, self._trainable()
         with isolate_rng(include_cuda=on_gpu(module)):
             forward = partial(self.head.read, module, next(self._minibatches_of(self.exchange.clients[0]))[0])
             self._narrowings = narrowings(module, forward, {*self.widths} - {1}, self.head.names, self.allow_inexact)
