@@ -60,6 +60,7 @@ PROGRAMS = {
     "a fit that ends before any upload": ("runs", {"strategy": "fedasmu", "unequal": 56, "max_steps": 4}),
     "misaligned minibatches": ("ahead", {"strategy": "fedavg", "unequal": 96, "precision": "32-true"}),
     "HeteroFL narrows an unfrozen layer": ("resume", {"strategy": "heterofl", "encoder": "unfrozen_later"}),
+    "FedRep trains an unfrozen layer": ("resume", {"strategy": "fedrep", "encoder": "unfrozen_later", "save_at": 3}),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

@@ -246,6 +246,11 @@ def test_resuming_before_and_after_unfreezing(batches, tmp_path):
     assert_same(run(resume=tmp_path / "a.ckpt"), whole, 0)
 
 
+def test_an_unfrozen_layer_that_no_phase_trains_gets_a_warning():
+    with pytest.warns(UserWarning, match="no phase trains them"):
+        fit(Thaws, strategy("hyperfl"))
+
+
 def set_up_on_ranks(devices):
     class Both(Centered):
         def training_step(self, batch, batch_idx):

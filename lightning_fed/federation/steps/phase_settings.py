@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed.federation.clients.parameters import names_like
 from lightning_fed.federation.federation import Federation
 
@@ -23,10 +23,15 @@ class PhaseSettings:
 
     def _select(self) -> None:
         self._rows, named = self._federation.bank.rows, dict(self._federation.bank.named_parameters())
-        self._frozen = []
+        self._frozen, names = [], [*{**named, **dict(self._module.named_parameters())}]  # some may be unfrozen later
         for phase in self._phases:
-            trained = named.keys() if phase.trains is None else names_like(phase.trains, [*named], "trains")
+            trained = named.keys() if phase.trains is None else names_like(phase.trains, names, "trains")
+            if named.keys().isdisjoint(trained):
+                names_like(phase.trains or (), [*named], "trains")  # raises, since the phase would train nothing
             self._frozen.append([parameter for name, parameter in named.items() if name not in trained])
+        never = set.intersection(*({*map(id, frozen)} for frozen in self._frozen))
+        if late := [name for name in self._federation.bank.unfrozen if id(named.get(name)) in never]:
+            rank_zero_warn(f"{late[:5]} were unfrozen during the fit, but no phase trains them. Unfreeze them before.")
 
     @contextmanager
     def applied(self, phase: int) -> Iterator[None]:

@@ -27,8 +27,9 @@ class FedRepStrategy(FedPerStrategy):
 
     def prepare(self, module: nn.Module) -> None:
         self._trainable = [name for name, parameter in module.named_parameters() if parameter.requires_grad]
+        self._names = [name for name, _ in module.named_parameters()]
         super().prepare(module)
 
     def training(self) -> list[Phase]:
-        body = [glob.escape(name) for name in self._trainable if name not in self.head.names]
+        body = [glob.escape(name) for name in self._names if name not in self.head.names]
         return [Phase("head", epochs=self.head_epochs, trains=self.head.patterns), Phase("body", trains=body)]
