@@ -5,11 +5,12 @@ Importing pyarrow takes time, so import this module where it is used.
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import reduce
 from itertools import islice, zip_longest
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -22,6 +23,12 @@ from lightning_fed.files.rows import BLANKS, Row, split_rows
 
 BLOCK = 10_000  # rows that are held as Python objects at once
 NUMBERS_AT_ONCE = 1 << 16
+BYTES_PER_COLUMN = 1 << 14  # that Arrow parses at once, since each piece of a column has a fixed cost
+FIRST_FIELDS = 30  # which usually show the decimal mark
+NUMBER_BYTES = b"0123456789+-.,eE"
+VISIBLE_BYTES = bytes(range(ord("$"), 127))  # ASCII without blanks, quotes and the comment sign
+USUAL_MISSING = pa.array(["", "NA", "N/A", "n/a", "NaN", "nan", "NULL", "null", "?", ".", "-"])
+AS_FLOATS = pc.CastOptions(pa.float64())
 Block = tuple[list[pa.Array], np.ndarray]
 
 
@@ -45,24 +52,52 @@ def read_columns(
 
 
 def _regular_blocks(lines: Lines, separator: str, header: Row) -> list[Block] | None:
-    if lines.encoding not in ("utf-8", "utf-8-sig"):
-        return None
-    names, blocks, line = [*map(str, range(len(header.fields)))], [], header.line + 1
+    width = len(header.fields)
+    names, blocks, line = [*map(str, range(max(header.width, width)))], [], header.line + 1
+    size = min(max(BYTES_PER_COLUMN * width, 1 << 20), 1 << 26)
     with pyarrow.csv.open_csv(
-        lines.path,
-        pyarrow.csv.ReadOptions(column_names=names, skip_rows=header.line, use_threads=False),
+        _in_utf8(lines),
+        pyarrow.csv.ReadOptions(column_names=names, skip_rows=header.line, use_threads=False, block_size=size),
         pyarrow.csv.ParseOptions(delimiter=separator, ignore_empty_lines=False, newlines_in_values=True),
         pyarrow.csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string())),
     ) as batches:
         for batch in batches:
-            if any(matches(column, '^\\s*#|["\r\n\\x00\ufeff]').any() for column in batch.columns):
+            columns, filled = batch.columns, np.zeros(len(batch), dtype=bool)
+            for place, column in enumerate(columns):
+                if text_bytes(column).translate(None, VISIBLE_BYTES):
+                    if matches(column, '^\\s+"|[\r\n\\x00\ufeff]' + "|^\\s*#" * (place == 0)).any():
+                        return None
+                    columns[place] = _normalized(column)
+                if not filled.all():
+                    filled |= np.diff(_offsets(columns[place])) > 0
+            if any(map(text_bytes, columns[width:])):
                 return None
-            columns = [*map(_normalized, batch.columns)]
-            filled = np.asarray(reduce(pc.or_, (pc.not_equal(column, "") for column in columns)))
             numbers = (line + np.flatnonzero(filled)).astype(np.int32)
-            blocks.append((columns if filled.all() else [column.filter(filled) for column in columns], numbers))
+            blocks.append(
+                (columns if filled.all() else pa.record_batch(columns, names).filter(filled).columns, numbers)
+            )
             line += len(batch)
     return blocks
+
+
+def _in_utf8(lines: Lines) -> Any:
+    """A path or a buffer that Arrow's threads can read without calling Python."""
+    if lines.encoding in ("utf-8", "utf-8-sig") and not isinstance(lines.path, bytes):
+        return lines.path
+    content = lines.path if isinstance(lines.path, bytes) else lines.path.read_bytes()
+    buffer = pa.BufferOutputStream()
+    buffer.write(content.decode(lines.encoding).encode())
+    return buffer.getvalue()
+
+
+def _offsets(chunk: pa.Array) -> np.ndarray:
+    return np.frombuffer(chunk.buffers()[1], np.int32, len(chunk) + 1, 4 * chunk.offset)
+
+
+def text_bytes(column: pa.Array | pa.ChunkedArray) -> bytes:
+    """All fields of a text column, one after another."""
+    chunks = [(chunk.buffers()[2], _offsets(chunk)) for chunk in getattr(column, "chunks", [column]) if len(chunk)]
+    return b"".join(memoryview(content or b"")[offsets[0] : offsets[-1]] for content, offsets in chunks)
 
 
 def _normalized(column: pa.Array) -> pa.Array:
@@ -79,16 +114,61 @@ def _blocks_of_rows(rows: Iterator[Row], header: Row) -> Iterator[Block]:
 
 def matches(column: pa.Array | pa.ChunkedArray, pattern: str) -> np.ndarray:
     """Which fields contain a regular expression, bool ``[R]``."""
-    if 2 * len(column[:BLOCK].unique()) < BLOCK < len(column):  # hashing is faster than matching repeated fields
+    if r"\pL" in pattern and text_bytes(column).isascii():  # the class of all letters takes milliseconds to compile
+        pattern = pattern.replace(r"\pL", "[A-Za-z]")
+    if len(column) > BLOCK > 2 * len(column[:BLOCK].unique()):  # hashing is faster than matching repeated fields
         distinct = column.unique()
         return np.asarray(pc.is_in(column, distinct.filter(pc.match_substring_regex(distinct, pattern))), dtype=bool)
     return np.asarray(pc.match_substring_regex(column, pattern), dtype=bool)
+
+
+def is_zero_padded(column: pa.ChunkedArray) -> np.ndarray:
+    """Which fields are codes such as ``007``, bool ``[R]``."""
+    if not (digits := pc.ascii_is_decimal(column).to_numpy()).any():
+        return digits
+    return digits & pc.starts_with(column, "0").to_numpy() & (pc.binary_length(column).to_numpy() > 1)
 
 
 def factorize(column: pa.Array | pa.ChunkedArray) -> tuple[np.ndarray, list[str]]:
     """Each field's position ``[R]`` in the list of distinct fields, and that list."""
     distinct = pc.unique(column)
     return np.asarray(pc.index_in(column, distinct)), distinct.to_pylist()
+
+
+class PlainNumbers(NamedTuple):
+    """A column that Arrow can convert.
+
+    Attributes:
+        values: NaN where missing, ``[R]``.
+        mark: the point or comma that was taken for the decimal mark; empty if there is none.
+        is_certain: false if the mark could separate thousands in every field.
+    """
+
+    values: np.ndarray
+    mark: str
+    is_certain: bool
+
+
+def plain_numbers(column: pa.ChunkedArray) -> PlainNumbers | None:
+    """A text column as numbers; None if it has words, units or both marks, and must be read by the full rules."""
+    content, values = text_bytes(column), np.full(len(column), np.nan)
+    known: np.ndarray | slice = slice(None)
+    has_words = bool(content.translate(None, NUMBER_BYTES))
+    if has_words or any((ends[1:] - ends[:-1] < 2).any() for ends in map(_offsets, filter(len, column.chunks))):
+        filled = pc.invert(pc.is_in(column, USUAL_MISSING))
+        column, known = column.filter(filled), filled.to_numpy()
+        if (content := text_bytes(column)).translate(None, NUMBER_BYTES):
+            return None
+    if len(mark := "." * (b"." in content) + "," * (b"," in content)) > 1:
+        return None
+    try:
+        digits = pc.replace_substring(column, ",", ".") if mark == "," else column
+        values[known] = pc.call_function("cast", [digits], AS_FLOATS).to_numpy()
+    except pa.ArrowInvalid:
+        return None
+    decimals = r"^[+-]?(0\d*|\d{4,})?[.,]|[.,](\d{0,2}|\d{4,})($|[eE])"
+    is_certain = not mark or any(re.search(decimals, field.as_py()) for field in column[:FIRST_FIELDS])
+    return PlainNumbers(values, mark, bool(is_certain or matches(column, decimals).any()))
 
 
 def read_numbers(
@@ -121,8 +201,11 @@ def read_numbers(
 
 def decimal_marks(columns: Iterable[pa.ChunkedArray]) -> set[str]:
     """The decimal marks of the fields that can be read in only one way."""
-    marks = set()
+    marks: set[str] = set()
     for column in columns:
+        if (plain := plain_numbers(column)) is not None:
+            marks.update(plain.mark if plain.is_certain else "")
+            continue
         for chunk in column.chunks:
             no_point, no_comma = map(np.isnan, _readings(chunk.filter(matches(chunk, r"\d[.,]|[.,]\d"))))
             only = {".": no_comma & ~no_point, ",": no_point & ~no_comma}

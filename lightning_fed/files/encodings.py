@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import codecs
+import io
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import BinaryIO
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import MAX_FILE_BYTES
@@ -27,21 +29,21 @@ class Lines:
     """The lines of a table or a graph file, without line endings. Each iteration reads the file again.
 
     Args:
-        path: of the file.
+        path: of the file, or its content.
         where: names the file in messages.
 
     Raises:
         ValueError: if the file is too large, or is not text.
     """
 
-    def __init__(self, path: Path, where: str) -> None:
+    def __init__(self, path: Path | bytes, where: str) -> None:
         check_file_size(path, where)
         self.path, self.where = path, where
         with _reading(where):
             self.encoding = _encoding_of(path, where)
 
     def __iter__(self) -> Iterator[str]:
-        with _reading(self.where), self.path.open(encoding=self.encoding) as file:
+        with _reading(self.where), io.TextIOWrapper(_open(self.path), self.encoding) as file:
             line = "\n"
             for number, line in enumerate(file, start=1):
                 if "\0" in line:
@@ -58,13 +60,13 @@ def read_lines(path: Path, where: str) -> list[str]:
     return [*Lines(path, where)]
 
 
-def check_file_size(path: Path, where: str) -> None:
+def check_file_size(path: Path | bytes, where: str) -> None:
     """Raise a ValueError if a file is too large to be parsed in memory."""
-    if (size := path.stat().st_size) > MAX_FILE_BYTES:
+    if (size := len(path) if isinstance(path, bytes) else path.stat().st_size) > MAX_FILE_BYTES:
         raise ValueError(f"{where} has {size:,} bytes, but the limit is {MAX_FILE_BYTES:,}. Check the path.")
 
 
-def read_chunks(path: Path, where: str) -> Iterator[str]:
+def read_chunks(path: Path | bytes, where: str) -> Iterator[str]:
     """The text of a file in pieces, without a byte order mark and with ``\\n`` for every line ending."""
     with _reading(where):
         yield from _decoded(path, _encoding_of(path, where))
@@ -80,14 +82,18 @@ def _reading(where: str) -> Iterator[None]:
         raise ValueError(f"{where} cannot be read: {error.strerror}.") from None
 
 
-def _decoded(path: Path, encoding: str) -> Iterator[str]:
-    with path.open(encoding=encoding) as file:
+def _open(path: Path | bytes) -> BinaryIO:
+    return io.BytesIO(path) if isinstance(path, bytes) else path.open("rb")
+
+
+def _decoded(path: Path | bytes, encoding: str) -> Iterator[str]:
+    with io.TextIOWrapper(_open(path), encoding) as file:
         while chunk := file.read(CHUNK):
             yield chunk
 
 
-def _encoding_of(path: Path, where: str) -> str:
-    with path.open("rb") as file:
+def _encoding_of(path: Path | bytes, where: str) -> str:
+    with _open(path) as file:
         start = file.read(1024)
     for mark, encoding in BYTE_ORDER_MARKS:
         if start.startswith(mark):
@@ -105,8 +111,8 @@ def _encoding_of(path: Path, where: str) -> str:
     return "utf-8"
 
 
-def _require_windows_1252(path: Path, where: str) -> None:
-    with path.open("rb") as file:
+def _require_windows_1252(path: Path | bytes, where: str) -> None:
+    with _open(path) as file:
         for number, line in enumerate(file, start=1):
             if NOT_WINDOWS_1252.search(line):
                 raise ValueError(

@@ -21,13 +21,18 @@ SYSTEM_NAMES = {
 }
 
 
+def is_hidden(name: str) -> bool:
+    """Whether a file or folder is hidden, or belongs to the system or an editor."""
+    return name.startswith((".", "~$")) or name.lower() in SYSTEM_NAMES
+
+
 def list_folder(folder: Path) -> tuple[list[Path], list[Path]]:
     """The files and the subfolders of a folder, sorted by name, without hidden and system ones."""
     entries = sorted(os.scandir(folder), key=lambda entry: entry.name) if folder.is_dir() else []
     files: list[Path] = []
     folders: list[Path] = []
     for entry in entries:
-        if not entry.name.startswith((".", "~$")) and entry.name.lower() not in SYSTEM_NAMES:
+        if not is_hidden(entry.name):
             (folders if entry.is_dir() else files).append(folder / entry.name)
     return files, folders
 

@@ -6,7 +6,7 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 from difflib import get_close_matches
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any
 
 import numpy as np
@@ -15,7 +15,16 @@ import pyarrow.compute as pc
 from torch.utils.data import Dataset
 
 from lightning_fed._lightning import rank_zero_info, rank_zero_warn
-from lightning_fed.files.columns import decimal_marks, factorize, matches, read_numbers
+from lightning_fed.files.columns import (
+    PlainNumbers,
+    decimal_marks,
+    factorize,
+    is_zero_padded,
+    matches,
+    plain_numbers,
+    read_numbers,
+    text_bytes,
+)
 from lightning_fed.files.rows import column_name, is_missing_id
 
 MISSING_NUMBER = r"(?i)^(|na|n/a|n\.a\.|#n/a|<na>|nan|null|none|\\N|[?.\x{2013}\x{2014}-])$"
@@ -33,6 +42,8 @@ class Table(Dataset[dict[str, Any]]):
         separator: of a CSV file, whose columns are all text; empty for formats that have types.
     """
 
+    _last_parsed: tuple[str, PlainNumbers | None] | None = None
+
     def __init__(
         self, columns: Mapping[str, pa.ChunkedArray], where: str, lines: np.ndarray | None = None, separator: str = ""
     ) -> None:
@@ -44,6 +55,10 @@ class Table(Dataset[dict[str, Any]]):
     @property
     def column_names(self) -> list[str]:
         return [*self.columns]
+
+    def outer_columns(self, count: int) -> list[str]:
+        """The first and the last names. A wide table has its labels and ids there, and measurements in between."""
+        return [*dict.fromkeys(self.column_names[:count] + self.column_names[-count:])]
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values())))
@@ -63,7 +78,7 @@ class Table(Dataset[dict[str, Any]]):
         """As :meth:`find`, but raises a ValueError if there is no such column."""
         if (found := self.find(name)) is not None:
             return found
-        if self.separator and not self._has_header():
+        if self.separator and not self.has_header():
             fix = "Check the name, and that the file begins with a header that names every column."
         elif close := get_close_matches(name, self.columns, n=1):
             fix = f"Did you mean {close[0]!r}?"
@@ -71,7 +86,7 @@ class Table(Dataset[dict[str, Any]]):
             fix = f"Its columns are {', '.join(self.column_names[:20])}{', ..' * (len(self.columns) > 20)}."
         raise ValueError(f"{self.where} has no column {name!r}. {fix}")
 
-    def _has_header(self) -> bool:
+    def has_header(self) -> bool:
         """False if the names may be a record: one is a number, or occurs again in its column."""
         return not any(
             re.match(r"[+-]?\d", name) or pc.index(self.text(name), name).as_py() >= 0 for name in self.columns
@@ -79,11 +94,15 @@ class Table(Dataset[dict[str, Any]]):
 
     def locate(self, name: str, rows: np.ndarray) -> str:
         """The start of a message about some rows, bool ``[R]``, of a column."""
+        return f"{self.place(rows)}: column {name!r}"
+
+    def place(self, rows: np.ndarray) -> str:
+        """The file and line of some rows, bool ``[R]``."""
         first, others = int(rows.argmax()), int(rows.sum()) - 1
         if self._source_rows is not None:
             first = int(self._source_rows[first])
         place = f"row {first} (from 0)" if self.lines is None else f"line {self.lines[first]}"
-        return f"{self.where}, {place}{f' and {others} more' * bool(others)}: column {name!r}"
+        return f"{self.where}, {place}{f' and {others} more' * bool(others)}"
 
     def reject(self, name: str, rows: np.ndarray, problem: str) -> None:
         """Raise a ValueError if any of the rows, bool ``[R]``, is marked."""
@@ -114,7 +133,11 @@ class Table(Dataset[dict[str, Any]]):
         if not keep.any():
             raise ValueError(f"{self.where}: drop_missing={[*names]} leaves no rows. List fewer columns.")
         rank_zero_info(f"{self.where}: drop_missing skips {(~keep).sum()} of {len(self)} rows.")
-        columns = {name: column.filter(keep) for name, column in self.columns.items()}
+        return self.filter(keep)
+
+    def filter(self, keep: np.ndarray) -> Table:
+        """The marked rows, bool ``[R]``. Messages keep the line numbers of the source."""
+        columns = dict(zip(self.columns, pa.table(self.columns).filter(keep).columns))
         table = Table(columns, self.where, self.lines, self.separator)
         table._source_rows = np.flatnonzero(keep) if self._source_rows is None else self._source_rows[keep]
         return table
@@ -131,13 +154,25 @@ class Table(Dataset[dict[str, Any]]):
         except pa.ArrowException:
             raise ValueError(f"{self.where}: column {name!r} must hold one number or word per row.") from None
 
+    def _plain_numbers(self, name: str) -> PlainNumbers | None:
+        """Callers ask several questions about one column at a time, so the last one is cached."""
+        if (last := self._last_parsed) is None or last[0] != name:
+            last = self._last_parsed = name, plain_numbers(self.text(name))
+        return last[1]
+
+    def has_only_numbers(self, name: str) -> bool:
+        """A quick test that a column has no words. It is false for unusual spellings of numbers, too."""
+        return _has_number_type(self.columns[self.require(name)]) or self._plain_numbers(name) is not None
+
     def is_numeric(self, name: str, rows: np.ndarray | slice = slice(None)) -> bool:
         """Whether most values of a column in these rows are numbers, and none is a code such as ``007``."""
         column = self.columns[self.require(name)]
         if not pa.types.is_string(column.type) and not pa.types.is_large_string(column.type):
             return _has_number_type(column)
         text = self.text(name)
-        if matches(text, r"^0\d+$")[rows].any():
+        if (plain := self._plain_numbers(name)) is not None:
+            return not np.isnan(plain.values[rows]).all() and not is_zero_padded(text)[rows].any()
+        if not re.search(rb"[\d\x80-\xff]", text_bytes(text)) or is_zero_padded(text)[rows].any():
             return False
         numbers = matches(text, NUMBER_WITH_UNIT + r"|^[+\x{2212}-]?[.,]?\d[\d.,]*([eE][+-]?\d+)?$")
         numbers = (numbers & ~matches(text, DATE))[rows].sum()
@@ -152,6 +187,9 @@ class Table(Dataset[dict[str, Any]]):
         column = self.columns[self.require(name)]
         if _has_number_type(column) or pa.types.is_boolean(column.type):
             return np.array(column.cast(pa.float64(), safe=False))
+        plain, usual_marks = self._plain_numbers(name), set() if self.separator == ";" else {"."}
+        if plain is not None and (plain.is_certain or (self._decimal_marks or usual_marks) == {plain.mark}):
+            return plain.values.copy()
         text = self.text(name)
         numbers, ambiguous = read_numbers(text, lambda: self._decimal_marks, self.separator)
         self.reject(
@@ -196,7 +234,7 @@ class Table(Dataset[dict[str, Any]]):
         if pa.types.is_nested(column.type) or column.type in (pa.binary(), pa.large_binary()):
             return column
         if self.separator and self.is_numeric(name):
-            is_whole = matches(column, r"^-?\d{1,18}$").all()
+            is_whole = column[0].as_py().lstrip("-").isdigit() and matches(column, r"^-?\d{1,18}$").all()
             try:
                 return np.asarray(column.cast(pa.int64())) if is_whole else self.numbers(name).astype(np.float32)
             except ValueError as error:  # the module may not use this column
@@ -208,6 +246,7 @@ class Table(Dataset[dict[str, Any]]):
         return np.asarray(column, dtype=bool if pa.types.is_boolean(column.type) else np.int64)
 
 
+@lru_cache(maxsize=1 << 16)
 def _folded(name: str) -> str:
     return column_name(name).replace("_", "")
 

@@ -1,4 +1,4 @@
-"""Reads a table from a CSV, Parquet or JSON file, or from a DataFrame, an Arrow table or a list of records."""
+"""Reads a table from CSV, Excel, Parquet or JSON files, or from a DataFrame, an Arrow table or a list of records."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import filterfalse, islice
+from itertools import accumulate, filterfalse, islice, zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -16,17 +16,33 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet
 
-from lightning_fed.files.columns import BLOCK, read_columns
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.files.columns import BLOCK, USUAL_MISSING, read_columns
+from lightning_fed.files.compressed import COMPRESSED_SUFFIXES, check_decompressed_size, decompress
 from lightning_fed.files.encodings import Lines, check_file_size, read_chunks
-from lightning_fed.files.folders import list_folder
+from lightning_fed.files.folders import list_folder, warn_of_skipped
+from lightning_fed.files.joined_table import join_tables
 from lightning_fed.files.rows import LOOKAHEAD, PARQUET_SUFFIXES, SEPARATORS, QuoteError, Row, check_width, split_rows
 from lightning_fed.files.table import Table
+from lightning_fed.files.table_paths import (
+    BINARY_SUFFIXES,
+    TABLE_SUFFIXES,
+    UNSUPPORTED_SUFFIXES,
+    find_files,
+    partition_values,
+    site_names,
+)
+from lightning_fed.files.values import is_path_list
+from lightning_fed.files.workbooks import EXCEL_SUFFIXES, Cells, read_sheet, split_sheet
 
+LONG_ROW, LONG_ROWS = 800, 10  # the search for the header ends when rows of so many characters lead by so many
 Columns = dict[str, pa.ChunkedArray]
 
 
-def as_table(source: Any, name: str) -> Table:
-    """The table in a file or a Python object; ``name`` is the argument, for messages.
+def as_table(source: Any, name: str, *, client_column: str | None = None) -> Table:
+    """The table in files or a Python object; ``name`` is the argument, for messages.
+
+    If the files of a folder, pattern or list lack ``client_column``, their names become its values.
 
     Raises:
         ValueError: if it is not a table, naming the line of a file where possible.
@@ -34,7 +50,10 @@ def as_table(source: Any, name: str) -> Table:
     if isinstance(source, Table):
         return source
     if isinstance(source, (str, os.PathLike)):
-        return _read_file(Path(source).expanduser(), f"{name}={os.fspath(source)!r}")
+        return _read_path(Path(source).expanduser(), f"{name}={os.fspath(source)!r}", client_column)
+    if is_path_list(source):
+        files = [file for each in source for file in find_files(Path(each).expanduser(), f"{name}={str(each)!r}")]
+        return _read_files(files, Path(os.path.commonpath([*map(os.path.abspath, source)])), name, client_column)
     if hasattr(source, "with_format") and not isinstance(source, Mapping):  # Hugging Face
         source = source.with_format("arrow")[:]
     if isinstance(source, pd.DataFrame):
@@ -51,21 +70,105 @@ def as_table(source: Any, name: str) -> Table:
     raise ValueError(f"{name} is a {type(source).__name__}, not a table. Pass a path, a DataFrame or a list of dicts.")
 
 
+def _read_path(path: Path, where: str, client_column: str | None) -> Table:
+    if path.is_dir():
+        is_parquet = path.suffix.lower() in PARQUET_SUFFIXES
+        table = read_parquet(path, where) if is_parquet else _read_json_folder(path, where)
+        if table is not None and (client_column is None or table.find(client_column) or table.find("user")):
+            return table
+    if (files := find_files(path, where)) != [path]:
+        return _read_files(files, path, where, client_column)
+    return _read_file(path, where)
+
+
+def _read_json_folder(folder: Path, where: str) -> Table | None:
+    """The JSON files of a folder, as LEAF writes them; None if there are none, or they only describe other tables."""
+    files = list_folder(folder)[0]
+    others = [file for file in files if file.suffix.lower() in TABLE_SUFFIXES]
+    try:
+        parts = [_read_json(file, f"{where}, {file.name}").columns for file in files if file.suffix.lower() == ".json"]
+    except ValueError:
+        if others:
+            return None
+        raise
+    if not parts:
+        return None
+    warn_of_skipped(others, folder, "file", "to read them with the JSON files, pass a list")
+    return Table(_joined(parts, where), where)
+
+
+def _read_files(files: list[Path], root: Path, where: str, client_column: str | None) -> Table:
+    parts: dict[str, Table] = {}
+    for file, site in zip(files, site_names(files)):
+        place = f"{where}, {file.relative_to(root) if root in file.parents else file}"
+        if site in parts:
+            raise ValueError(f"{place} has the same name as {parts[site].where}. Leave one out, or rename it.")
+        if file.suffix.lower() in PARQUET_SUFFIXES and not _has_parquet_rows(file, place):
+            continue
+        part = parts[site] = _read_file(file, place)
+        for name, value in partition_values(file, root).items():
+            _add_constant(part, name, value)
+    if not parts:
+        return Table({}, where)
+    if client_column is not None and not any(part.find(client_column) for part in parts.values()):
+        rank_zero_warn(f"{where}: no file has a column {client_column!r}, so each file is a client with its name.")
+        for site, part in parts.items():
+            _add_constant(part, client_column, site)
+    return join_tables([*parts.values()], where)
+
+
+def _add_constant(table: Table, name: str, value: str) -> None:
+    if table.find(name) is None:
+        table.columns[name] = pa.chunked_array([pa.repeat(value, len(table))])
+
+
+def _has_parquet_rows(path: Path, where: str) -> bool:
+    """Also checks the size. Spark writes parts without rows."""
+    try:
+        about = pyarrow.parquet.read_metadata(path)
+    except (pa.ArrowException, OSError):
+        return True  # reading reports it
+    size = sum(about.row_group(group).total_byte_size for group in range(about.num_row_groups))
+    check_decompressed_size(max(size, about.num_rows * about.num_columns), where)
+    return bool(about.num_rows)
+
+
 def _read_file(path: Path, where: str) -> Table:
+    path, sheet = split_sheet(path)
     suffix = path.suffix.lower()
-    if not path.exists():
-        raise ValueError(f"{where} does not exist. Give the path of a CSV, Parquet or JSON Lines file.")
     if suffix in PARQUET_SUFFIXES:
         return read_parquet(path, where)
-    if path.is_dir():
-        if not (files := [file for file in list_folder(path)[0] if file.suffix.lower() == ".json"]):
-            raise ValueError(f"{where} is a folder without LEAF's JSON files. Give the path of one table.")
-        return Table(_joined([_read_json(file, f"{where}, {file.name}").columns for file in files], where), where)
-    if suffix in (".xlsx", ".xls", ".ods", ".gz", ".zip"):
-        raise ValueError(f"{where}: {suffix} files are not supported. Save the table as CSV or Parquet.")
+    if suffix in EXCEL_SUFFIXES:
+        return _of_cells(read_sheet(path, sheet, where), where)
+    if suffix in UNSUPPORTED_SUFFIXES:
+        raise ValueError(f"{where}: {suffix} files are not supported. Save the table as CSV, .xlsx or Parquet.")
+    content: Path | bytes = path
+    if suffix in COMPRESSED_SUFFIXES:
+        inner, content = decompress(path, where)
+        if (suffix := inner.suffix.lower()) in BINARY_SUFFIXES:
+            raise ValueError(f"{where} holds a {suffix} file. Unpack it first.")
     if suffix == ".json":
-        return _read_json(path, where)
-    return (_read_json_lines if suffix in (".jsonl", ".ndjson") else _read_csv)(Lines(path, where))
+        return _read_json(content, where)
+    return (_read_json_lines if suffix in (".jsonl", ".ndjson") else _read_csv)(Lines(content, where))
+
+
+def _of_cells(cells: Cells, where: str) -> Table:
+    texts = (Row(line, ["" if cell is None else str(cell) for cell in row]) for line, row in cells.items())
+    if not (rows := [*filterfalse(_is_comment, texts)]):
+        return Table({}, where)
+    header = _first_full_row(rows[:LOOKAHEAD])
+    rows = [row for row in rows if row.line > header.line]
+    for row in rows:
+        check_width(row, header, where)
+    columns, missing = [], {None, "#N/A", *USUAL_MISSING.to_pylist()}
+    for name, *values in zip_longest(header.fields, *(cells[row.line] for row in rows)):
+        kinds = {type(value) for value in values if value not in missing}
+        if kinds in ({int}, {float}, {int, float}, {bool}):
+            columns.append(_column([None if value in missing else value for value in values], name, where))
+        else:
+            columns.append(pa.chunked_array([["" if value is None else str(value) for value in values]], pa.string()))
+    named = _by_name(header.fields, columns, f"{where}, line {header.line}")
+    return Table(named, where, np.array([row.line for row in rows]))
 
 
 def read_parquet(path: Path, where: str) -> Table:
@@ -111,9 +214,11 @@ def _is_comment(row: Row) -> bool:
 def _find_header(lines: Lines) -> tuple[str, Row]:
     """The separator that splits most rows, and the first row that is more than a title."""
     samples: dict[str, list[Row]] = {separator: [] for separator in SEPARATORS}
+    leads = accumulate(1 if len(line) > LONG_ROW else -1 for line in islice(lines, LOOKAHEAD))
+    count = next((number for number, lead in enumerate(leads) if lead > LONG_ROWS), LOOKAHEAD)
     for separator, rows in samples.items():
         with suppress(QuoteError):  # quotes need not match under the wrong separator
-            rows.extend(islice(filterfalse(_is_comment, split_rows(lines, separator, lines.where)), LOOKAHEAD))
+            rows.extend(islice(filterfalse(_is_comment, split_rows(lines, separator, lines.where)), count))
     if not any(samples.values()):
         raise ValueError(f"{lines.where} has no rows. Give it a header and one row per sample.")
 
@@ -121,9 +226,12 @@ def _find_header(lines: Lines) -> tuple[str, Row]:
         return max(Counter(row.width for row in samples[separator] if row.width > 1).values(), default=0)
 
     separator = max(filter(samples.get, SEPARATORS), key=regular_rows)
-    rows = samples[separator]
+    return separator, _first_full_row(samples[separator])
+
+
+def _first_full_row(rows: Sequence[Row]) -> Row:
     width = Counter(len(row.fields) for row in rows).most_common(1)[0][0]
-    return separator, next((row for row in rows if 2 * sum(map(bool, row.fields)) > width), rows[0])
+    return next((row for row in rows if 2 * sum(map(bool, row.fields)) > width), rows[0])
 
 
 def _read_json_lines(lines: Lines) -> Table:
@@ -138,7 +246,7 @@ def _read_json_lines(lines: Lines) -> Table:
     return Table(_of_records(records, lines.where), lines.where, numbers)
 
 
-def _read_json(path: Path, where: str) -> Table:
+def _read_json(path: Path | bytes, where: str) -> Table:
     """LEAF's format, as the columns ``x``, ``y`` and ``user``; a list of records; or JSON Lines."""
 
     def compact(entry: dict[str, Any]) -> dict[str, Any]:  # only one user's samples are Python objects at a time

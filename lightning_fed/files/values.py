@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from os import PathLike
 from typing import Any
 
 import numpy as np
@@ -52,6 +53,11 @@ def one_per_sample(name: str, values: Any) -> np.ndarray:
 
 def _is_missing(value: Any) -> bool:
     return not isinstance(value, str) and str(value) in ("None", "nan", "<NA>", "NaT")
+
+
+def is_path_list(values: Any) -> bool:
+    """Whether it is a list of strings or paths."""
+    return isinstance(values, (list, tuple)) and bool(values) and all(isinstance(v, (str, PathLike)) for v in values)
 
 
 def in_client_order(by_id: Mapping[Any, Any]) -> list[Any]:
