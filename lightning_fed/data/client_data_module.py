@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence, Sized
 from functools import cached_property
 from os import PathLike
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 from torch.utils.data import DataLoader, Dataset, Subset
@@ -25,12 +25,16 @@ from lightning_fed.checks import (
 from lightning_fed.data.federated_dataset import FederatedDataset, Numbering
 from lightning_fed.data.labels import as_labels, column_of, has_column, labels_of, one_for_each
 from lightning_fed.data.shifts import ConceptShift, Shift
-from lightning_fed.data.sources import check_sources, drop_missing_rows, open_source
-from lightning_fed.partition import IID, ByColumn, ByDomain, Partitioner, label_counts
+from lightning_fed.data.sources import check_sources, drop_missing_rows, drop_totals, open_source, table_in
+from lightning_fed.files.values import is_path_list
+from lightning_fed.partition import IID, ByAttribute, ByColumn, ByDomain, Partitioner, label_counts
 from lightning_fed.partition.natural_clients import NaturalShards, count_groups, rows_by_value
 
+if TYPE_CHECKING:
+    from lightning_fed.data.identifiers import Identifiers
+
 # The parser of configs tries the members in order. `open_source` builds a dict, which may also name a function.
-Source = str | dict[str, Any] | Dataset[Any] | Sized | PathLike | None
+Source = list[str] | str | dict[str, Any] | Dataset[Any] | Sized | PathLike | None
 
 
 class Splits(NamedTuple):
@@ -58,13 +62,16 @@ class ClientDataModule(LightningDataModule):
 
     Args:
         train: the training set: a map-style or Hugging Face dataset, a DataFrame, an Arrow table, or the path of a CSV,
-            Parquet, JSON Lines or LEAF file. In a config, also the ``class_path`` and ``init_args`` of a class or
-            function that makes one.
+            Excel, Parquet, JSON Lines or LEAF file; a folder or pattern of such files or, with a client column, a list.
+            In a config, also the ``class_path`` and ``init_args`` of a class or function that makes one.
         val: the validation set, if any.
         test: the test set, if any.
         num_clients: number of clients; must equal the strategy's. By default, one per value of the client column.
         client_column: the column that names each sample's client; short for ``partitioner=ByColumn(...)``.
         drop_missing: columns of a file or DataFrame; rows without a value in one of them are skipped.
+        person_column: the column of a table whose equal values are held out together; False for none. None:
+            ``TabularModel`` detects it; other modules and private runs get a warning if there seems to be one.
+        keep_totals: treat a table's rows of totals and averages as samples.
         partitioner: assigns samples to clients; None means IID.
         labels: the class of each training sample, ``[S]``, or the column of the data that holds it. None: found
             by :func:`labels_of`, if the partitioner needs them.
@@ -84,6 +91,11 @@ class ClientDataModule(LightningDataModule):
     # For data modules that earlier releases have pickled.
     _validates_by_id = False
     _drop_missing: Sequence[str] = ()
+    _keep_totals = True
+    _person_column: str | Literal[False] | None = None
+    _model_split: Mapping[str, Any] | None = None
+    _split_of: tuple[Sequence[np.ndarray], object] | None = None  # the shards, and the held-out samples made of them
+    _was_read_early: bool | None = None
 
     def __init__(
         self,
@@ -94,6 +106,8 @@ class ClientDataModule(LightningDataModule):
         num_clients: int | None = None,
         client_column: str | None = None,
         drop_missing: list[str] | None = None,
+        person_column: Literal[False] | str | None = None,
+        keep_totals: bool = False,
         partitioner: Partitioner | None = None,
         labels: Sequence[int] | np.ndarray | str | None = None,
         batch_size: int = 20,
@@ -120,7 +134,9 @@ class ClientDataModule(LightningDataModule):
         check_counts(batch_size=batch_size, eval_batch_size=eval_batch_size)
         check_counts(0, num_workers=num_workers, seed=seed)
         check_numbers("[0, 1)", client_eval_split=client_eval_split)
-        check_flags(drop_last=drop_last)
+        check_flags(drop_last=drop_last, keep_totals=keep_totals)
+        if person_column is not False:
+            check_names(**given(person_column=person_column))
         check_kinds((list, tuple), **given(drop_missing=drop_missing))
         check_kinds(Partitioner, **given(partitioner=partitioner))
         if isinstance(labels, str):
@@ -141,6 +157,7 @@ class ClientDataModule(LightningDataModule):
         self.collate_fn = collate_fn
         self._given: tuple[Any, ...] = train, val, test
         self._given_labels = labels
+        self._person_column, self._keep_totals = person_column, keep_totals
         self._drop_missing = [*map(str, drop_missing or ())]
 
     def splits(self) -> Splits:
@@ -151,15 +168,31 @@ class ClientDataModule(LightningDataModule):
         return Splits(train, val, test)
 
     def setup(self, stage: str) -> None:
+        if self._was_read_early is None:
+            self._was_read_early = "train_dataset" in vars(self)
         if stage == "fit":
             _ = self.train_dataset  # refuses a bad partition now, not at the first step
 
     @cached_property
     def datasets(self) -> Splits:
         """What :meth:`splits` returned, with tables read."""
-        splits = self.splits()
-        opened = {name: open_source(getattr(splits, name), name) for name in Splits._fields}
-        return Splits(*(drop_missing_rows(dataset, name, self._drop_missing) for name, dataset in opened.items()))
+        splits, column = self.splits(), column_to_read(self.partitioner)
+        opened: dict[str, Any] = {}
+        for name in Splits._fields:
+            lists_files = column is not None if name == "train" else table_in(opened["train"]) is not None
+            dataset = open_source(getattr(splits, name), name, column, lists_files=lists_files)
+            if not self._keep_totals:
+                dataset = drop_totals(dataset, column, self._can_partition if name.startswith("train") else None)
+            opened[name] = drop_missing_rows(dataset, name, self._drop_missing)
+        return Splits(**opened)
+
+    def _can_partition(self, table: Any) -> bool:
+        """Whether the settings still apply to a table from which rows were removed."""
+        if not isinstance(self._given_labels, str | None):
+            return False
+        if (column := column_to_read(self.partitioner)) is None:
+            return not isinstance(self.partitioner, (ByAttribute, ByDomain, Shift))
+        return self.counts_clients or len(table.text(column).unique()) >= self.num_clients
 
     @cached_property
     def client_column(self) -> str | None:
@@ -196,6 +229,7 @@ class ClientDataModule(LightningDataModule):
         if self.client_eval_split == 0:
             return FederatedDataset(train, shards, labels=labels)
         dataset = FederatedDataset(train, *self._hold_out_all(shards), unaugmented, labels)
+        self._split_of = shards, dataset.client_eval_indices
         if isinstance(shards, NaturalShards):  # which samples are held out depends on the client's number
             dataset.client_ids, order = shards.ids, shards.size_order
             kept, held_out = self._hold_out_all([shards[client] for client in order])
@@ -226,6 +260,7 @@ class ClientDataModule(LightningDataModule):
 
     def train_dataloader(self) -> DataLoader[Any]:
         """Over all training samples; a federated strategy reads ``dataset.client_indices`` and samples per client."""
+        self._warn_of_divided_persons()
         return DataLoader(
             self.train_dataset,
             batch_size=self.batch_size,
@@ -324,14 +359,84 @@ class ClientDataModule(LightningDataModule):
         )
 
     def _hold_out_all(self, shards: Sequence[np.ndarray]) -> tuple[list[np.ndarray], list[np.ndarray]]:
-        parts = [self._hold_out(shard, client) for client, shard in enumerate(shards)]
-        return [part[0] for part in parts], [part[1] for part in parts]
+        from lightning_fed.data.hold_out import split_at_random, split_by_person
 
-    def _hold_out(self, shard: np.ndarray, client: int) -> tuple[np.ndarray, np.ndarray]:
-        """One client's samples, divided at random into those to train on and those to evaluate on."""
-        order = np.random.default_rng([self.seed, client]).permutation(shard)
-        held_out = max(min(round(self.client_eval_split * len(shard)), len(shard) - 1), 0)
-        return np.sort(order[held_out:]), np.sort(order[:held_out])
+        classes = None
+        if self._model_split is not None:
+            from lightning_fed.data.identifiers import number_classes
+
+            classes = number_classes(self._raw_rows, self._model_split["target"])
+        if (persons := self.persons) is None and classes is None:
+            return split_at_random(shards, self.client_eval_split, self.seed)
+        return split_by_person(shards, self.client_eval_split, self.seed, persons, classes)
+
+    def use_split(self, split: Mapping[str, Any] | None) -> None:
+        """Hold out rows for a model's ``target`` and declared ``inputs``, or at random for None.
+
+        The model keeps ``split`` in its checkpoints, so that a resumed run holds out the same rows.
+
+        :meta private:
+        """
+        if is_path_list(self.datasets.train):
+            raise ValueError(
+                "train is a list of files, which needs client_column. Set it, or pass a folder or pattern."
+            )
+        if split == self._model_split:
+            return
+        dataset = self.train_dataset
+        self._model_split = split
+        vars(self).pop("identifiers", None)
+        if self._split_of is None or self._split_of[1] is not dataset.client_eval_indices:  # none, or the user's own
+            return
+        shards, before = self._split_of[0], dataset.client_indices
+        dataset.client_indices, held_out = self._hold_out_all(shards)
+        dataset._hold_out(held_out, dataset._eval_dataset)
+        self._split_of = shards, dataset.client_eval_indices
+        if self._was_read_early and not all(map(np.array_equal, before, dataset.client_indices)):
+            rank_zero_warn("The model has chosen the held-out rows anew. Read train_dataset's indices after the fit.")
+        if split is not None and (person := self.identifiers.person):
+            rank_zero_info(f"Rows with the same {person!r} are held out together (see person_column).")
+
+    @cached_property
+    def _raw_rows(self) -> Any:
+        from lightning_fed.files.table_formats import as_table
+
+        return table_in(self.datasets.train) or as_table(self.datasets.train, "train")
+
+    @cached_property
+    def identifiers(self) -> Identifiers:
+        """The columns of the training table that identify rows or persons.
+
+        :meta private:
+        """
+        from lightning_fed.data.identifiers import Identifiers, find_identifiers
+
+        declared = [self._model_split["target"], *self._model_split["inputs"]] if self._model_split else []
+        found = find_identifiers(self._raw_rows, self.client_column, declared)
+        if self._person_column is None:
+            return found
+        person = self._raw_rows.require(self._person_column) if self._person_column else None
+        return Identifiers(sorted({*found.columns, *filter(None, [person])}), person)
+
+    @property
+    def persons(self) -> np.ndarray | None:
+        """The person of each training sample ``[S]``, if persons are held out whole.
+
+        :meta private:
+        """
+        if not (self._person_column or self._model_split) or self.identifiers.person is None:
+            return None
+        from lightning_fed.data.identifiers import number_persons
+
+        return number_persons(self._raw_rows, self.identifiers.person)
+
+    def _warn_of_divided_persons(self) -> None:
+        is_random = self.client_eval_split and self._model_split is None and self._person_column is None
+        if is_random and table_in(self.datasets.train) and (person := self.identifiers.person):
+            rank_zero_warn(
+                f"Rows with the same {person!r} can be both trained on and held out, which inflates validation scores. "
+                f"For a new run, set person_column={person!r} to keep them together, or False to confirm this."
+            )
 
 
 def column_to_read(partitioner: Partitioner) -> str | None:

@@ -36,27 +36,34 @@ def declared_encoding(declaration: Any) -> Encoding | None:
     return {"categories": [*map(str, declaration)]} if isinstance(declaration, list) else None
 
 
-def fit_input(table: Table, name: str, rows: np.ndarray, kind: str | None) -> Encoding | None:
+def fit_input(table: Table, name: str, rows: np.ndarray, kind: str | None, *, is_id: bool = False) -> Encoding | None:
     """The encoding of an input column, from these rows only; None, with a warning, if the column is not used."""
-    is_numeric = _holds_quantities(table, name, rows) if kind is None else kind == "number"
-    values = _finite(table, name)[rows] if is_numeric else None
-    if kind is None and (reason := _why_unused(table, name, rows, values)):
+    if kind is None and (reason := why_unused(table, name, rows, is_id=is_id)):
         rank_zero_warn(
             f"Column {name!r} is not used, because it {reason}. List it in the model's ignore to confirm this, or in "
             "its columns to use it."
         )
         return None
-    if values is not None:
-        return _standardization(values)
-    if kind is None and matches(table.text(name), r"^-?\d[\d.,]* ?[\pL°][\pL/]*$")[rows].mean() > 0.5:
+    if _holds_quantities(table, name, rows) if kind is None else kind == "number":
+        return _standardization(_finite(table, name)[rows])
+    if kind is None and matches(table.text(name), r"^-?\d[\d.,]* ?(\pL|°)(\pL|/)*$")[rows].mean() > 0.5:
         rank_zero_warn(f"Column {name!r} is read as categories. If it holds quantities, remove their unit.")
     return {"categories": sorted(_by_frequency(table, name, rows)[:MAX_CATEGORIES], key=id_order)}
+
+
+def why_unused(table: Table, name: str, rows: np.ndarray, *, is_id: bool = False) -> str:
+    """Why an undeclared column is no input, such as "holds dates"; empty if it is one."""
+    if is_id:
+        return "looks like an id"
+    return _why_unused(table, name, rows, _finite(table, name)[rows] if _holds_quantities(table, name, rows) else None)
 
 
 def _holds_quantities(table: Table, name: str, rows: np.ndarray) -> bool:
     """Numbers beside many different codes such as ``PC 17599`` are codes too, if most of the values are distinct."""
     if not table.is_numeric(name, rows):
         return False
+    if table.has_only_numbers(name):
+        return True
     text = table.text(name)
     codes = text.take(rows[matches(text, r"^\pL.*\d")[rows]])
     return len(codes.unique()) <= FEW_VALUES or not _why_unused(table, name, rows, None)

@@ -69,6 +69,8 @@ CATALOGUE: Catalogue = {
             "test": ("digits", 3),
             "labels": ("", 3),
             "client_column": ("", 3),
+            "person_column": ("", 3, True),
+            "keep_totals": FLAG,
             "drop_missing": ("site", 3),
             "collate_fn": optional(FUNCTION),
             **CLIENTS,
