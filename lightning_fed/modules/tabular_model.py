@@ -123,6 +123,10 @@ class TabularModel(LightningModule):
         names = sorted({*table.column_names} - unused, key=lambda name: (name.casefold(), name))
         known = {name: declared_encoding(declared.get(name)) for name in (*names, target)}
         self._check_may_fit([name for name, encoding in known.items() if encoding is None])
+        # Under differential privacy, one row's values must not decide which other rows are trained on.
+        is_private = any(getattr(self.trainer.strategy, name, None) for name in ("privacy", "sample_privacy"))
+        split = None if is_private else {"target": self.target, "inputs": sorted(self.columns)}
+        data.use_split(split)
         rows = np.sort(np.concatenate(data.train_dataset.client_indices))
         output = known[target] or fit_target(table, target, rows, declared.get(target, KIND_OF_TASK[self.task]))
         task = "classification" if "categories" in output else "regression"
@@ -131,13 +135,17 @@ class TabularModel(LightningModule):
         if len(output.get("categories", ())) == 1:
             raise ValueError(f"The target {target!r} has only one class. Classification needs at least two.")
         spelling = {table.require(name): name for name in self.columns}  # the headers of sites may differ in case
-        fitted = {name: known[name] or fit_input(table, name, rows, declared.get(name)) for name in names}
+        fitted = {
+            name: known[name]
+            or fit_input(table, name, rows, declared.get(name), is_id=name in data.identifiers.columns)
+            for name in names
+        }
         inputs = {spelling.get(name, name): encoding for name, encoding in fitted.items() if encoding is not None}
         if not inputs:
             raise ValueError(f"{table.where} has no usable input column. Add one, or declare one in columns.")
         listed = [f"{name} ({'category' if 'categories' in each else 'number'})" for name, each in inputs.items()]
         rank_zero_info(f"{task.title()} of {target!r} from {', '.join(listed[:20])}{', ..' * (len(listed) > 20)}.")
-        return json.dumps({"inputs": inputs, "target": output})
+        return json.dumps({"inputs": inputs, "target": output, "split": split})
 
     def _check_may_fit(self, undeclared: list[str]) -> None:
         strategy = self.trainer.strategy
@@ -182,6 +190,7 @@ class TabularModel(LightningModule):
             has_labels = table.find(self.target) is not None and stage != "predict"
             return self._encoded(table, name, name != "test" or stage == "test" or has_labels)
 
+        self._data().use_split(json.loads(self._preprocessing).get("split"))
         self._data().convert_datasets(encode)
 
     def _require_network(self) -> None:
