@@ -411,8 +411,7 @@ class ClientDataModule(LightningDataModule):
         """
         from lightning_fed.data.identifiers import Identifiers, find_identifiers
 
-        declared = [self._model_split["target"], *self._model_split["inputs"]] if self._model_split else []
-        found = find_identifiers(self._raw_rows, self.client_column, declared)
+        found = find_identifiers(self._raw_rows, self.client_column, **(self._model_split or {}))
         if self._person_column is None:
             return found
         person = self._raw_rows.require(self._person_column) if self._person_column else None

@@ -91,8 +91,10 @@ class Column:
         return bool(np.count_nonzero(np.diff(steps[steps != 0])) >= 5)
 
 
-def find_identifiers(table: Table, client_column: str | None, declared: Collection[str]) -> Identifiers:
-    """The identifiers of a table. The client column and the ``declared`` ones, such as the target, are none."""
+def find_identifiers(
+    table: Table, client_column: str | None, target: str | None = None, inputs: Collection[str] = ()
+) -> Identifiers:
+    """The identifiers of a table. The client column, the target and declared ``inputs`` are none."""
     columns = []
     named = [name for name in table.columns if PERSON_NAME.search(_words(name)) or ID_NAME.search(_words(name))]
     for name in sorted({*table.outer_columns(COMPARED_COLUMNS), *named}):
@@ -100,17 +102,16 @@ def find_identifiers(table: Table, client_column: str | None, declared: Collecti
             columns.append(Column(table, name))
     site = Column(table, client_column) if client_column and table.find(client_column) else None
     site = site if site is not None and site.count > 1 else None
-    excluded = {table.find(name) for name in (*declared, client_column or "")}
+    excluded = {table.find(name) for name in (*inputs, target or "", client_column or "")}
     candidates = [each for each in columns if each.name not in excluded and each.count]
     if site is not None:
         same_site = site.pairs()
         columns = [each for each in columns if not each.is_constant_in(same_site)]
     ids = {each.name for each in candidates if each.names_person or each.names_id or _numbers_rows(each, site)}
-    persons = [each for each in candidates if _marks_persons(each, site, columns)]
+    persons = [each for each in candidates if _marks_persons(each, site, columns, target and table.find(target))]
     person = max(persons, key=_preference, default=None)
-    if person is not None and person.looks_assigned():
-        ids.add(person.name)
-    has_inputs = len(declared) > 1 or table.columns.keys() - excluded - ids
+    ids |= {each.name for each in persons if person and each.count == person.count and each.looks_assigned()}
+    has_inputs = inputs or table.columns.keys() - excluded - ids
     return Identifiers(sorted(ids) if has_inputs else [], None if person is None else person.name)
 
 
@@ -155,7 +156,7 @@ def _counts_from_one(column: Column) -> bool:
     return bool(column.is_whole and column.distinct[0] <= 1 and column.distinct[-1] <= column.count)
 
 
-def _marks_persons(column: Column, site: Column | None, columns: Sequence[Column]) -> bool:
+def _marks_persons(column: Column, site: Column | None, columns: Sequence[Column], target: str | None) -> bool:
     """Whether rows with the same value are one person's: they share a site and attributes such as sex or height."""
     size = len(column.rows)
     is_fine = column.count > FEW_VALUES and column.chance < 0.1 and 4 * column.count**2 >= size and not column.is_time
@@ -166,11 +167,15 @@ def _marks_persons(column: Column, site: Column | None, columns: Sequence[Column
     if column.names_person:
         return bool(constant) or not _numbers_rows(column, site)
     evidence = column.names_id + sum(each.is_erratic_in(pairs[0]) for each in constant)
+    is_assigned, repeats = column.looks_assigned() or column.names_id, size / column.count
+    # A baseline measurement stands in for a missing id, if the outcome could be looked up by it.
+    if not is_assigned and not (1.5 <= repeats <= FEW_VALUES and any(each.name == target for each in constant)):
+        return False
+    is_regular = np.ptp(column.sizes) == 0 or (pairs[1] - pairs[0] == 1).all()
+    is_panel = is_assigned and 2 <= repeats <= column.count and (is_regular or (column.is_text and site is not None))
     if site is None:
-        return evidence >= 2
+        return bool(evidence + is_assigned + is_panel >= 3)
     if site.is_constant_in(pairs):
-        is_regular = column.is_text or np.ptp(column.sizes) == 0 or (pairs[1] - pairs[0] == 1).all()
-        is_panel = is_regular and column.looks_assigned() and 2 * column.count <= size <= column.count**2
         return column.count >= 3 * site.count and bool(evidence or is_panel)
     if evidence < 3 and _counts_from_one(column):  # each site may number its own persons
         local = column.pairs(site.values)
