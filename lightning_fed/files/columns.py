@@ -25,6 +25,7 @@ BLOCK = 10_000  # rows that are held as Python objects at once
 NUMBERS_AT_ONCE = 1 << 16
 BYTES_PER_COLUMN = 1 << 14  # that Arrow parses at once, since each piece of a column has a fixed cost
 FIRST_FIELDS = 30  # which usually show the decimal mark
+CERTAIN_DECIMALS = re.compile(r"^[+-]?(0\d*|\d{4,})?[.,]|[.,](\d{0,2}|\d{4,})($|[eE])")
 NUMBER_BYTES = b"0123456789+-.,eE"
 VISIBLE_BYTES = bytes(range(ord("$"), 127))  # ASCII without blanks, quotes and the comment sign
 USUAL_MISSING = pa.array(["", "NA", "N/A", "n/a", "NaN", "nan", "NULL", "null", "?", ".", "-"])
@@ -166,9 +167,9 @@ def plain_numbers(column: pa.ChunkedArray) -> PlainNumbers | None:
         values[known] = pc.call_function("cast", [digits], AS_FLOATS).to_numpy()
     except pa.ArrowInvalid:
         return None
-    decimals = r"^[+-]?(0\d*|\d{4,})?[.,]|[.,](\d{0,2}|\d{4,})($|[eE])"
-    is_certain = not mark or any(re.search(decimals, field.as_py()) for field in column[:FIRST_FIELDS])
-    return PlainNumbers(values, mark, bool(is_certain or matches(column, decimals).any()))
+    first = (column[row].as_py() for row in range(min(len(column), FIRST_FIELDS)))
+    is_certain = not mark or any(map(CERTAIN_DECIMALS.search, first))
+    return PlainNumbers(values, mark, bool(is_certain or matches(column, CERTAIN_DECIMALS.pattern).any()))
 
 
 def read_numbers(

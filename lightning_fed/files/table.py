@@ -162,7 +162,11 @@ class Table(Dataset[dict[str, Any]]):
 
     def has_only_numbers(self, name: str) -> bool:
         """A quick test that a column has no words. It is false for unusual spellings of numbers, too."""
-        return _has_number_type(self.columns[self.require(name)]) or self._plain_numbers(name) is not None
+        if _has_number_type(self.columns[self.require(name)]):
+            return True
+        return (
+            not text_bytes(self.text(name)).translate(None, b"0123456789+-.,") or self._plain_numbers(name) is not None
+        )
 
     def is_numeric(self, name: str, rows: np.ndarray | slice = slice(None)) -> bool:
         """Whether most values of a column in these rows are numbers, and none is a code such as ``007``."""
@@ -171,7 +175,9 @@ class Table(Dataset[dict[str, Any]]):
             return _has_number_type(column)
         text = self.text(name)
         if (plain := self._plain_numbers(name)) is not None:
-            return not np.isnan(plain.values[rows]).all() and not is_zero_padded(text)[rows].any()
+            values = plain.values[rows]
+            has_codes = (values == np.floor(values)).any() and is_zero_padded(text)[rows].any()
+            return not has_codes and not np.isnan(values).all()
         if not re.search(rb"[\d\x80-\xff]", text_bytes(text)) or is_zero_padded(text)[rows].any():
             return False
         numbers = matches(text, NUMBER_WITH_UNIT + r"|^[+\x{2212}-]?[.,]?\d[\d.,]*([eE][+-]?\d+)?$")

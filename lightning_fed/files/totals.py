@@ -67,13 +67,14 @@ def _columns_of_numbers(table: Table, names: list[str]) -> Iterator[np.ndarray]:
 
 def _is_sum(totals: np.ndarray, others: np.ndarray) -> bool:
     """Subtotals with a grand total add up to twice the rest. Small integers add up by chance."""
-    totals, others = np.nan_to_num(totals), np.nan_to_num(others)
+    totals, others = totals[~np.isnan(totals)], others[~np.isnan(others)]
     if np.count_nonzero(others) < 2 or not totals.any():
         return False
     stands_out = np.abs(totals).max() > np.abs(others).max()
     sums = others.sum() * np.array([1, 2] if len(totals) > 2 else [1])
     rounding = 1e-3 if stands_out and len(totals) == 1 else 1e-6
-    return bool(np.isclose(totals.sum(), sums, rounding, 0).any() and (stands_out or (totals * 10 % 1).any()))
+    is_close = (abs(totals.sum() - sums) <= rounding * abs(sums)).any()
+    return bool(is_close and (stands_out or (totals * 10 % 1).any()))
 
 
 def _is_mean(row: np.ndarray, others: np.ndarray) -> bool:

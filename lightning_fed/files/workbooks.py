@@ -56,4 +56,5 @@ def _cells(sheet: Any, where: str) -> Cells:
         if cells:
             rows[number], width = cells, max(width, len(cells))
             check_decompressed_size(BYTES_PER_CELL * width * len(rows), where)
-    return rows
+    margin = min((next(at for at, cell in enumerate(row) if cell is not None) for row in rows.values()), default=0)
+    return {number: row[margin:] for number, row in rows.items()}
