@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from lightning_fed.checks import check_choice, check_counts, check_numbers, given
+from lightning_fed.checks import check_choice, check_counts, check_flags, check_numbers, given
 from lightning_fed.federation.selection import load
 
 
@@ -21,6 +21,7 @@ class SampleLevelPrivacy:
         noise_multiplier: z, the noise's standard deviation in units of C.
         target_epsilon: instead of ``noise_multiplier``; chooses the least z with which no client exceeds this epsilon
             within the Trainer's ``max_epochs`` or ``max_steps``.
+        noise_per_client: with ``target_epsilon``, chooses the least z for each client, so larger ones get less noise.
         delta: the probability that the bound by epsilon may fail; below 1/n for every client.
         max_epsilon: the fit saves a checkpoint and stops before the round in which a client would exceed it. It may
             change on resume.
@@ -34,12 +35,15 @@ class SampleLevelPrivacy:
         ImportError: if Opacus is not installed.
     """
 
+    noise_per_client = False  # for objects that earlier releases have pickled
+
     def __init__(
         self,
         *,
         clip: float,
         noise_multiplier: float | None = None,
         target_epsilon: float | None = None,
+        noise_per_client: bool = False,
         delta: float,
         max_epsilon: float | None = None,
         loss_reduction: Literal["mean", "sum"] = "mean",
@@ -51,6 +55,9 @@ class SampleLevelPrivacy:
             raise ValueError(
                 f"Got noise_multiplier={noise_multiplier} and target_epsilon={target_epsilon}. Set exactly one of them."
             )
+        check_flags(noise_per_client=noise_per_client)
+        if noise_per_client and target_epsilon is None:
+            raise ValueError("noise_per_client=True needs target_epsilon. Set that instead of noise_multiplier.")
         check_numbers("(0, 1)", delta=delta)
         check_choice("loss_reduction", loss_reduction, "mean", "sum")
         check_counts(0, **given(secret_seed=secret_seed))
@@ -63,7 +70,7 @@ class SampleLevelPrivacy:
                 f"target_epsilon={target_epsilon} cannot be reached: at delta={delta}, the accountant reports at least "
                 f"{least:.4g} for any noise. Raise target_epsilon or delta."
             )
-        self.target_epsilon = target_epsilon
+        self.target_epsilon, self.noise_per_client = target_epsilon, noise_per_client
         self.clip, self.noise_multiplier, self.delta = clip, noise_multiplier, delta
         self.max_epsilon, self.loss_reduction, self.secret_seed = max_epsilon, loss_reduction, secret_seed
 
@@ -72,5 +79,5 @@ class SampleLevelPrivacy:
         noise = "noise_multiplier" if self.target_epsilon is None else "target_epsilon"
         return (
             f"SampleLevelPrivacy(clip={self.clip}, {noise}={getattr(self, noise)}, delta={self.delta}, "
-            f"loss_reduction={self.loss_reduction!r})"
+            f"loss_reduction={self.loss_reduction!r}{', noise_per_client=True' * self.noise_per_client})"
         )

@@ -13,6 +13,7 @@ CATALOGUE: Catalogue = {
             "clip": POSITIVE,
             "noise_multiplier": POSITIVE,
             "target_epsilon": optional(POSITIVE),
+            "noise_per_client": ("yes", None, True),  # True needs target_epsilon
             "delta": PROBABILITY,
             "max_epsilon": optional(POSITIVE),
             "loss_reduction": CHOICE,

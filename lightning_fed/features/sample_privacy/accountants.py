@@ -41,22 +41,20 @@ class Accountants:
         """Each client's epsilon ``[N]``, now or ``after`` an :meth:`add` with these arguments."""
         steps = sorted((self._steps if after is None else self._with(*after)).items())
         histories = [tuple((count, int(row[k])) for count, row in steps if row[k]) for k in range(self._num_clients)]
-        found = {history: epsilon_of(history, self.noise_multiplier, self.delta) for history in set(histories)}
-        return np.array([found[history] for history in histories])
+        cases = [(history, self.noise_of(client)) for client, history in enumerate(histories)]
+        found = {case: epsilon_of(*case, self.delta) if case[1] else 0.0 for case in set(cases)}
+        return np.array([found[case] for case in cases])
+
+    def noise_of(self, client: int) -> float | None:
+        """A client's noise multiplier; None until it is chosen, which precedes the client's first step."""
+        return self.noise_multiplier
 
     def calibrate(self, target: float, per_pass_N: np.ndarray, steps_N: np.ndarray) -> None:
         """Choose the least noise, within 0.2 %, with which these steps keep every client's epsilon within a target."""
         plans = [(count, int(steps_N[per_pass_N == count].max())) for count in sorted(set(per_pass_N.tolist()))]
         noise = MIN_NOISE
         for plan in sorted(plans, key=lambda plan: -plan[1] / plan[0] ** 2):  # the first one usually decides
-            if not plan[1] or epsilon_of((plan,), noise, self.delta) <= target:
-                continue
-            low, noise = noise, MAX_NOISE
-            while noise > 1.002 * low:
-                middle = float(f"{min(math.sqrt(low * noise), max(2 * low, 1)):.5g}")
-                low, noise = (low, middle) if epsilon_of((plan,), middle, self.delta) <= target else (middle, noise)
-            if noise == MAX_NOISE:
-                raise ValueError(f"target_epsilon={target} cannot be reached in {plan[1]} steps. Raise it, or delta.")
+            noise = least_noise(plan, target, self.delta, noise)
         self.noise_multiplier = noise
 
     def state(self) -> dict[str, Any]:
@@ -84,6 +82,56 @@ class Accountants:
         state = dict(state)
         self.noise_multiplier = state.pop("noise_multiplier", self._given_noise)
         self._steps = {int(count): np.array(steps, dtype=np.int64) for count, steps in state.items()}
+
+
+class PerClientAccountants(Accountants):
+    """Each client has its own noise multiplier.
+
+    Attributes:
+        noises: ``[N]``; 0 until it is chosen, which is also what a checkpoint gives a site that joins later.
+    """
+
+    def reset(self, num_clients: int) -> None:
+        super().reset(num_clients)
+        self.noises = np.zeros(num_clients)
+
+    def noise_of(self, client: int) -> float | None:
+        return float(self.noises[client]) or None
+
+    def calibrate(self, target: float, per_pass_N: np.ndarray, steps_N: np.ndarray) -> None:
+        """Choose the noise of the clients that have steps to take, and no noise yet."""
+        for client in np.flatnonzero((self.noises == 0) & (steps_N > 0)):
+            self.noises[client] = least_noise((int(per_pass_N[client]), int(steps_N[client])), target, self.delta)
+
+    def state(self) -> dict[str, Any]:
+        return super().state() | {"noises": self.noises.tolist()}
+
+    def state_of(self, clients: range) -> dict[str, Any]:
+        return super().state_of(clients) | {"noises": self.noises[clients].tolist()}
+
+    def merge(self, clients: range, state: dict[str, Any]) -> int:
+        for client, noise in zip(clients, state["noises"]):  # if two records differ, the smaller noise bounds both
+            self.noises[client] = min(filter(None, (noise, self.noises[client])), default=0.0)
+        return super().merge(clients, state)
+
+    def load_state(self, state: dict[str, Any]) -> None:
+        state = dict(state)
+        self.noises = np.array(state.pop("noises"), dtype=float)
+        super().load_state(state)
+
+
+@cache
+def least_noise(plan: tuple[int, int], target: float, delta: float, low: float = MIN_NOISE) -> float:
+    """The least noise from ``low`` on, within 0.2 %, that keeps one entry of a history within a target epsilon."""
+    if not plan[1] or epsilon_of((plan,), low, delta) <= target:
+        return low
+    noise = MAX_NOISE
+    while noise > 1.002 * low:
+        middle = float(f"{min(math.sqrt(low * noise), max(2 * low, 1)):.5g}")
+        low, noise = (low, middle) if epsilon_of((plan,), middle, delta) <= target else (middle, noise)
+    if noise == MAX_NOISE:
+        raise ValueError(f"target_epsilon={target} cannot be reached in {plan[1]} steps. Raise it, or delta.")
+    return noise
 
 
 def epsilon_of(history: History, noise_multiplier: float | None, delta: float) -> float:

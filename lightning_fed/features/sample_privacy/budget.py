@@ -10,7 +10,7 @@ import math
 import numpy as np
 
 from lightning_fed._lightning import Trainer, rank_zero_info, rank_zero_warn
-from lightning_fed.features.sample_privacy.accountants import Accountants
+from lightning_fed.features.sample_privacy.accountants import Accountants, PerClientAccountants
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.step_counts import steps_per_phase
@@ -73,7 +73,7 @@ class Budget:
     def excess(self, steps_N: np.ndarray | None = None) -> str:
         """Who would exceed ``max_epsilon`` with these steps, by default the next round's; empty if nobody would."""
         (setting, limit), round = self._limit, self._federation.round
-        if limit is None or self._accountants.noise_multiplier is None:
+        if limit is None:
             return ""
         steps_N = self._steps_in(round) if steps_N is None else steps_N
         epsilons = self._accountants.epsilons(after=(self.per_pass, steps_N)) * self._is_charged_N
@@ -107,7 +107,12 @@ class Budget:
 
     def _meet_target(self, target: float, steps_N: np.ndarray) -> None:
         accountants = self._accountants
-        if accountants.noise_multiplier is None:
+        if isinstance(accountants, PerClientAccountants):
+            steps_N = steps_N * self._is_charged_N
+            accountants.calibrate(target, self.per_pass, steps_N)
+            if noises := sorted(filter(None, accountants.noises.tolist())):
+                rank_zero_info(f"target_epsilon={target} gives noise multipliers from {noises[0]} to {noises[-1]}.")
+        elif accountants.noise_multiplier is None:
             accountants.calibrate(target, self.per_pass, steps_N)
             for first in self._federation.ranks.first_entered("noise", accountants.noise_multiplier).values():
                 accountants.noise_multiplier = first  # sites that start late plan other steps

@@ -20,7 +20,7 @@ from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, rank_z
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.checks import check_kinds
 from lightning_fed.data.client_loaders import ClientLoaders
-from lightning_fed.features.sample_privacy.accountants import Accountants
+from lightning_fed.features.sample_privacy.accountants import Accountants, PerClientAccountants
 from lightning_fed.features.sample_privacy.budget import Budget
 from lightning_fed.features.sample_privacy.checks import (
     check_layers,
@@ -75,7 +75,8 @@ class DPSGD(Extension):
         check_strategy(strategy, privacy)
         self.privacy = privacy
         self.federation: Federation = strategy.federation
-        self.accountants = Accountants(privacy.noise_multiplier, privacy.delta)
+        kind = PerClientAccountants if privacy.noise_per_client else Accountants
+        self.accountants = kind(privacy.noise_multiplier, privacy.delta)
         self._trained: LightningModule | None = None
         self._ledger: Ledger | None = None  # of the last fit at a site
 
@@ -253,9 +254,10 @@ class DPSGD(Extension):
             summed.add(gradients)
         self._has_nonfinite = summed.has_nonfinite | self._has_nonfinite
         if part.steps_optimizer:
-            assert self.accountants.noise_multiplier is not None
+            noise = self.accountants.noise_of(part.client)
+            assert noise is not None
             generator = self._noise_generator(part.client, part.index // data.accumulate)
-            summed.add_noise(self.accountants.noise_multiplier, generator)
+            summed.add_noise(noise, generator)
             if self.privacy.loss_reduction == "mean":
                 torch._foreach_div_(summed.totals, data.expected_size)
         return summed.totals

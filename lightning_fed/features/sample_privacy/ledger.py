@@ -44,7 +44,8 @@ class Ledger:
         self._accountants, self._federation, self._trainer = accountants, federation, trainer
         self._site, self.account = federation.exchange.host, ""
         settings = privacy.clip, privacy.noise_multiplier, privacy.target_epsilon, privacy.delta
-        self._prefix = hashlib.sha256(repr(settings).encode()).hexdigest()[:8]
+        described = repr(settings) + " per client" * privacy.noise_per_client
+        self._prefix = hashlib.sha256(described.encode()).hexdigest()[:8]
         self._accounts: dict[int, str] = {}  # by the sites' first clients
         self._known: dict[str, str | None] = {}  # the run's accounts, with their roster names
         self._written: dict[str, Any] | None = None
