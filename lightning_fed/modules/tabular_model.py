@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import warnings
 from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any, Literal
@@ -12,14 +13,18 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.nn.utils.stateless import _reparametrize_module
 from torch.optim import SGD, AdamW, Optimizer
 from torchmetrics import MeanSquaredError
+from typing_extensions import Self
 
 from lightning_fed._lightning import LightningModule, rank_zero_info
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_names, check_numbers, given
 from lightning_fed.compat.storage import upgrade_checkpoint, versioned
 from lightning_fed.data import ClientDataModule
 from lightning_fed.federation.launch.agreement import require_agreement
+from lightning_fed.modules.tabular import site_models
+from lightning_fed.modules.tabular.metrics import ClassScores, RegressionScores
 
 KIND_OF_TASK = {"auto": None, "classification": "category", "regression": "number"}
 PREDICTED_AT_ONCE = 4096
@@ -32,7 +37,8 @@ class TabularModel(LightningModule):
     categories are one-hot encoded. Both are part of the ``state_dict``.
 
     Logs ``loss`` under ``train/``, ``val/`` and ``test/``, with ``acc`` for classes. Regression minimizes the squared
-    error of the standardized target, and logs ``mae`` and, in evaluation, ``rmse`` in the target's unit.
+    error of the standardized target, and logs ``mae`` and, in evaluation, ``rmse`` in the target's unit. Evaluation
+    also logs ``auroc``, ``average_precision`` and ``balanced_acc``, or ``r2``, if the targets vary.
 
     Args:
         target: the column to predict.
@@ -42,13 +48,20 @@ class TabularModel(LightningModule):
         ignore: columns that are not inputs. The client column is an input only if it is in ``columns``.
         hidden_size: units of each hidden layer.
         hidden_layers: their number; 0 gives logistic or linear regression.
-        optimizer: ``"sgd"`` or ``"adamw"``.
+        optimizer: ``"sgd"``, ``"momentum"`` (SGD with momentum 0.9) or ``"adamw"``.
         lr: the learning rate.
-        weight_decay: weight decay of either optimizer.
+        weight_decay: weight decay of the optimizer.
+        class_weights: factors of the loss by class name, 1 for the others; ``"balanced"`` makes all classes of the
+            training rows count equally. Probabilities then overstate the classes with large weights.
 
     Raises:
         ValueError: if a setting is invalid; before training, if a table does not fit the settings.
     """
+
+    class_weights: str | dict[str, float] | None = None
+    _weights: list[float] | None = None  # of the classes, in their order
+    _site_models: site_models.SiteModels | None = None
+    _saved_sites: Mapping[str, Any] = {}
 
     def __init__(
         self,
@@ -59,9 +72,10 @@ class TabularModel(LightningModule):
         ignore: list[str] | None = None,
         hidden_size: int = 64,
         hidden_layers: int = 1,
-        optimizer: Literal["sgd", "adamw"] = "adamw",
+        optimizer: Literal["sgd", "momentum", "adamw"] = "adamw",
         lr: float = 0.003,
         weight_decay: float = 0.0,
+        class_weights: Literal["balanced"] | dict[Any, float] | None = None,
     ) -> None:
         super().__init__()
         check_names(target=target)
@@ -70,10 +84,16 @@ class TabularModel(LightningModule):
         check_kinds((list, tuple), **given(ignore=ignore))
         check_counts(hidden_size=hidden_size)
         check_counts(0, hidden_layers=hidden_layers)
-        check_choice("optimizer", optimizer, "sgd", "adamw")
+        check_choice("optimizer", optimizer, "sgd", "momentum", "adamw")
         check_numbers("[0, inf)", lr=lr, weight_decay=weight_decay)
         columns = {str(name): _checked_declaration(name, each) for name, each in (columns or {}).items()}
+        if isinstance(class_weights, Mapping):
+            check_numbers("(0, inf)", **{f"class_weights[{name!r}]": each for name, each in class_weights.items()})
+            class_weights = {str(name): float(each) for name, each in class_weights.items()}
+        elif class_weights is not None:
+            check_choice("class_weights", class_weights, "balanced")
         self.save_hyperparameters()
+        self.class_weights = class_weights
         self.target, self.task, self.columns, self.ignore = target, task, columns, [*map(str, ignore or ())]
         self.hidden_sizes = [hidden_size] * hidden_layers
         self.optimizer, self.lr, self.weight_decay = optimizer, lr, weight_decay
@@ -90,17 +110,33 @@ class TabularModel(LightningModule):
             require_agreement(federation, "preprocessing", facts, "Declare the same columns everywhere.")
         if self._preprocessing:
             self._encode_data()
+        if stage == "fit":
+            self._site_models = None
+
+    def on_train_end(self) -> None:
+        self._site_models = site_models.after_fit(self.trainer)
+
+    @classmethod
+    def load_from_checkpoint(cls, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Self:
+        """As in Lightning. After a personalized fit it also reads the sites' models, for :meth:`predict`."""
+        model = super().load_from_checkpoint(checkpoint_path, *args, **kwargs)
+        model._site_models = site_models.from_checkpoint(checkpoint_path, model._saved_sites)
+        return model
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         versioned(checkpoint)  # the preprocessing has this package's format under any strategy
+        sites = site_models.description(self.trainer) if self._trainer is not None else {}
+        checkpoint[site_models.SITE_MODELS] = sites and sites | {"weights_only": "optimizer_states" not in checkpoint}
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         upgrade_checkpoint(checkpoint)
+        self._saved_sites = site_models.saved_description(checkpoint)
 
     def get_extra_state(self) -> str:
         return self._preprocessing
 
     def set_extra_state(self, state: str) -> None:
+        self._site_models = None  # they belong to the weights that are being replaced
         if state and state != self._preprocessing:
             self._build(state)
             if self._trainer is not None and self.trainer.state.status == "running":  # restored after `setup`
@@ -176,6 +212,8 @@ class TabularModel(LightningModule):
         indicators = [end - 1 for end, each in zip(ends, encodings["inputs"].values()) if "center" in each]
         layers[0].weight.detach()[:, indicators] = 0
         self.network = nn.Sequential(*layers[:-1]).to(self.device).train(self.training)
+        scores = ClassScores(len(self.classes)) if self.classes else RegressionScores()
+        self._scores = scores.to(self.device)
 
     def _encoded(self, rows: Any, name: str, with_target: bool) -> Any:
         from lightning_fed.data.preprocessing import EncodedTable
@@ -192,6 +230,28 @@ class TabularModel(LightningModule):
 
         self._data().use_split(json.loads(self._preprocessing).get("split"))
         self._data().convert_datasets(encode)
+        if self.class_weights is not None:
+            self._weights = self._weigh_classes()
+
+    def _weigh_classes(self) -> list[float]:
+        from lightning_fed.data.preprocessing import _key
+
+        if not self.classes:
+            raise ValueError(f"class_weights needs classes, but {self.target!r} is a quantity. Remove it, or set task.")
+        if isinstance(self.class_weights, dict):
+            if unknown := [name for name in self.class_weights if _key(name) not in map(_key, self.classes)]:
+                raise ValueError(f"class_weights names {unknown}. Choose among the classes {[*self.classes[:20]]}.")
+            weights = {_key(name): weight for name, weight in self.class_weights.items()}
+            return [weights.get(_key(name), 1.0) for name in self.classes]
+        federation = getattr(self.trainer.strategy, "federation", None)
+        if federation is not None and (federation.is_private or federation.policy.data == "own"):
+            raise ValueError(
+                "class_weights='balanced' counts the classes of all sites, which differential privacy and data='own' "
+                "do not allow. Give public weights, as in --model.class_weights '{ill: 9}'."
+            )
+        train: Any = self._data().train_dataset
+        counts = np.bincount(train.dataset.targets[np.concatenate(train.client_indices)], minlength=len(self.classes))
+        return [float(counts.sum() / np.count_nonzero(counts) / count) if count else 1.0 for count in counts]
 
     def _require_network(self) -> None:
         if not self._preprocessing:
@@ -202,21 +262,47 @@ class TabularModel(LightningModule):
         return self.network(inputs)
 
     def training_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:
-        return self._step("train", batch)
+        return self._step("train", batch)["loss"]
 
-    def validation_step(self, batch: list[Tensor], batch_idx: int) -> None:
-        self._step("val", batch, self.val_rmse)
+    def validation_step(self, batch: list[Tensor], batch_idx: int) -> dict[str, Any]:
+        """Returns each row's prediction and loss, and the rows' site, for ``TableMonitor``."""
+        results = self._step("val", batch, self.val_rmse)
+        predicted = results["outputs"].float().softmax(1) if self.classes else results["outputs"]
+        site = getattr(self.trainer.strategy, "client_id", None) if self._trainer is not None else None
+        return {"predicted": predicted, "losses": self._losses(results["outputs"], batch[1]), "site": site}
 
     def test_step(self, batch: list[Tensor], batch_idx: int) -> None:
         self._step("test", batch, self.test_rmse)
 
-    def _step(self, split: str, batch: list[Tensor], rmse: MeanSquaredError | None = None) -> Tensor:
+    def on_validation_epoch_end(self) -> None:
+        self._log_scores("val")
+
+    def on_test_epoch_end(self) -> None:
+        self._log_scores("test")
+
+    def _log_scores(self, split: str) -> None:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "The ``compute`` method")  # a rank or site may have no rows
+            scores = self._scores.compute()
+        self._scores.reset()
+        for name, value in scores.items():
+            self.log(f"{split}/{name}", float(value), prog_bar=name in ("auroc", "r2"), sync_dist=True)
+
+    def _losses(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Of each row. They are not divided by the minibatch's weights, which would couple the rows."""
+        if not self.classes:
+            return (outputs[:, 0] - targets).square()
+        weights = outputs.new_tensor(self._weights) if self._weights else None
+        return F.cross_entropy(outputs, targets, weights, reduction="none")
+
+    def _step(self, split: str, batch: list[Tensor], rmse: MeanSquaredError | None = None) -> dict[str, Tensor]:
         self._require_network()
         inputs, targets = batch
         outputs = self(inputs)
         values: dict[str, Any]
         if self.classes:
-            values = {"loss": F.cross_entropy(outputs, targets), "acc": (outputs.argmax(1) == targets).float().mean()}
+            loss = self._losses(outputs, targets).mean() if self._weights else F.cross_entropy(outputs, targets)
+            values = {"loss": loss, "acc": (outputs.argmax(1) == targets).float().mean()}
         else:
             errors = outputs[:, 0] - targets
             values = {"loss": errors.square().mean(), "mae": errors.abs().mean() * self._scale}
@@ -227,7 +313,9 @@ class TabularModel(LightningModule):
         for name, value in values.items():
             is_shown = (name == "loss") == (split == "train")
             self.log(f"{split}/{name}", value, prog_bar=is_shown, batch_size=len(targets), **options)
-        return values["loss"]
+        if split != "train":
+            self._scores.update(outputs, targets)
+        return {"loss": values["loss"], "outputs": outputs}
 
     def predict_step(self, batch: list[Tensor], batch_idx: int) -> Tensor:
         """Probabilities ``[B, K]`` in the order of ``classes``, or values ``[B]`` in the target's unit."""
@@ -237,7 +325,7 @@ class TabularModel(LightningModule):
 
     @torch.no_grad()
     def predict(self, rows: Any) -> Any:
-        """Predict the target of raw rows.
+        """Predict the target of raw rows; after a personalized fit, with the model of each row's site.
 
         Args:
             rows: a path, a DataFrame or a list of dicts with the input columns.
@@ -247,16 +335,35 @@ class TabularModel(LightningModule):
         """
         import pandas as pd
 
-        table, weight = self._encoded(rows, "rows", with_target=False), next(self.parameters())
-        blocks = (slice(start, start + PREDICTED_AT_ONCE) for start in range(0, len(table), PREDICTED_AT_ONCE))
-        outputs = torch.cat([self.predict_step([table.inputs(block).to(weight)], 0).cpu() for block in blocks]).numpy()
+        table = self._encoded(self._read_rows(rows), "rows", with_target=False)
+        groups: Any = self._site_models.assign(table.table) if self._site_models else [(np.arange(len(table)), [{}])]
+        outputs = np.zeros((len(table), len(self.classes)) if self.classes else len(table), dtype=np.float32)
+        for group, models in groups:
+            for weights in models:
+                outputs[group] += self._predict_with(weights, table, group) / len(models)
         index = rows.index if isinstance(rows, pd.DataFrame) else None
         if not self.classes:
             return pd.DataFrame({self.target: outputs}, index)
         probabilities = {f"p({label})": column for label, column in zip(self.classes, outputs.T)}
         return pd.DataFrame({self.target: _typed(self.classes)[outputs.argmax(1)], **probabilities}, index)
 
+    def _read_rows(self, rows: Any) -> Any:
+        """As in training, the names of several files may stand for their sites."""
+        from lightning_fed.data.preprocessing import EncodedTable
+        from lightning_fed.files.table_formats import as_table
+
+        column = self._site_models.column if self._site_models else None
+        return rows.table if isinstance(rows, EncodedTable) else as_table(rows, "rows", client_column=column)
+
+    def _predict_with(self, weights: site_models.Weights, table: Any, rows: np.ndarray) -> np.ndarray:
+        like, blocks = next(self.parameters()), np.split(rows, range(PREDICTED_AT_ONCE, len(rows), PREDICTED_AT_ONCE))
+        replaced = {name: weights[name].to(own) for name, own in self.named_parameters() if name in weights}
+        with _reparametrize_module(self, replaced):
+            return torch.cat([self.predict_step([table.inputs(each).to(like)], 0).cpu() for each in blocks]).numpy()
+
     def configure_optimizers(self) -> Optimizer:
+        if self.optimizer == "momentum":
+            return SGD(self.parameters(), lr=self.lr, momentum=0.9, weight_decay=self.weight_decay)
         kind = SGD if self.optimizer == "sgd" else AdamW
         return kind(self.parameters(), lr=self.lr, weight_decay=self.weight_decay)
 

@@ -158,6 +158,7 @@ CATALOGUE: Catalogue = {
             "task": CHOICE,
             "columns": ("age", {"age": "word"}, {"age": {"min": 1, "max": 0}}, {"sex": ["f", "f"]}),
             "ignore": ("age", 3),
+            "class_weights": ("equal", 3, {"ill": 0}, {"ill": "9"}),
             "hidden_size": COUNT,
             "hidden_layers": COUNT_FROM_ZERO,
             "optimizer": CHOICE,
