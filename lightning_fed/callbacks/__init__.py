@@ -19,6 +19,7 @@ from lightning_fed.callbacks.gradients.median_gradient import MedianGradient
 from lightning_fed.callbacks.gradients.orthogonal_gradient import OrthogonalGradient
 from lightning_fed.callbacks.gradients.sharpness_aware import SharpnessAware
 from lightning_fed.callbacks.schedule_free import ScheduleFree
+from lightning_fed.callbacks.tables.table_monitor import TableMonitor
 from lightning_fed.isolation.check import IsolationCheck
 
 __all__ = [
@@ -42,4 +43,5 @@ __all__ = [
     "ScheduleFree",
     "SharpnessAware",
     "SharpnessMonitor",
+    "TableMonitor",
 ]

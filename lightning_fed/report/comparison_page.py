@@ -14,7 +14,7 @@ from lightning_fed.comparison.configs import BASELINES
 from lightning_fed.comparison.names import variant_folders
 from lightning_fed.comparison.results import Results, mean_and_deviation
 from lightning_fed.comparison.wandb_runs import without_labels
-from lightning_fed.report.page import Page, Section
+from lightning_fed.report.page import Page, Section, not_private
 from lightning_fed.report.plots import Line, Plot, Table, curves
 from lightning_fed.report.run_folder import RunFolder
 from lightning_fed.report.run_page import checkpoints, federation_sections
@@ -36,11 +36,16 @@ def comparison_page(folder: Path) -> Page:
     for run in every:
         if run.summary is not None and not federation:
             federation = [Section("Example run", str(run.folder)), *federation_sections(run.summary)]
+    measured = [
+        Section("Results", ran, table=results.table(), plots=plots_of(results)),
+        Section("All metrics", "At the end of training: mean ± deviation over seeds.", table=final_metrics(runs)),
+    ]
+    if any(run.is_private for run in every):
+        measured, federation = not_private(measured), not_private(federation)
     return Page(
         f"{len(found)} variants compared by {results.metric}",
         [
-            Section("Results", ran, table=results.table(), plots=plots_of(results)),
-            Section("All metrics", "At the end of training: mean ± deviation over seeds.", table=final_metrics(runs)),
+            *measured,
             Section("Settings that differ", table=differences(runs)),
             *federation,
             checkpoints(every),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from lightning_fed.report.plots import Plot, Table
@@ -21,6 +21,9 @@ class Section:
         table: head first.
         plots: side by side, where there is room.
         code: shown as it is, folded away.
+        verdict: the answer to the heading, in large type.
+        notes: small print under the table.
+        caution: shown under the heading and with each plot.
     """
 
     title: str
@@ -28,6 +31,9 @@ class Section:
     table: Table = field(default_factory=list)
     plots: Sequence[Plot] = ()
     code: str = ""
+    verdict: str = field(default="", kw_only=True)
+    notes: Sequence[str] = field(default=(), kw_only=True)
+    caution: str = field(default="", kw_only=True)
 
 
 @dataclass(frozen=True)
@@ -36,6 +42,12 @@ class Page:
 
     title: str
     sections: Sequence[Section]
+
+
+def not_private(sections: Sequence[Section]) -> list[Section]:
+    """Mark the figures of a run with differential privacy."""
+    caution = "Epsilon does not cover the scores, counts and names shown here: they come from the data without noise."
+    return [replace(each, caution=caution) if each.table or each.plots else each for each in sections]
 
 
 def write_page(page: Page, path: Path) -> None:

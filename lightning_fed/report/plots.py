@@ -139,6 +139,18 @@ def bars(title: str, x: Sequence[Any], y: Sequence[float], x_label: str, y_label
     return Plot(title, figure, [[x_label, y_label], *rows])
 
 
+def against_truth(title: str, groups: Sequence[Sequence[float]], target: str) -> Plot:
+    """Each group's mean prediction against the mean and deviation of its true values."""
+    from plotly.graph_objects import Scatter
+
+    x, y, deviations = zip(*groups)
+    ends, head = [min(x + y), max(x + y)], [f"predicted {target}", f"true {target}", "standard deviation"]
+    diagonal = Scatter(x=ends, y=ends, mode="lines", line={"color": GREY, "dash": "dash"}, hoverinfo="skip")
+    points = Scatter(x=x, y=y, error_y={"array": deviations}, mode="markers", marker={"color": COLOURS[0]}, name="")
+    figure = figure_of([diagonal, points], head[0], head[1], showlegend=False)
+    return Plot(title, figure, [head, *([*map(written, group)] for group in groups)])
+
+
 def heat_map(title: str, counts_NK: np.ndarray, x: str, y: str, *, ids: Sequence[str] = ()) -> Plot:
     """Clients from left to right, classes from below; nothing has no colour."""
     from plotly.graph_objects import Heatmap

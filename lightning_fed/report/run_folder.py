@@ -44,6 +44,13 @@ class RunFolder:
     checkpoints: list[Path]
     logged: dict[str, np.ndarray] = field(default_factory=dict, kw_only=True)
 
+    @property
+    def is_private(self) -> bool:
+        """Whether anything in the folder tells of differential privacy."""
+        is_configured = re.search(r"(?m)^ +(sample_)?privacy:$", self.config)
+        is_logged = {"fed/epsilon", "fed/sample_epsilon"} & self.logged.keys()
+        return bool(is_configured or is_logged or (self.summary and self.summary.is_private))
+
     @classmethod
     def read(cls, folder: Path) -> RunFolder | None:
         """The run of a folder; None if it has none."""

@@ -12,9 +12,10 @@ from lightning_fed.callbacks.federation.federation_plots import COLOURS as DEEDS
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
 from lightning_fed.comparison.results import AXES
 from lightning_fed.federation.checkpoints.manifest import Manifest, directories_for
-from lightning_fed.report.page import Page, Section
+from lightning_fed.report.page import Page, Section, not_private
 from lightning_fed.report.plots import Line, Plot, Table, bars, curves, heat_map, matrix, network, raster, written
 from lightning_fed.report.run_folder import OF_A_CLIENT, RunFolder
+from lightning_fed.report.table_page import sections_in
 
 COSTS = {"bytes": AXES["bytes"], "virtual_seconds": AXES["virtual_seconds"]}
 STAGE = re.compile(r"^(train|val|valid|validation|test)[/_]")
@@ -33,8 +34,10 @@ def run_page(run: RunFolder) -> Page:
         federation = [
             Section("Federation", "No federation data was recorded: FederationMonitor was not among the callbacks.")
         ]
-    sections = [what_ran(run), *results(run), *federation, checkpoints([run]), *configuration(run.config)]
-    return Page(title, sections)
+    first, diagnostics = sections_in(run.folder), [*results(run), *federation]
+    if run.is_private or any(section.caution for section in first):
+        diagnostics = not_private(diagnostics)
+    return Page(title, [*first, what_ran(run), *diagnostics, checkpoints([run]), *configuration(run.config)])
 
 
 def what_ran(run: RunFolder) -> Section:

@@ -45,6 +45,7 @@ from lightning_fed.callbacks import (
     ScheduleFree,
     SharpnessAware,
     SharpnessMonitor,
+    TableMonitor,
 )
 
 DIRECTORY = optional(PATH)
@@ -63,6 +64,7 @@ CATALOGUE: Catalogue = {
         valid=lambda: {"max_batch_size": 64},
     ),
     DiffusionMonitor: Case({"bins": COUNT, "prefix": NAME, "directory": DIRECTORY, "plots": FLAG}),
+    TableMonitor: Case(),
     FederationMonitor: Case({"directory": DIRECTORY, "every_n_rounds": COUNT, "plots": FLAG}),
     GenerativeMetrics: Case(
         {

@@ -46,6 +46,7 @@ class FederationSummary:
         new_clients: how many clients, the last ones, are only evaluated and never train.
         held_out_metrics: like ``client_metrics``, by the ids that only the validation data has.
         matrices: with ``cross_evaluate``, the values by metric, id of the model and id of the data.
+        is_private: whether the fit had differential privacy; False in the files of earlier releases.
     """
 
     title: str
@@ -65,6 +66,7 @@ class FederationSummary:
     new_clients: int = 0
     held_out_metrics: dict[str, dict[str, float]] = field(default_factory=dict)
     matrices: dict[str, dict[str, dict[str, float]]] = field(default_factory=dict)
+    is_private: bool = False
 
     def write(self, folder: Path) -> None:
         try:
@@ -93,6 +95,7 @@ class FederationSummary:
             edges=edges,
             client_ids=strategy.federation.client_ids,
             new_clients=strategy.new_clients,
+            is_private=strategy.federation.is_private,
         )
 
 

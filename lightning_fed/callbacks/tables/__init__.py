@@ -1,0 +1,1 @@
+"""Scores a ``TabularModel`` against baselines, for the report."""
