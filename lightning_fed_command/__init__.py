@@ -16,7 +16,7 @@ TRAINER_SUBCOMMANDS = {
     "fit": "Train a model.",
     "validate": "Evaluate a model on the validation set.",
     "test": "Evaluate a model on the test set.",
-    "predict": "Run a model on the prediction set.",
+    "predict": "Run a model on the prediction set, or on a table: predict RUN ROWS.",
 }
 WITHOUT_TORCH = ("hub", "identity", "status")
 

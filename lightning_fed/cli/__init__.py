@@ -34,4 +34,7 @@ def main(args: ArgsType = None) -> None:
         if isinstance(arguments, list) and arguments[:1] and arguments[0] in OWN_SUBCOMMANDS:
             module, _ = OWN_SUBCOMMANDS[arguments[0]]
             sys.exit(import_module(module).main(arguments[1:]))
+        match arguments:
+            case ["predict", run, *others] if not run.startswith("-"):
+                sys.exit(import_module("lightning_fed.cli.predict").main([run, *others]))
         FederatedCLI(args)

@@ -57,6 +57,7 @@ from lightning_fed.configuration.strategy_names import (
 from lightning_fed.configuration.subcommands import OWN_SUBCOMMANDS
 from lightning_fed.configuration.unknown_options import with_suggestion
 from lightning_fed.data import ClientDataModule
+from lightning_fed.data.sources import open_source
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.manifest import peek
 from lightning_fed.federation.selection import load
@@ -216,6 +217,37 @@ class FederatedCLI(LightningCLI):
 
     def add_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
         parser.add_argument("--test_after_fit", type=bool, default=False, help="Test the final model after `fit`.")
+
+    def _prepare_subcommand_parser(self, klass: type, subcommand: str, **kwargs: Any) -> LightningArgumentParser:
+        parser = super()._prepare_subcommand_parser(klass, subcommand, **kwargs)
+        if subcommand == "predict":
+            about = "File for a TabularModel's predictions of --data.test. Short form: lightning-fed predict RUN ROWS."
+            parser.add_argument("--out", type=str | None, default=None, help=about)
+        return parser
+
+    def predict(self, **arguments: Any) -> None:
+        """Write a table's predictions, unless a subclass or a callback of the user's handles them.
+
+        :meta private:
+        """
+        from lightning_fed.configuration.predictions import write_predictions
+        from lightning_fed.modules import TabularModel
+
+        out, path, data = self.config.predict.out, arguments.get("ckpt_path"), self.datamodule
+        is_table = isinstance(self.model, TabularModel) and isinstance(data, ClientDataModule)
+        rows = data.splits().test if is_table and path and Path(path).is_file() else None
+        if out and rows is None:
+            raise ValueError("--out needs a TabularModel, a checkpoint in --ckpt_path, and the rows in --data.test.")
+        parts = [self.model, *self.trainer.callbacks]  # type: ignore[attr-defined]
+        is_custom = any(
+            type(part).__module__.split(".")[0] not in ("lightning_fed", PACKAGE.split(".")[0]) for part in parts
+        )
+        if rows is None or (is_custom and not out):
+            self.trainer.predict(**arguments)
+        elif self.trainer.is_global_zero:
+            model = type(self.model).load_from_checkpoint(path, "cpu", weights_only=arguments.get("weights_only"))
+            rows = open_source(rows, "test") if isinstance(rows, dict) else rows
+            print(f"{'predictions:':<13}{write_predictions(model, rows, out)}")
 
     def instantiate_trainer(self, **settings: Any) -> Trainer:
         """Add the remedy to Lightning's error about missing GPUs."""
