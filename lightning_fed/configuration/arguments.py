@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import filecmp
 import json
 import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from lightning_fed._lightning import rank_zero_info
+from lightning_fed.configuration.earlier_table_config import earlier_table_options
 from lightning_fed.configuration.strategy_names import stays_a_name, strategy_config
 
 # In the repository this is a link; an installed package has the files.
@@ -30,6 +32,8 @@ def expanded(arguments: Iterable[str]) -> Iterator[str]:
             yield f"--trainer.strategy={json.dumps(config)}"
         else:
             yield argument
+        if option in CONFIG and _is_table_example(value):
+            yield from earlier_table_options([*joined(given[place + 1 :] + given[:place], "--ckpt_path")])
 
 
 def joined(arguments: Iterable[str], *options: str) -> Iterator[str]:
@@ -43,3 +47,9 @@ def joined(arguments: Iterable[str], *options: str) -> Iterator[str]:
 def _example(name: str) -> Path | None:
     example = CONFIGS / name.removeprefix("configs/")
     return example if not os.path.lexists(name) and os.path.isfile(example) else None
+
+
+def _is_table_example(name: str) -> bool:
+    """Also true of an unchanged copy."""
+    path = _example(name) or name
+    return name.endswith("table.yaml") and os.path.isfile(path) and filecmp.cmp(path, CONFIGS / "table.yaml", False)

@@ -142,7 +142,10 @@ def test_the_shipped_strategy_learns_a_class_that_only_one_site_has():
     config = yaml.safe_load((ROOT / "configs/table.yaml").read_text())
     seed_everything(0, verbose=False)
     trainer = silent_trainer(FedAvgStrategy(**config["trainer"]["strategy"]["init_args"]), max_epochs=30)
-    trainer.fit(model := TabularModel("outcome"), ClientDataModule(rows, client_column="site", batch_size=32))
+    model = TabularModel("outcome", **config["model"]["init_args"])
+    trainer.fit(
+        model, ClientDataModule(rows, client_column="site", batch_size=config["data"]["init_args"]["batch_size"])
+    )
     assert (model.predict(rows[classes == 2]).outcome == "c").mean() > 0.5
 
 
@@ -234,7 +237,7 @@ def test_the_shipped_config(is_private, monkeypatch):
     configs = [f"--config={ROOT / 'configs/table.yaml'}", *["--config=private.yaml"] * is_private]
     options = "--data.train patients.csv --data.client_column site --model.target outcome --trainer.max_epochs 2"
     cli = FederatedCLI(["fit", *configs, *options.split()])
-    assert cli.trainer.strategy.round == 2
+    assert cli.trainer.strategy.round == (2 if is_private else 10)
     assert np.isfinite(cli.trainer.strategy.client_epsilons()).tolist() == [is_private] * 3
     loaded = TabularModel.load_from_checkpoint(cli.trainer.checkpoint_callback.last_model_path, weights_only=True)
     pd.testing.assert_frame_equal(loaded.predict("patients.csv"), cli.model.predict("patients.csv"))

@@ -225,3 +225,10 @@ def test_without_fault_tolerance_the_ledger_causes_no_error(tmp_path):
         for case, result in results.items():
             assert result["epsilons"] == pytest.approx(opacus_epsilons(*[3 if case == "moved" else 1] * 2)), case
         assert used_up["rounds"] == 2 and 2.9 < max(used_up["epsilons"]) <= 3.0
+
+
+def test_each_site_keeps_its_own_noise_after_a_crash(tmp_path):
+    options = {"privacy": {"target_epsilon": 3.0, "noise_per_client": True}}
+    assert all(run_sites((1, 1), tmp_path, crash, options))
+    for result in run_sites((1, 1), tmp_path, resume, options):
+        assert result["rounds"] == 4 and result["epsilons"] == pytest.approx([2.99, 2.99], abs=0.01)
