@@ -65,6 +65,8 @@ def _holds_quantities(table: Table, name: str, rows: np.ndarray) -> bool:
     if table.has_only_numbers(name):
         return True
     text = table.text(name)
+    if len(text.unique()) <= FEW_VALUES and matches(text, r"^\d+ ?\+$").any():  # levels such as 0, 1, 2, 3+
+        return False
     codes = text.take(rows[matches(text, r"^\pL.*\d")[rows]])
     return len(codes.unique()) <= FEW_VALUES or not _why_unused(table, name, rows, None)
 

@@ -149,6 +149,11 @@ def test_the_shipped_strategy_learns_a_class_that_only_one_site_has():
     assert (model.predict(rows[classes == 2]).outcome == "c").mean() > 0.5
 
 
+def test_counts_with_an_open_last_level_are_categories():
+    levels = ["0", "1", "2", "3+"]
+    assert inputs_of(fit(patients().assign(children=levels * 30)))["children"] == {"categories": levels}
+
+
 def test_integer_targets():
     rows = patients().assign(outcome=[1, 2, 5, 10] * 30)
     with pytest.warns(UserWarning, match="4 different integers, which are treated as classes"):
