@@ -12,8 +12,10 @@ from lightning_fed._lightning import rank_zero_info
 from lightning_fed.configuration.last_run import EXPERIMENT
 from lightning_fed.federation.checkpoints.manifest import peek
 
-# A privacy budget was chosen for a sampling rate and a number of rounds.
-NEEDS_EPOCHS = re.compile(r"""local_epochs|sample_privacy|strategy\.(init_args\.)?privacy|privacy["']?:""")
+# A privacy budget was chosen for a sampling rate and a number of rounds. A strategy's name resets local_steps.
+NEEDS_EPOCHS = re.compile(
+    r"""local_epochs|strategy=[a-z]+( |$)|sample_privacy|strategy\.(init_args\.)?privacy|privacy["']?:"""
+)
 EARLIER = {
     "trainer.strategy.local_steps": "null",
     "trainer.strategy.rounds_per_epoch": "1",

@@ -336,7 +336,8 @@ class TabularModel(LightningModule):
         import pandas as pd
 
         table = self._encoded(self._read_rows(rows), "rows", with_target=False)
-        groups: Any = self._site_models.assign(table.table) if self._site_models else [(np.arange(len(table)), [{}])]
+        sites = self._site_models or site_models.unavailable(self._trainer)
+        groups: Any = sites.assign(table.table) if sites else [(np.arange(len(table)), [{}])]
         outputs = np.zeros((len(table), len(self.classes)) if self.classes else len(table), dtype=np.float32)
         for group, models in groups:
             for weights in models:

@@ -68,6 +68,13 @@ def verdict(scores: Scores) -> str:
         return f"Unknown: too few rows{' of each class' * bool(scores['classes'])} were held out to judge this model."
     if sign < 1:
         return "As far as these rows can tell, this model is no better than giving the same answer for every row."
+    if counts := scores.get("confusion"):
+        chance = 1 / np.count_nonzero(np.sum(counts, axis=1))
+        if min(scores["scores"]["federated"]["balanced_acc"]) <= chance + 1e-9:
+            return (
+                "This model's probabilities rank rows better than guessing, but the classes that it predicts are no "
+                "better than giving the same answer for every row."
+            )
     if estimate[0] < WEAK[metric]:
         return "This model is better than giving the same answer for every row, but its predictions are weak."
     return "This model is clearly better than giving the same answer for every row."
@@ -89,7 +96,7 @@ def comparisons(scores: Scores) -> Iterator[str]:
         for k, row in enumerate(counts)
         if 5 * row[k] < sum(row)
     ]:
-        yield f"It finds only {', '.join(missed[:5])}. Use its probabilities, or train with class weights."
+        yield f"It finds {', '.join(missed[:5])}. Use its probabilities, or train with class weights."
 
 
 def notes(scores: Scores) -> Iterator[str]:
@@ -136,4 +143,4 @@ def cell(estimate: Sequence[float]) -> str:
     value, *ends = (
         format(each, ".2g" if is_tiny else ",.2f" if abs(estimate[0]) < 100 else ",.0f") for each in estimate
     )
-    return f"{value} ({ends[0]} to {ends[1]})" if ends else value
+    return (f"{value} ({ends[0]} to {ends[1]})" if ends else value).replace("-0.00", "0.00")

@@ -61,3 +61,15 @@ def test_the_verdict(ill, signal, said):
     p = (signal * y + np.random.default_rng(0).random(300)) / 2
     predictions = {"federated": np.c_[1 - p, p], "constant": np.full((300, 2), 0.5)}
     assert said in verdict(compare(predictions, y, np.arange(300), ["auroc"]) | {"classes": ["well", "ill"]})
+
+
+def test_the_halves_share_a_rare_class():
+    classes = np.arange(200) % 10 == 0
+    assert BestRound.start(np.arange(200), np.zeros((200, 2)), classes).folds[classes].sum() == 10
+
+
+def test_a_model_that_ranks_well_but_finds_nobody_is_not_praised():
+    y = (np.arange(300) < 30).astype(int)
+    predictions = {"federated": np.c_[1 - y / 4, y / 4], "constant": np.full((300, 2), 0.5)}
+    scores = compare(predictions, y, np.arange(300), ["auroc", "balanced_acc"])
+    assert "predicts are no better" in verdict(scores | {"classes": ["well", "ill"], "confusion": [[270, 0], [30, 0]]})

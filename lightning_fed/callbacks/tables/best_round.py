@@ -27,10 +27,13 @@ class BestRound:
     round: int = 0
 
     @classmethod
-    def start(cls, persons_R: np.ndarray, predicted_RK: np.ndarray) -> BestRound:
-        """A person's rows share a fold."""
-        persons = np.unique(persons_R, return_inverse=True)[1]
-        folds = np.random.default_rng(0).permutation(persons.max() + 1)[persons] % FOLDS
+    def start(cls, persons_R: np.ndarray, predicted_RK: np.ndarray, classes_R: np.ndarray | None = None) -> BestRound:
+        """A person's rows share a fold. Classes are stratified, or each fold would choose the other's wrong prior."""
+        _, first, persons = np.unique(persons_R, return_index=True, return_inverse=True)
+        places = np.random.default_rng(0).permutation(len(first))
+        if classes_R is not None:
+            places = np.lexsort((places, classes_R[first])).argsort()
+        folds = places[persons] % FOLDS
         return cls(folds, np.full(FOLDS + 1, np.inf), predicted_RK.copy(), predicted_RK)
 
     def update(self, round: int, predicted_RK: np.ndarray, losses_R: np.ndarray) -> bool:

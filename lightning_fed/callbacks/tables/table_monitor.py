@@ -90,7 +90,8 @@ class TableMonitor(Callback):
         if self._best is None:
             self._best = self._earlier_choice(rows, federation.round)
         if self._best is None or self._best.kept.shape != rows.predicted.shape:
-            self._best = BestRound.start(rows.persons(trainer.datamodule), rows.predicted)
+            classes = rows.targets if pl_module.classes else None
+            self._best = BestRound.start(rows.persons(trainer.datamodule), rows.predicted, classes)
         is_best = trainer.strategy.broadcast(self._best.update(federation.round, rows.predicted, rows.losses))
         self._save(trainer, is_best)
 

@@ -48,7 +48,7 @@ class SiteModels:
             yield np.arange(len(table)), models
             return
         if not models:
-            problem = "The sites' models are not in this checkpoint, or its client directory is missing"
+            problem = "The sites' models were not loaded from a full checkpoint with its client directory"
         elif self.column is None or table.find(self.column) is None:
             problem = f"{table.where} has no column {repr(self.column) if self.column else 'known to name the site'}"
         else:
@@ -94,6 +94,13 @@ def after_fit(trainer: Trainer) -> SiteModels | None:
         rows = [(k, torch.tensor(row)) for of_rank in gathered for k, row in of_rank]
     weights = {str(ids[k] if ids else k): strategy.parameters_in(row.detach().cpu().clone()) for k, row in rows}
     return SiteModels(**described, weights=weights)
+
+
+def unavailable(trainer: Trainer | None) -> SiteModels | None:
+    """Warns on use if a personalized fit has left no models in the module, as after forked ranks."""
+    strategy = trainer and trainer.strategy
+    is_personal = isinstance(strategy, FederatedStrategy) and strategy.evaluate == "personal"
+    return SiteModels(None, has_global=False) if is_personal else None
 
 
 def saved_description(checkpoint: Mapping[str, Any]) -> dict[str, Any]:
