@@ -165,7 +165,7 @@ class Table(Dataset[dict[str, Any]]):
         if _has_number_type(self.columns[self.require(name)]):
             return True
         return (
-            not text_bytes(self.text(name)).translate(None, b"0123456789+-.,") or self._plain_numbers(name) is not None
+            not text_bytes(self.text(name)).translate(None, b"0123456789-.,") or self._plain_numbers(name) is not None
         )
 
     def is_numeric(self, name: str, rows: np.ndarray | slice = slice(None)) -> bool:
