@@ -19,10 +19,11 @@ from federations import Classifier, clients, loaders, silent_trainer
 from small_denoisers import unet_config
 
 import lightning_fed
-from lightning_fed import FedAvgStrategy, GossipStrategy
+from lightning_fed import FedAvgStrategy, GossipStrategy, cli
 from lightning_fed.cli.sample import load_module
 from lightning_fed.federation.checkpoints.durable_files import digest_of
 from lightning_fed.federation.checkpoints.manifest import Manifest
+from lightning_fed.modules import TabularModel
 from lightning_fed.modules.diffusion import load_denoiser
 from lightning_fed.partition import ByAttribute
 
@@ -218,6 +219,23 @@ def test_no_other_file_is_unpickled(
     assert not mark.exists()
 
 
+@pytest.mark.parametrize("way", ["python", "short command", "long command"])
+def test_a_tables_checkpoint_is_not_unpickled(tmp_path, mark, way):
+    path, rows = tmp_path / "table.ckpt", tmp_path / "rows.csv"
+    rows.write_text("x,y\n1,2\n")
+    torch.save({"state_dict": {}, "hyper_parameters": {"target": "y"}, "more": Bomb(mark)}, path)
+    options = ["--model=TabularModel", "--model.target=y", "--data=ClientDataModule", f"--data.train={rows}"]
+    options += [f"--data.test={rows}", "--data.num_clients=1"]
+    load = {
+        "python": lambda: TabularModel.load_from_checkpoint(path),
+        "short command": lambda: cli.main(["predict", str(path), str(rows)]),
+        "long command": lambda: cli.FederatedCLI(["predict", *options, f"--ckpt_path={path}"]),
+    }[way]
+    with pytest.raises((pickle.UnpicklingError, SystemExit)):
+        load()
+    assert not mark.exists()
+
+
 # --------------------------------------------------------------------------------------------------------- the sources
 
 SOURCES = sorted(Path(lightning_fed.__file__).parent.rglob("*.py"))
@@ -268,6 +286,8 @@ def test_no_source_file_unpickles(path: Path) -> None:
     # These calls pass on the user's `weights_only`.
     forwarded = {
         "diffusion_module.py": ["super().load_from_checkpoint"],
+        "tabular_model.py": ["super().load_from_checkpoint"],
+        "federated_cli.py": ["type(self.model).load_from_checkpoint"],
         "durable_files.py": ["DurableCheckpointIO().load_checkpoint", "super().load_checkpoint"],
         "strategy_hooks.py": ["super().load_checkpoint"],
         "resuming.py": ["io.load_checkpoint"],
