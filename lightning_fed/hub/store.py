@@ -67,7 +67,13 @@ class Store:
 
     def compare_and_set(self, key: str, value: bytes, revision: int) -> bool:
         """Write only if the key still has this revision, and return whether it had."""
-        return self._write(key, value, {"Nats-Expected-Last-Subject-Sequence": str(revision)})
+        token = secrets.token_hex(12)
+        if self._write(key, value, {"Nats-Expected-Last-Subject-Sequence": str(revision), "Nats-Msg-Id": token}):
+            return True
+        # A request is repeated if its answer is lost. nats-server 2.9 then reports a duplicate, but 2.15 checks the
+        # revision first, and refuses a write that has taken effect.
+        answer = self._call("MSG.GET", {"seq": revision + 1, "next_by_subj": self._subject(key)}, NOT_FOUND)
+        return token.encode() in base64.b64decode(answer.get("message", {}).get("hdrs", ""))
 
     def add(self, key: str, amount: int) -> int:
         """Atomically add to a counter that starts at 0, and return its new value."""
@@ -100,7 +106,7 @@ class Store:
         self._require_owner()
         if len(value) > MAX_VALUE_BYTES:
             raise ValueError(f"{key!r} has {len(value):,} bytes, but the hub stores at most {MAX_VALUE_BYTES:,}.")
-        subject, headers = self._subject(key), {**headers, "Nats-Msg-Id": secrets.token_hex(12)}
+        subject, headers = self._subject(key), {"Nats-Msg-Id": secrets.token_hex(12), **headers}
         if self._audit:
             self._audit.record(self._hub, f"store {key}", len(value))
         answer = self._request(subject, bytes(value), headers, WRONG_REVISION)

@@ -1,6 +1,7 @@
 """Delivery, stores and errors of connections to a real hub."""
 
 import json
+import asyncio
 import os
 import random
 import time
@@ -264,3 +265,22 @@ def test_a_gigabyte_passes_with_bounded_memory_and_no_storage(hub):
     on_disk = sum(path.stat().st_size for path in (hub.directory / "jetstream").rglob("*") if path.is_file())
     print(f"hub: {peak / 2**20:.0f} MiB of memory, {on_disk} bytes on disk")
     assert peak < 2**27 and on_disk < 2**17 and hub.stored_bytes() == 0
+
+
+@pytest.mark.parametrize("start", [0, 5])
+def test_a_write_whose_answer_is_lost_counts_once(hub, start):
+    north, south = connect_pair(hub)
+    south.store.add("steps", start)
+    request = north._link.request
+
+    async def repeated(subject, data, headers=None):
+        if headers and "Nats-Expected-Last-Subject-Sequence" in headers:
+            north._link.request = request
+            await request(subject, data, headers)
+            await asyncio.to_thread(south.store.add, "steps", 100)
+        return await request(subject, data, headers)
+
+    north._link.request = repeated
+    assert north.store.add("steps", 1) == start + 1
+    assert south.store.add("steps", 0) == start + 101
+    assert not north.store.compare_and_set("steps", b"0", 0)
