@@ -10,10 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from benchmarks.fault_tolerance.chaos_ranks import End
+from benchmarks.fault_tolerance.chaos_ranks import End, Ranks
 from benchmarks.fault_tolerance.chaos_run import TIMEOUT, Outcome, Run, differences, fit, joined
 from lightning_fed.federation.checkpoints.manifest import find_newest_complete
-from lightning_fed.federation.exchange.ranks import Ranks
 
 # The documented time-out, and time for a busy machine to start and end processes in.
 SECONDS_TO_END = 2 * TIMEOUT + 60.0

@@ -18,10 +18,10 @@ from benchmarks.fault_tolerance.chaos_case import (
     errors,
     outcome_of,
 )
+from benchmarks.fault_tolerance.chaos_ranks import Ranks
 from benchmarks.fault_tolerance.chaos_run import complete_files, fit
 from lightning_fed.federation.checkpoints.manifest import damage as damage_of
 from lightning_fed.federation.checkpoints.manifest import find_newest_complete
-from lightning_fed.federation.exchange.ranks import Ranks
 
 DISK_BYTES, CHECKPOINT_BYTES = 2**22, 150_000
 

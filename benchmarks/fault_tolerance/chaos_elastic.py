@@ -12,11 +12,9 @@ from pathlib import Path
 from benchmarks.communication.throttled_links import INTERFACE, SUBNET, Network, command
 from benchmarks.fault_tolerance.chaos_case import POLL_SECONDS, SECONDS_TO_END, Broken, Handled, has_saved
 from benchmarks.fault_tolerance.chaos_disk import damages, fill
-from benchmarks.fault_tolerance.chaos_ranks import End, Hang, WrongClock
+from benchmarks.fault_tolerance.chaos_ranks import End, Hang, Place, Ranks, WrongClock
 from benchmarks.fault_tolerance.chaos_run import EPOCHS, Run, fit
 from lightning_fed import newest_complete_checkpoint
-from lightning_fed.features.vectorized.client_view import Place
-from lightning_fed.federation.exchange.ranks import Ranks
 
 # After so many retransmissions TCP gives a connection up: 12 s, instead of the quarter of an hour of Linux's default.
 FEW_RETRANSMISSIONS, USUAL_RETRANSMISSIONS = 5, 15

@@ -37,9 +37,8 @@ from benchmarks.fault_tolerance.chaos_elastic import (
     stop_elastic,
     turn_clock,
 )
-from benchmarks.fault_tolerance.chaos_ranks import Hang
+from benchmarks.fault_tolerance.chaos_ranks import Hang, Ranks
 from benchmarks.fault_tolerance.chaos_run import TIMEOUT
-from lightning_fed.federation.exchange.ranks import Ranks
 
 # Past the time-out: up to 5 s for ranks that may have failed at one place, and the end of the process.
 SECONDS_PAST_TIMEOUT = 15.0

@@ -14,9 +14,8 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.fault_tolerance.chaos_case import SECONDS_TO_END, Broken, Case, Whole, leftovers, outcome_of, run_whole
-from benchmarks.fault_tolerance.chaos_ranks import Hang
+from benchmarks.fault_tolerance.chaos_ranks import Hang, Ranks
 from benchmarks.fault_tolerance.chaos_run import SAVE_EVERY, Outcome, Run, differences, fit
-from lightning_fed.federation.exchange.ranks import Ranks
 
 AGAIN = 0.3  # of the killed runs are killed a second time, after they were resumed
 RANKS = (1, 2, 4)

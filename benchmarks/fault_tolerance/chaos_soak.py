@@ -18,9 +18,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from scipy import stats
 from torch.utils.data import DataLoader
 
+from benchmarks.fault_tolerance.chaos_ranks import Place, Ranks
 from benchmarks.fault_tolerance.chaos_run import ELASTIC, STRATEGIES, Run, module_of, shards, strategy_of, trainer_of
-from lightning_fed.features.vectorized.client_view import Place
-from lightning_fed.federation.exchange.ranks import Ranks
 
 SAVE_EVERY_ROUNDS, WARM_UP_ROUNDS = 100, 20
 BLOCK = 50  # rounds from one look to the next

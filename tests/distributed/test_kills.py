@@ -16,9 +16,9 @@ import torch
 from marks import each_value
 
 from benchmarks.fault_tolerance.chaos_case import SECONDS_TO_END, Case, outcome_of, run_whole
+from benchmarks.fault_tolerance.chaos_ranks import Ranks
 from benchmarks.fault_tolerance.chaos_run import SAVE_EVERY, STRATEGIES, Run, complete_files, differences, fit
 from lightning_fed.federation.checkpoints.durable_files import StagedFile
-from lightning_fed.federation.exchange.ranks import Ranks
 
 pytestmark = pytest.mark.integration
 
