@@ -3,6 +3,7 @@
 import math
 import os
 import signal
+import warnings
 from functools import partial
 
 import lightning.pytorch as pl
@@ -21,7 +22,7 @@ from lightning_fed._lightning.patches import Patch
 from lightning_fed.data import FederatedDataset
 from lightning_fed.federation import selection
 
-SEEN, TOTAL = [], torch.zeros(5000)
+SEEN, TOTAL, SMALL = [], torch.zeros(5000), torch.zeros(3)
 
 
 class Program(pl.LightningModule):
@@ -56,6 +57,7 @@ def fit(runs_ahead, make=FedAvgStrategy, module=Program, data=None, path=None, c
     pl.seed_everything(0, verbose=False)
     SEEN.clear()
     TOTAL.zero_()
+    SMALL.zero_()
     settings = {"max_epochs": 3, "log_every_n_steps": 1, "logger": CSVLogger("logs"), **settings}
     trainer = silent_trainer(make(), callbacks=callbacks(), **settings)
     with Patch(selection, "RUN_AHEAD_PARAMETERS", 0 if runs_ahead else math.inf):
@@ -69,7 +71,8 @@ def rounds_ahead(**program):
     for runs_ahead in (False, True):
         trainer = fit(runs_ahead, **program)
         with open(trainer.logger.experiment.metrics_file_path) as file:
-            results.append((trainer.model.state_dict(), file.read(), trainer.global_step, [*SEEN], TOTAL.sum()))
+            outside = [*SEEN], TOTAL.sum(), SMALL.sum()
+            results.append((trainer.model.state_dict(), file.read(), trainer.global_step, *outside))
     torch.testing.assert_close(results[1][0], results[0][0], rtol=0, atol=0)
     assert results[1][1:] == results[0][1:]
     return trainer.strategy.fit.joint_step.rounds_ahead
@@ -122,6 +125,8 @@ EFFECTS = {
     "writes a tensor": lambda self, loss: self.scale.mul_(2),
     "writes a global list": lambda self, loss: SEEN.append(loss.item()),
     "writes a global tensor": lambda self, loss: TOTAL.add_(loss.item()),
+    "writes through data": lambda self, loss: SMALL.data.add_(loss.item()),
+    "reads a gradient": lambda self, loss: self.log("has gradient", float(self.net[0].weight.grad is not None)),
     "adds a hook": lambda self, loss: self.net.register_forward_hook(lambda _, __, y: 2 * y),
     "reads logs": lambda self, loss: self.log("read", self.trainer.callback_metrics["loss_step"]),
     "computes a metric": lambda self, loss: self.log("so far", self.accuracy.compute()),
@@ -136,6 +141,59 @@ EFFECTS = {
 def test_a_late_effect_restarts_its_round_in_the_usual_order(effect, capsys):
     assert rounds_ahead(make=GossipStrategy, module=partial(Program, EFFECTS[effect])) == 1
     assert capsys.readouterr().out.count("once") == 2 * (effect == "prints")
+
+
+def test_a_logger_that_the_module_keeps_gets_its_rows_in_order():
+    class Logs(Program):
+        def on_train_start(self):
+            self.writer = self.logger.experiment
+
+        def training_step(self, batch, batch_idx):
+            self.writer.log_metrics({"own": batch[1].sum()}, self.global_step)
+            return super().training_step(batch, batch_idx)
+
+    assert rounds_ahead(module=Logs) == 0
+
+
+@pytest.mark.parametrize("name", ["global_step", "calls"])
+def test_a_dataset_that_reads_the_modules_progress(name):
+    class Curriculum(Noisy):
+        def __getitem__(self, index):
+            return self.data[index][0] + getattr(self.module, name), self.data[index][1]
+
+    class Counts(Program):
+        calls = 0
+
+        def train_dataloader(self):
+            data = Curriculum()
+            data.module = self
+            return DataLoader(FederatedDataset(data, data.data.client_indices), 4)
+
+        def training_step(self, batch, batch_idx):
+            if name == "calls":
+                self.calls += 1
+            return super().training_step(batch, batch_idx)
+
+    assert rounds_ahead(module=Counts, data=lambda: None) == 0
+
+
+def test_a_step_that_reads_gradients_is_warned():
+    class Reads(Program):
+        def training_step(self, batch, batch_idx):
+            self.log_dict(pl.utilities.grad_norm(self, 2))
+            return super().training_step(batch, batch_idx)
+
+    class Clears(Program):
+        def training_step(self, batch, batch_idx):
+            self.zero_grad()
+            return super().training_step(batch, batch_idx)
+
+    for module, count in ((Reads, 1), (Clears, 0)):
+        with warnings.catch_warnings(record=True) as heard:
+            warnings.simplefilter("always")
+            fit(False, module=module)
+        assert sum("on_before_optimizer_step" in str(each.message) for each in heard) == count
+    assert "grad" not in vars(nn.Parameter)
 
 
 def test_a_tensor_that_the_first_step_writes_stays_the_clients_own():

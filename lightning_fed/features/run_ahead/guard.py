@@ -21,8 +21,10 @@ from lightning_fed.federation.clients.values import ABSENT
 from lightning_fed.federation.plan.loader import JointDataset
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.module_state.interception import forbid_lasting_hooks, forbid_output
-from lightning_fed.module_state.outside_state import OutsideState, Watch, watch_of_names
+from lightning_fed.module_state.outside_state import LARGE, OutsideState, Watch, watch_of_names
+from lightning_fed.module_state.shared_values import checksum_of
 from lightning_fed.module_state.snapshot import Snapshot
+from lightning_fed.step_watchers.gradient_reads import notice_gradient_reads
 
 COPIED_BYTES = 2**24  # of the tensors and arrays outside the module; larger ones are probably constant data
 
@@ -35,7 +37,7 @@ class Guard:
     """Serves one round, before whose first step it is created."""
 
     def __init__(self, local: LocalStep, dataset: JointDataset) -> None:
-        self._local, self._own = local, local.bank.own
+        self._local, self._own, self._dataset = local, local.bank.own, dataset
         trainer: Any = local.module.trainer
         self._own.begin_group()
         graph = self._own.detector.graph
@@ -46,7 +48,8 @@ class Guard:
         self._places = {*self._own.places}
         self._values = {client: dict(values) for client, values in self._own._of.items()}
         has_hooks = any(each._backward_hooks or each._post_accumulate_grad_hooks for each in local.bank.parameters)
-        self.has_failed = bool(outside.iterators) or has_hooks or not self._has_plain_values()
+        has_logger = any(id(x) in outside.seen for y in trainer.loggers for x in (y, vars(y).get("_experiment") or y))
+        self.has_failed = bool(outside.iterators) or has_hooks or has_logger or not self._has_plain_values()
 
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         self._watches = [*outside.watches]
@@ -82,6 +85,8 @@ class Guard:
                 forbid_output(patches, self._outside.files.values(), self.refuse)
                 forbid_lasting_hooks(patches, self.refuse)
                 patches.set(self._local, "follow_changes", self._check_step)
+                notice_gradient_reads(self._local, self.refuse, patches)  # the usual order drops them
+                patches.wrap(self._dataset, "collated_with_seed", self._load_alone)
                 patches.set(self._local.logs, "own_values", self.refuse)  # for `trainer.callback_metrics`
                 patches.set(trainer.strategy, "lightning_module_state_dict", self.refuse)
                 for name in ("reduce", "all_gather", "broadcast", "barrier") if trainer.world_size > 1 else ():
@@ -100,6 +105,15 @@ class Guard:
             self.has_failed |= any([watch.undo(old) for watch, old in zip(self._watches, before)])
         if self.has_failed or not self._has_plain_values():
             self.refuse()
+
+    def _load_alone(self, load: Callable[..., Any], *args: Any) -> Any:
+        """A dataset would see the step, and numbers that steps change, at another time than in the usual order."""
+        with Patches() as patches:
+            patches.set(type((module := self._local.module).trainer), "global_step", property(self.refuse))
+            if self._own.places:
+                numbers = [name for name, value in vars(module).items() if is_plain(value) and name[0] != "_"]
+                patches.override(module, **dict.fromkeys(numbers, property(self.refuse)))
+            return load(*args)
 
     def _check_step(self) -> None:
         """Of what the engine would act on at once."""
@@ -157,12 +171,12 @@ def only_counts(metric: Metric) -> bool:
 
 
 def watch_of_tensor(tensor: Tensor, is_copied: bool) -> Watch:
-    """It only detects a write."""
+    """It only detects a write; one through ``.data``, which keeps the version, if the tensor is small."""
 
-    def read() -> int:
-        return 0 if tensor.is_inference() else tensor._version
+    def read() -> Any:
+        return 0 if tensor.is_inference() else tensor._version, tensor.numel() <= LARGE and checksum_of(tensor)
 
-    def has_changed(before: int) -> bool:
+    def has_changed(before: Any) -> bool:
         if read() != before and not is_copied:
             rank_zero_warn(
                 f"Training writes into a tensor of shape {[*tensor.shape]} outside the module, which some steps of "

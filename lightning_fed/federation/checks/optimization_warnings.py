@@ -15,6 +15,7 @@ from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.module_state.weight_views import watch_weight_views
+from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
 from lightning_fed.step_watchers.metric_reads import MetricReads
 from lightning_fed.step_watchers.optimizer_edits import watch_optimizer_edits
 from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
@@ -43,6 +44,9 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches, on_r
     if federation.num_clients > 1:
         hooks = trainer.strategy.fit.joint_step.hooks  # type: ignore[attr-defined]
         MetricReads(trainer.lightning_module, hooks, lambda: federation.bank.bound, patches)
+        module = trainer.lightning_module
+        if len(federation.exchange.clients) > 1 and module.automatic_optimization and not module._compiler_ctx:
+            watch_gradient_reads(hooks.local, patches)
         if federation.policy.optimizer_state == "keep" and not federation.algorithm.one_model:
             watch_optimizer_edits(trainer, patches)
         if not step_schedulers(trainer):
