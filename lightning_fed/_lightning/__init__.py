@@ -8,6 +8,7 @@ Add a name to both branches, and list a private attribute that the package uses 
 from typing import TYPE_CHECKING
 
 from lightning_fed._lightning.choice import UNIFIED, choose_package
+from lightning_fed._lightning.messages import also_at_sites
 
 PACKAGE = choose_package()
 FABRIC_PACKAGE = "lightning.fabric" if PACKAGE == UNIFIED else "lightning_fabric"
@@ -94,7 +95,12 @@ if TYPE_CHECKING or PACKAGE == UNIFIED:
     from lightning.pytorch.tuner.lr_finder import _determine_lr_attr_name
     from lightning.pytorch.utilities.combined_loader import CombinedLoader
     from lightning.pytorch.utilities.data import extract_batch_size
-    from lightning.pytorch.utilities.exceptions import MisconfigurationException, _augment_message, _TunerExitException
+    from lightning.pytorch.utilities.exceptions import (
+        MisconfigurationException,
+        SIGTERMException,
+        _augment_message,
+        _TunerExitException,
+    )
     from lightning.pytorch.utilities.model_helpers import is_overridden
     from lightning.pytorch.utilities.parsing import lightning_setattr
     from lightning.pytorch.utilities.rank_zero import (
@@ -189,7 +195,12 @@ else:
     from pytorch_lightning.tuner.lr_finder import _determine_lr_attr_name
     from pytorch_lightning.utilities.combined_loader import CombinedLoader
     from pytorch_lightning.utilities.data import extract_batch_size
-    from pytorch_lightning.utilities.exceptions import MisconfigurationException, _augment_message, _TunerExitException
+    from pytorch_lightning.utilities.exceptions import (
+        MisconfigurationException,
+        SIGTERMException,
+        _augment_message,
+        _TunerExitException,
+    )
     from pytorch_lightning.utilities.model_helpers import is_overridden
     from pytorch_lightning.utilities.parsing import lightning_setattr
     from pytorch_lightning.utilities.rank_zero import (
@@ -202,6 +213,9 @@ else:
     from pytorch_lightning.utilities.seed import isolate_rng
     from pytorch_lightning.utilities.signature_utils import is_param_in_hook_signature
     from pytorch_lightning.utilities.types import LRSchedulerConfig, OptimizerLRScheduler
+
+rank_zero_info = also_at_sites(rank_zero_info, rank_zero_only)
+rank_zero_warn = also_at_sites(rank_zero_warn, rank_zero_only)
 
 # The private attributes that the package reads, sets or overrides, by the class that defines them.
 PRIVATE_ATTRIBUTES = {
@@ -228,7 +242,7 @@ PRIVATE_ATTRIBUTES = {
         "_checkpoint_callbacks _experiment _id _logged_model_time _prefix _scan_and_log_checkpoints _wandb_init"
     ),
     "loops._EvaluationLoop": (
-        "_combined_loader _data_source _logged_outputs _max_batches _verify_dataloader_idx_requirement"
+        "_combined_loader _data_source _evaluation_step _logged_outputs _max_batches _verify_dataloader_idx_requirement"
     ),
     "loops._FitLoop": (
         "_can_stop_early _combined_loader _data_fetcher _data_source _last_train_dl_reload_epoch "

@@ -317,8 +317,7 @@ def _is_needed_again(launcher: Launcher, settings: argparse.Namespace, run_file:
             suppress(KeyboardInterrupt),
             closing(Completion(settings.membership, run, sessions, timeout)) as completion,
         ):
-            completion.publish(has_succeeded, may_return=launcher.interrupted)
-            return stays and completion.await_restart(_say)
+            return completion.publish(has_succeeded) and stays and completion.await_restart(_say)
     except HubError as error:
         _say(f"cannot confirm the end of the run with the other sites: {error}")
     return False

@@ -56,7 +56,7 @@ def _describe(status: Status, is_connected: bool, digest: str) -> list[object]:
     if status.roster != digest:
         state = "has another roster"
     elif not is_connected:
-        state = status.farewell.lower() or "lost"
+        state = status.outcome or "lost"
     elif (awaited := status.report.get("waiting_for")) and isinstance(awaited, list):
         state = f"waiting for {', '.join(map(str, awaited))}"
     else:

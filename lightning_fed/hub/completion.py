@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from lightning_fed.hub.audit import AuditLog
 from lightning_fed.hub.link import Link
-from lightning_fed.hub.membership import Membership
+from lightning_fed.hub.membership import STOPPED, Membership
 from lightning_fed.hub.status import read_status, write_status
 
 POLL_SECONDS = 0.5
@@ -34,15 +34,19 @@ class Completion:
     def close(self) -> None:
         self._link.close()
 
-    def publish(self, has_succeeded: bool, may_return: bool) -> None:
-        """Tell the other sites that the program has ended, which it cannot do itself if it was killed."""
+    def publish(self, has_succeeded: bool) -> bool:
+        """Tell the other sites that the program has ended, which it cannot do itself if it was killed.
+
+        Returns whether it has finished, rather than failed or stopped with all others.
+        """
         membership = self._membership
         status = read_status(self._link, membership.name)
         if has_succeeded or status.session == self._sessions[membership.name]:  # else another launcher may be running
             status.farewell = "FINISHED" if has_succeeded else "FAILED"
-            status.completed = "" if may_return else self._run
+            status.completed = self._run
             size = write_status(self._link, status)
             AuditLog(membership.identity.path).record(membership.roster.hub.name, "status", size)
+        return status.outcome != STOPPED and has_succeeded
 
     def await_restart(self, say: Callable[[str], None]) -> bool:
         """Wait until all sites have completed the run, and return False; or until one restarts, and return True."""

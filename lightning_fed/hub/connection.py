@@ -104,6 +104,10 @@ class Connection:
         """Whether a site's newest process has closed its connection."""
         return site != self.site and self._peers[site].farewell is not None
 
+    def is_revoked(self, site: int) -> bool:
+        """Whether the hub no longer admits a site."""
+        return self.roster.names[site] in self._presence.revoked
+
     def silence(self, site: int) -> float:
         """Seconds since a site was last heard, without those in which the hub was away."""
         return 0.0 if site == self.site else self._link.uptime - self._peers[site].heard

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 ROSTER_VARIABLE = "LIGHTNING_FED_ROSTER"
 IDENTITY_VARIABLE = "LIGHTNING_FED_IDENTITY"
+STOPPED = "stopped"  # the state of a site whose fit was ended by SIGTERM
 
 
 @dataclass(frozen=True)

@@ -30,6 +30,7 @@ class Presence:
         self._name = membership.name
         self._peers: list[Peer] = []
         self._statuses: dict[str, Status] = {}
+        self.revoked: set[str] = set()
         self._leaving = threading.Event()
         self._reporter = threading.Thread(target=self._keep_reporting, name="hub status", daemon=True)
         difference = roster_difference(link)
@@ -62,6 +63,8 @@ class Presence:
         silence = self._link.uptime - peer.heard
         if peer.running_session and silence < SILENT_SECONDS:
             return f"{peer.name} is connected to the hub."
+        if peer.name in self.revoked:
+            return f"{peer.name} was removed from the hub's roster. Restart all sites with the new roster."
         status = self._statuses.get(peer.name, Status())
         if status.session > peer.session and status.roster != self._link.roster.digest:
             return f"{peer.name} last connected with another roster. All sites need the hub's roster."
@@ -96,11 +99,23 @@ class Presence:
         while not self._leaving.wait(HEARTBEAT_SECONDS) and not self._link.failure:
             with suppress(HubError):  # the program's own calls report it
                 for peer in self._peers:
-                    if not peer.running_session or self._link.uptime - peer.heard > SILENT_SECONDS:
+                    is_silent = not peer.running_session or self._link.uptime - peer.heard > SILENT_SECONDS
+                    if is_silent and not self._is_revoked(peer):
                         self._look_up(peer)
                 if (report := dict(self._membership.status)) != reported or time.monotonic() > due:
                     self._write()
                     reported, due = report, time.monotonic() + STATUS_SECONDS
+
+    def _is_revoked(self, peer: Peer) -> bool:
+        """Ask the hub whether it still admits a site. If not, nothing waits for that site any more."""
+        hub = self._link.roster.hub.name
+        self._audit.count(hub, "control", len(hub))
+        if peer.name in read_status(self._link, hub).report.get("names", [peer.name]):
+            self.revoked.discard(peer.name)
+            return False
+        self.revoked.add(peer.name)
+        self._link.call_soon(peer.leave, peer.session, Frame.FAILED)
+        return True
 
     def _look_up(self, peer: Peer) -> None:
         self._audit.count(self._link.roster.hub.name, "control", len(peer.name))

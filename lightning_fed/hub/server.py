@@ -11,8 +11,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -47,9 +47,10 @@ def create_streams(link: Link) -> None:
     """Create the stores of a roster and publish its digest, as the hub's identity."""
     roster = link.roster
     Store(link, roster.hub.name, "").create()
-    write_status(link, Status(roster=roster.digest, report={"sites": roster.summary}))
     for owner in (SHARED, *roster.names):
         Store(link, owner, "").create()
+    # Last, since sites use no other store until they have read it.
+    write_status(link, Status(roster=roster.digest, report={"sites": roster.summary, "names": roster.names}))
 
 
 class Server:
@@ -62,7 +63,6 @@ class Server:
         self, roster: Roster, identity: Identity, directory: Path, host: str, port: int, echo: bool = False
     ) -> None:
         self._log_path, self._echo = directory / "hub.log", echo
-        self._ready, self._last_line = threading.Event(), ""
         program = find_server()
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if _is_full(directory):
@@ -73,18 +73,13 @@ class Server:
             except Timeout:
                 raise HubError(f"Another hub uses {directory}. Stop it, or pass another --directory.") from None
             command = [program, "--config", str(write_configuration(roster, identity, directory, host, port))]
-            self.process = subprocess.Popen(
-                command, stderr=subprocess.PIPE, errors="replace", start_new_session=True, preexec_fn=_die_with_parent()
-            )
-            self._reader = threading.Thread(target=self._copy_log, name="hub log", daemon=True)
-            self._reader.start()
-            stack.callback(self._end_process)
-            self._await_start()
             local = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-            self.link = Link(replace(roster, host=local, port=port), identity, START_SECONDS)
-            stack.callback(self.link.close)
+            # nats-server 2.9 can crash on a request for a stream that is being created. So the streams are created on
+            # a random port, which waiting sites do not know.
+            with self._running([*command, "--addr", local, "--port", "-1"], replace(roster, host=local), identity):
+                create_streams(self.link)
+            stack.enter_context(self._running(command, replace(roster, host=local), identity))
             self.link.run(self.link.subscribe, "refused.>", self._log_forgery)
-            create_streams(self.link)
             self.link.spawn(self._watch_disk(directory))
             self._stack = stack.pop_all()
 
@@ -94,6 +89,23 @@ class Server:
     def log(self, text: str) -> None:
         """Add a line of our own to the server's log."""
         self._append(f"[{os.getpid()}] {time.strftime('%Y/%m/%d %H:%M:%S')} {text}\n")
+
+    @contextmanager
+    def _running(self, command: list[str], roster: Roster, identity: Identity) -> Iterator[None]:
+        """Inside, the server runs and ``link`` leads to it."""
+        self._ready, self._last_line, self._port = threading.Event(), "", roster.port
+        self.process = subprocess.Popen(
+            command, stderr=subprocess.PIPE, errors="replace", start_new_session=True, preexec_fn=_die_with_parent()
+        )
+        self._reader = threading.Thread(target=self._copy_log, name="hub log", daemon=True)
+        self._reader.start()
+        try:
+            self._await_start()
+            self.link = Link(replace(roster, port=self._port), identity, START_SECONDS)
+            with closing(self.link):
+                yield
+        finally:
+            self._end_process()
 
     def _await_start(self) -> None:
         deadline = time.monotonic() + START_SECONDS
@@ -115,6 +127,8 @@ class Server:
             for line in lines:
                 self._last_line = line
                 self._append(line)
+                if "Listening for client connections on" in line:
+                    self._port = int(line.rpartition(":")[2])
                 if "Server is ready" in line:
                     self._ready.set()
 

@@ -10,6 +10,7 @@ from datetime import datetime, timezone
 from typing import Any
 
 from lightning_fed.hub.link import Link
+from lightning_fed.hub.membership import STOPPED
 from lightning_fed.hub.store import Store
 
 
@@ -34,6 +35,12 @@ class Status:
     contact: float = 0.0
     completed: str = ""
 
+    @property
+    def outcome(self) -> str:
+        """How the process has ended; empty if it has not. It may exit normally although its fit did not finish."""
+        state = self.report.get("state")
+        return state if self.farewell and state in (STOPPED, "interrupted", "failed") else self.farewell.lower()
+
 
 def write_status(link: Link, status: Status) -> int:
     """Publish the status of the link's identity, and return its size."""
@@ -56,14 +63,17 @@ def read_status(link: Link, name: str) -> Status:
 
 def roster_difference(link: Link) -> str | None:
     """Return an error message if the hub has another roster."""
-    roster, deadline = link.roster, time.monotonic() + min(link.timeout, 3)
-    while (hub := read_status(link, roster.hub.name)).roster != roster.digest:
-        if time.monotonic() > deadline:  # a starting hub accepts connections just before it publishes its roster
+    roster, hub = link.roster, read_status(link, link.roster.hub.name)
+    start = time.monotonic()  # of the hub's first answer
+    while hub.roster != roster.digest:
+        # An operator's own server accepts connections before it has a roster, and a hub reads a new one with a delay.
+        if time.monotonic() - start > (min(link.timeout, 3) if hub.roster else link.timeout):
             return (
                 f"{link.identity.name} has another roster than the hub. {roster.path} lists {roster.summary}, and the "
                 f"hub's lists {hub.report.get('sites')}. Order, ranks and certificates must agree: copy the hub's."
             )
         time.sleep(0.1)
+        hub = read_status(link, roster.hub.name)
     return None
 
 

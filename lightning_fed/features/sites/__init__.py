@@ -5,5 +5,6 @@ It replaces the connection, setup, data loading, evaluation, consensus model and
 sites, and ``Ranks.of_first`` passes its results on over gloo, so that no rank waits for another site inside NCCL. When
 sites join or leave, ``changes/`` renumbers the checkpoint in memory, and sends new sites a list of shared entries.
 
-Its patches cover evaluation without data, each site's metrics, and counters and scores after a change of sites.
+Its patches cover evaluation without data, each site's metrics and progress bar, SIGTERM, and counters and
+scores after a change of sites.
 """

@@ -9,6 +9,7 @@ from lightning_fed.features.sites.data import OwnDataLoading, SiteDataLoading, S
 from lightning_fed.features.sites.evaluation import SiteEvaluation, SiteLoaders, SiteResults
 from lightning_fed.features.sites.extension import Sites
 from lightning_fed.features.sites.setup import SiteSetup
+from lightning_fed.features.sites.stopping import SiteStop
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.strategy import FederatedStrategy
 
@@ -27,4 +28,6 @@ def overrides(strategy: FederatedStrategy) -> list[type]:
 
 
 def extensions(strategy: FederatedStrategy) -> list[Extension]:
-    return [strategy.federation.class_for(Sites)(strategy.federation, strategy.fit)] if strategy.world_size > 1 else []
+    if strategy.world_size == 1:
+        return []
+    return [strategy.federation.class_for(Sites)(strategy.federation, strategy.fit), SiteStop(strategy.federation)]

@@ -90,13 +90,14 @@ class Meetings:
         return {site: entry.position[0] for site, entry in self._silent.items() if entry is not None}
 
     def await_return(self, sites: Iterable[int], timeout: float) -> None:
-        """Wait until failed sites have been restarted, or have moved on."""
+        """Wait until failed sites have been restarted or revoked, or have moved on."""
         awaited = self._silent.keys() & sites
         start = self.network.clock()
         with self.network.waiting(timeout, "start_timeout") as report:
-            while self.network.clock() - start < timeout and (
-                awaited := {site for site in awaited if self._entries[site].get() == self._silent[site]}
-            ):
+            while self.network.clock() - start < timeout:
+                admitted = itertools.filterfalse(self.network.is_revoked, awaited)
+                if not (awaited := {site for site in admitted if self._entries[site].get() == self._silent[site]}):
+                    return
                 report(awaited)
                 time.sleep(MAX_POLL_SECONDS)
 

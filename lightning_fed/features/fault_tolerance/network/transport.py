@@ -120,6 +120,10 @@ class Network(ABC):
         with self._changed:
             return self._changed.wait_for(lambda: not any(self._unsettled.values()), timeout)
 
+    def is_revoked(self, rank: int) -> bool:
+        """Whether a rank is no longer allowed to connect."""
+        return False
+
     def clock(self) -> float:
         """Seconds, for every deadline after which another rank is given up."""
         return time.monotonic()

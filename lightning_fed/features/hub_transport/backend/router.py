@@ -201,7 +201,8 @@ class Gateway(Router):
                 message = self._connection.receive(self._run.channel, POLL_SECONDS)
             except TimeoutError:
                 for site in gone:
-                    self._lose(self._ranks_of(site), ended(site))
+                    cause = self._explain(site) if self._connection.is_revoked(site) else ended(site)
+                    self._lose(self._ranks_of(site), cause)
             except HubError as error:
                 self._lose(range(len(self.site_of)), str(error))
                 return

@@ -125,6 +125,9 @@ class HubNetwork(Network):
     def _open_subnetwork(self, name: str) -> Network:
         return HubNetwork(self._connection, f"{self._name}/{name}", self.send_timeout)
 
+    def is_revoked(self, rank: int) -> bool:
+        return self._connection.is_revoked(rank)
+
     def _explain(self, rank: int) -> str:
         return self._connection.explain(rank)
 
