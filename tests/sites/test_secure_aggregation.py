@@ -13,6 +13,7 @@ from site_runs import (
     SAMPLES,
     Net,
     distance,
+    error_of,
     named,
     run_sites,
     trainer_of,
@@ -23,6 +24,7 @@ from site_runs import (
 
 from lightning_fed import IDA, FedAvgStrategy, FedCE, FedNova, GeometricMedian, SampleLevelPrivacy, SignFlip
 from lightning_fed.callbacks import FederationMonitor
+from lightning_fed.data import ClientLoaders
 from lightning_fed.features.hub_transport.masks import PairwiseMasks, from_limbs, highest_limb, rounded, to_limbs
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.strategies import SHORT_NAMES
@@ -210,3 +212,23 @@ def test_a_substituted_key_ends_the_run(tmp_path):
     assert run_sites((1, 1, 1), tmp_path, receive_another_key) == [0] * 3
     with running_hub(tmp_path, NAMES) as hub:
         assert run_hub_sites(hub, tmp_path / "sites", receive_another_key) == [0] * 3
+
+
+def train_wards(site, clients, **options):
+    trainer = trainer_of(masked(num_clients=clients, **options), 12)
+    error = error_of(trainer.fit, Net(), ClientLoaders(lambda client: training_loader(0)))
+    return error, trainer.global_step
+
+
+def sum_at_two_sites(site):
+    results = [train_wards(site, 9, cohort_size=size) for size in (3, 7)]
+    trainer_of(strategy := masked(num_clients=9), 1).fit(Net(), ClientLoaders(lambda client: training_loader(0)))
+    return *results, error_of(strategy.exchange.average, torch.ones(3, 4), np.array([0.25] * 4 + [0] * 5))
+
+
+@pytest.mark.integration
+def test_sums_count_sites_and_not_clients(tmp_path):
+    for error, steps in run_sites((1, 1), tmp_path, train_wards, 4):
+        assert "this run has 2" in error and steps == 0
+    for (refused, steps), (accepted, _), of_sum in run_sites((1, 1, 1), tmp_path, sum_at_two_sites):
+        assert "three sites in every sum" in refused and steps == 0 and not accepted and "this round has 2" in of_sum

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.distributed import ProcessGroup
 
+from lightning_fed.features.hub_transport.masking_checks import count_sites
 from lightning_fed.features.hub_transport.masks import PairwiseMasks, from_limbs, highest_limb, rounded, to_limbs
 from lightning_fed.features.sites.exchange import SiteExchange
 from lightning_fed.federation.exchange.collective import REMOTE_BLOCK_BYTES, CollectiveExchange
@@ -55,7 +56,7 @@ class MaskedExchange(SiteExchange):
 
     @torch.no_grad()
     def average(self, rows_CP: Tensor, weights_N: np.ndarray, dtype: torch.dtype | None = None) -> Tensor:
-        if (count := np.count_nonzero(weights_N)) in (1, 2):
+        if (count := count_sites(self.layout, np.flatnonzero(weights_N))) in (1, 2):
             raise ValueError(
                 f"secure_aggregation=True needs three sites in every sum, but this round has {count}. No update was "
                 "sent. Let more sites take part in each round."

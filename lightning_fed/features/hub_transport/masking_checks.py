@@ -4,8 +4,43 @@ from __future__ import annotations
 
 from importlib.util import find_spec
 
-from lightning_fed._lightning import TrainerFn
+import numpy as np
+
+from lightning_fed._lightning import Trainer, TrainerFn
+from lightning_fed.federation.extension import Extension
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.strategy import FederatedStrategy
+
+MAX_CHECKED_ROUNDS = 10_000
+
+
+def count_sites(layout: Layout, clients: np.ndarray) -> int:
+    """How many sites have at least one of these clients."""
+    starts = [layout.clients_of(site).start for site in range(layout.num_hosts)]
+    return len(np.unique(np.searchsorted(starts, clients, side="right")))
+
+
+class CohortCheck(Extension):
+    """Rejects a fit whose planned cohorts lie at too few sites. The exchange checks every sum again."""
+
+    def __init__(self, federation: Federation, trainer: Trainer) -> None:
+        self.federation, self.trainer, self._has_checked = federation, trainer, False
+
+    def start_round(self) -> None:
+        federation, trainer = self.federation, self.trainer
+        if self._has_checked or federation.participation.looks or federation.num_clients == federation.layout.num_hosts:
+            return
+        self._has_checked, first = True, federation.round
+        # Under max_steps, only the first round is certain to take place.
+        end = (trainer.max_epochs or 0) * federation.sampler.rounds_per_epoch if trainer.max_steps < 0 else 0
+        for round in range(first, min(max(end, first + 1), first + MAX_CHECKED_ROUNDS)):
+            cohort = federation.participation.cohort(round, federation.num_trained, federation.seed)
+            if (count := count_sites(federation.layout, np.asarray(cohort))) in (1, 2):
+                raise ValueError(
+                    f"secure_aggregation=True needs three sites in every sum, but the clients of round {round} are at "
+                    f"{count}. Raise cohort_size above the number of clients of the two largest sites."
+                )
 
 
 def check_masked_strategy(strategy: FederatedStrategy) -> None:
@@ -33,7 +68,7 @@ def check_masked_run(strategy: FederatedStrategy) -> None:
         return
     if strategy.federation.policy.data != "own":
         raise ValueError("secure_aggregation=True masks the updates of sites. Set data='own', or use one process.")
-    count = getattr(strategy, "cohort_size", strategy.num_clients)
+    count = min(getattr(strategy, "cohort_size", strategy.num_clients), strategy.layout.num_hosts)
     if count < 3 and strategy._connected_module.trainer.state.fn == TrainerFn.FITTING:
         raise ValueError(
             f"secure_aggregation=True needs three sites in every round, but this run has {count}: of two, each can "

@@ -10,8 +10,9 @@ from typing import Any
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.features.hub_transport.backend.group import hub_group
 from lightning_fed.features.hub_transport.early_stops import remember_early_stop
-from lightning_fed.features.hub_transport.masking_checks import check_masked_run, check_masked_strategy
+from lightning_fed.features.hub_transport.masking_checks import CohortCheck, check_masked_run, check_masked_strategy
 from lightning_fed.features.hub_transport.start import HubStart, unlimited_barrier
+from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.federation.trainer.launchers import DATA_CONNECTOR, TrainerCall
 from lightning_fed.hub.membership import current_membership
@@ -55,3 +56,8 @@ def overrides(strategy: FederatedStrategy) -> Iterator[type]:
         from lightning_fed.features.hub_transport.masked_exchange import MaskedExchange
 
         yield MaskedExchange
+
+
+def extensions(strategy: FederatedStrategy) -> list[Extension]:
+    is_masked = strategy.federation.policy.secure_aggregation and strategy.world_size > 1
+    return [CohortCheck(strategy.federation, strategy._connected_module.trainer)] if is_masked else []
