@@ -24,6 +24,7 @@ ALWAYS_MEANS = (
     classification.MultilabelHammingDistance,
 )
 NO_MEANS = re.compile(r"(?<![a-z])(auroc|auprc|auc|f1|mcc|rmse|r2)(?![a-z0-9])", re.IGNORECASE)
+POOL = "To pool it, give the module a torchmetrics object whose states are sums, such as BinaryAUROC(thresholds=200)."
 
 
 def watch_compute(notice: Callable[[Metric], None]) -> Patch:
@@ -63,25 +64,26 @@ class SiteMeanWarning:
         self._checked: set[int] = set()
 
     def check_metric(self, metric: Metric) -> None:
-        """A torchmetrics object is about to be computed."""
+        """A torchmetrics object that cannot be pooled is about to be computed."""
         if self._is_due and id(metric) not in self._checked:
             self._checked.add(id(metric))
             if needs_pooling(metric):
-                self._warn(type(metric).__name__)
+                name, is_curve = type(metric).__name__, getattr(metric, "thresholds", 0) is None
+                self.warn(name, f"Use its binned form, {name}(thresholds=200), which is pooled." if is_curve else POOL)
 
     def check_names(self, names: Iterable[str]) -> None:
         """Hooks have logged numbers, of which only the names tell what they are."""
-        if self._is_due and (name := next(filter(NO_MEANS.search, names), None)):
-            self._warn(repr(name))
+        if name := next(filter(NO_MEANS.search, names), None):
+            self.warn(repr(name), POOL)
 
-    def _warn(self, what: str) -> None:
-        self._is_due = False
-        warnings.warn(
-            f"Each site computes {what} on its own data, and the logged value is the mean over sites, which differs "
-            "from the value on the pooled data. Report each site's value (<name>/site_<k>), or log counts with "
-            "reduce_fx='sum' and compute the metric from their totals.",
-            stacklevel=1,
-        )
+    def warn(self, what: str, fix: str) -> None:
+        if self._is_due:
+            self._is_due = False
+            warnings.warn(
+                f"Each site computes {what} on its own data, and the logged value is the mean over sites, which "
+                f"differs from the value on the pooled data. {fix} Each site's own value is <name>/site_<k>.",
+                stacklevel=1,
+            )
 
 
 def needs_pooling(metric: Metric) -> bool:

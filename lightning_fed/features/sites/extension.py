@@ -11,6 +11,8 @@ from contextlib import ExitStack
 from fnmatch import fnmatchcase
 from typing import Any, cast
 
+from torchmetrics import Metric
+
 from lightning_fed._lightning import Trainer, TrainerFn
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.features.sites.evaluation import SiteEvaluation
@@ -47,7 +49,7 @@ class Sites(Extension):
         self._logs = SiteLogs(self.federation, module, "training")
         patches.enter_context(metrics_within(ranks.site))
         self._means = SiteMeanWarning(applies=len({*ranks.site_of}) > 1)
-        patches.enter_context(watch_compute(self._means.check_metric))
+        patches.enter_context(watch_compute(self._notice_metric))
         patches.wrap(module, "on_train_epoch_end", self._end_training_epoch)
         if not trainer.predicting:
             SiteEvaluationLoop(self.federation, trainer, patches).install()
@@ -103,14 +105,32 @@ class Sites(Extension):
                 raise
             # Hooks often stack the outputs of the epoch's steps. It still runs, since it may also step a scheduler.
             warnings.warn(f"Ignoring {error!r} of on_train_epoch_end at a site that took no step.", stacklevel=2)
-        self._logs.combine_hooks(contributes=self._has_trained and self.federation.local_privacy is None)
+        self._combine(self._logs, contributes=self._has_trained and self.federation.local_privacy is None)
         self._has_trained = False
 
     def _end_evaluation(self, hook: Callable[[], None]) -> None:
         hook()
-        self._means.check_names(cast(SiteEvaluation, self._fit.evaluation).sites.combine_hooks())
+        self._means.check_names(self._combine(self._evaluation_logs))
         if self._logs.module.trainer.state.fn != TrainerFn.FITTING and self.federation.policy.evaluate != "personal":
             self._compare_models()
+
+    @property
+    def _evaluation_logs(self) -> SiteLogs:
+        return cast(SiteEvaluation, self._fit.evaluation).sites
+
+    def _notice_metric(self, metric: Metric) -> None:
+        trainer = self._logs.module.trainer
+        is_evaluating = (trainer.evaluating or trainer.sanity_checking) and "evaluation" in vars(self._fit)
+        logs = self._evaluation_logs if is_evaluating else self._logs
+        if not logs.pool.add(metric):
+            self._means.check_metric(metric)
+
+    def _combine(self, logs: SiteLogs, contributes: bool = True) -> list[str]:
+        """Combine the logs of hooks, and return the names that were averaged although their values differ."""
+        averaged = logs.combine_hooks(contributes)
+        if (unpooled := logs.pool.clear()) and (averaged or self.federation.policy.evaluate != "consensus"):
+            self._means.warn(unpooled[0], "To pool it, log the unchanged result of its compute() at the epoch's end.")
+        return averaged
 
     def _compare_models(self) -> None:
         """Warn if the sites' calls of ``validate`` or ``test`` have evaluated different global models."""

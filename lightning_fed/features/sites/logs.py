@@ -1,29 +1,32 @@
-"""Epoch metrics of sites: each site computes its own, and only these numbers and their weights leave it."""
+"""Epoch metrics of sites. Only their values and weights leave a site, and the sums of those that are pooled."""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 from typing import Any
 
+import torch
 from torch import Tensor
 from torchmetrics import MaxMetric, Metric, MinMetric, SumMetric
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed.features.sites.pooling import MetricPool
 from lightning_fed.features.sites.reports import SiteReports
 from lightning_fed.federation.clients.logs import REDUCTIONS, ClientLogs, LogEntry, Logs, merge_logs
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.client_results import epoch_results
 
 REDUCTION_OF = {SumMetric: "sum", MaxMetric: "max", MinMetric: "min"}
+ORIGINS = ""  # in a report, beside the logged names: see `MetricPool.origins`
 
 
 class SiteLogs:
-    """Logs each value as the mean over sites, weighted by samples, and beside it as ``<name>/site_<k>``.
+    """Logs each value as the pooled one or else the sites' mean by samples, and beside it as ``<name>/site_<k>``.
 
     Values of steps are combined before the epoch-end hooks, which may read them, and those of the hooks afterwards.
 
@@ -31,11 +34,17 @@ class SiteLogs:
         federation: of the sites.
         module: the user's module, in a Trainer.
         stage: tells the exchanges of training and evaluation apart.
+
+    Attributes:
+        pool: must be told of the metrics that are computed in this stage.
     """
 
     def __init__(self, federation: Federation, module: LightningModule, stage: str) -> None:
         self.ranks, self.module = federation.ranks, module
         self.reports = SiteReports(federation, module.trainer, stage)
+        self.pool = MetricPool(module, self.ranks.site)
+        self._sums = SiteReports(federation, module.trainer, stage, warns=False)
+        self._may_pool = stage != "training" or not federation.is_private
         self._samples = 0
         self._has_missed_epoch = False
         self._computed: list[Metric] = []
@@ -65,19 +74,22 @@ class SiteLogs:
 
     def _gather(self, logs: Logs, samples: int) -> list[Logs]:
         site = self.ranks.site
-        mine = merge_logs(site.gather_logs(logs))
-        for entry in mine.values():
+        mine, objects = merge_logs(site.gather_logs(logs)), {}
+        for name, entry in mine.items():
             if entry.metric_attribute is not None:
-                metric = attrgetter(entry.metric_attribute)(self.module)
+                metric = objects[name] = attrgetter(entry.metric_attribute)(self.module)
                 self._computed.append(metric)
                 if isinstance(value := metric.compute(), Tensor) and value.numel() == 1:
                     entry.metric_attribute, entry.reduction = None, REDUCTION_OF.get(type(metric), "mean")
                     entry.add(value.reshape(()).double(), samples)
-        everyone = self._of_sites("steps", mine)
-        return [*everyone.values(), beside(everyone, self.reports.absent)]
+        everyone, merged, _ = self._of_sites("steps", mine, objects, objects)
+        return [merged, beside(everyone, self.reports.absent)]
 
     def combine_hooks(self, contributes: bool = True) -> list[str]:
-        """Replace what epoch-end hooks have logged by the sites' mean, and return the names that differ; collective."""
+        """Replace what epoch-end hooks have logged by the sites' values; collective.
+
+        Returns the names that were averaged although their values differ.
+        """
         results: Any = self.module.trainer._results
         logged = {name: result for name, result in epoch_results(self.module).items() if name not in self._published}
         mine: Logs = {}
@@ -89,8 +101,10 @@ class SiteLogs:
                     reduction if reduction in REDUCTIONS else "mean", result.meta.prog_bar, result.meta.logger, False
                 )
                 mine[name].add(value.reshape(()).double(), self._samples / self.ranks.site.world_size)
-        everyone = self._of_sites("hooks", merge_logs(self.ranks.site.gather_logs(mine)))
-        each, merged = beside(everyone, self.reports.absent), merge_logs(everyone.values())
+        mine = merge_logs(self.ranks.site.gather_logs(mine))
+        objects = {name: result.value for name, result in logged.items() if not result.is_tensor}
+        everyone, merged, pooled = self._of_sites("hooks", mine, mine, objects)
+        each = beside(everyone, self.reports.absent)
         self.mark_combined(merged)
         for name, entry in merged.items():
             if name in logged:
@@ -104,12 +118,30 @@ class SiteLogs:
             metric.reset()
         self._computed, self._published = [], set()
         values = [(name, entry.result().float().item()) for logs in everyone.values() for name, entry in logs.items()]
-        return [name for name, count in Counter(name for name, _ in sorted({*values})).items() if count > 1]
+        counts = Counter(name for name, _ in sorted({*values}))
+        return [name for name, count in counts.items() if count > 1 and name not in pooled]
 
-    def _of_sites(self, source: str, logs: Logs) -> dict[int, Logs]:
-        plain = {name: entry.to_plain() for name, entry in logs.items() if entry.value is not None}
-        sites = self.reports.gather(source, None if self._has_missed_epoch else plain)
-        return {site: {name: LogEntry.from_plain(each) for name, each in sites[site].items()} for site in sites}
+    def _of_sites(
+        self, source: str, logs: Logs, computed: Iterable[str], objects: Mapping[str, Metric]
+    ) -> tuple[dict[int, Logs], Logs, set[str]]:
+        """Each site's logs, their combination, and the pooled names. ``computed`` names may be results of metrics."""
+        plain: dict[str, Any] = {name: entry.to_plain() for name, entry in logs.items() if entry.value is not None}
+        values = {name: logs[name].result().item() for name in computed if name in plain}
+        if self._may_pool and (origins := self.pool.origins(values, objects)):
+            plain[ORIGINS] = origins
+        reports = self.reports.gather(source, None if self._has_missed_epoch else plain)
+        everyone = {
+            site: {name: LogEntry.from_plain(each) for name, each in report.items() if name != ORIGINS}
+            for site, report in reports.items()
+        }
+        pooled = self.pool.pooled(
+            [([*everyone[site]], report.get(ORIGINS, {})) for site, report in reports.items()],
+            lambda sums: [*self._sums.gather(f"sums of {source}", None if self._has_missed_epoch else sums).values()],
+        )
+        merged = merge_logs(everyone.values())
+        for name, value in pooled.items():
+            merged[name] = replace(merged[name], value=torch.tensor(value, dtype=torch.float64), weight=1.0)
+        return everyone, merged, {*pooled}
 
 
 def beside(everyone: dict[int, Logs], absent: set[int]) -> Logs:

@@ -20,8 +20,8 @@ class SiteReports:
         absent: the sites that did not take part in the latest :meth:`gather`.
     """
 
-    def __init__(self, federation: Federation, trainer: Trainer, stage: str) -> None:
-        self.federation, self.trainer, self.stage = federation, trainer, stage
+    def __init__(self, federation: Federation, trainer: Trainer, stage: str, *, warns: bool = True) -> None:
+        self.federation, self.trainer, self.stage, self._warns = federation, trainer, stage, warns
         self.absent: set[int] = set()
         self._coverage = Coverage(set(), set())
 
@@ -33,7 +33,7 @@ class SiteReports:
         reports = {site: each for site, each in received.items() if each is not None}
         if self.trainer.sanity_checking:
             return reports
-        self._note_absent({*ranks.site_of} - reports.keys(), warns=report is not None)
+        self._note_absent({*ranks.site_of} - reports.keys(), warns=self._warns and report is not None)
         if history is None:
             return reports
         latest, position = history.latest.setdefault(topic, {}), [self.federation.round, self.federation.joint_index]

@@ -1,0 +1,145 @@
+"""Computes torchmetrics objects on the data of all sites, if their states are sums.
+
+A logged name is pooled if, at every site, its value is the result of the same metric of the module. Only then do the
+sites exchange that metric's sums. Other states, such as lists of predictions, never leave a site.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torchmetrics import Metric
+from torchmetrics.utilities.data import dim_zero_sum
+
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.watched_metrics import needs_pooling
+
+MAX_ELEMENTS = 2**17  # of a metric's states, which travel as text
+State = dict[str, Tensor]
+Origins = dict[str, list[list[str]]]  # by logged name: the paths of the metrics that gave its value, and their keys
+
+
+class MetricPool:
+    """The metrics that this site has computed since the logs were last combined."""
+
+    def __init__(self, module: nn.Module, site: Ranks) -> None:
+        self._module, self._site = module, site
+        self._states: dict[str, State] = {}  # of this rank, by the metric's path in the module
+        self._unpooled: dict[str, str] = {}  # the classes of those whose mean over sites would be wrong
+        self._of_site: dict[str, State] = {}
+
+    def add(self, metric: Metric) -> bool:
+        """Record a metric that is about to be computed, and return whether it can be pooled."""
+        path = next((name for name, part in self._module.named_modules() if part is metric), None)
+        if path is None or not has_only_sums(metric):
+            return False
+        self._states[path] = {name: getattr(metric, name).detach().cpu().clone() for name in metric._defaults}
+        if needs_pooling(metric):
+            self._unpooled.setdefault(path, type(metric).__name__)
+        return True
+
+    def origins(self, values: Mapping[str, float], objects: Mapping[str, Metric]) -> Origins:
+        """Which results equal the logged values; ``objects`` were logged as such. Collective within the site."""
+        self._of_site = self._states
+        if self._site.world_size > 1:
+            self._of_site = self._total(self._site.gather_plain(as_plain(self._states)))
+        results = [
+            (path, *each) for path, state in self._of_site.items() for each in self._results(path, state).items()
+        ]
+
+        def is_origin(name: str, path: str, result: float) -> bool:
+            if name in objects:
+                return objects[name] is self._module.get_submodule(path)
+            return math.isclose(values[name], result, rel_tol=1e-6) or (math.isnan(values[name]) and math.isnan(result))
+
+        found = {
+            name: [[path, key] for path, key, result in results if is_origin(name, path, result)] for name in values
+        }
+        return {name: each for name, each in found.items() if each}
+
+    def pooled(self, logged: list[tuple[list[str], Origins]], gather: Callable[[Any], list[Any]]) -> dict[str, float]:
+        """The values on the pooled data, by name; a collective call.
+
+        Args:
+            logged: of each site, the names that it has logged, and their origins.
+            gather: returns a value of each site.
+        """
+        common: dict[str, set[tuple[str, ...]]] = {}
+        for names, origins in logged:
+            for name in names:
+                own = {*map(tuple, origins.get(name, ()))}
+                common[name] = common.get(name, own) & own
+        if not (paths := {path for each in common.values() for path, _ in each}):
+            return {}
+        states = self._total(gather(as_plain({path: self._of_site[path] for path in paths & self._of_site.keys()})))
+        results, pooled = {path: self._results(path, state) for path, state in states.items()}, {}
+        for name, origins_of_all in common.items():
+            candidates = [results.get(path, {}).get(key, math.nan) for path, key in sorted(origins_of_all)]
+            if candidates and all(math.isclose(each, candidates[0], rel_tol=1e-6) for each in candidates):
+                pooled[name] = candidates[0]
+                self._unpooled |= {path: "" for path, _ in origins_of_all}
+        return pooled
+
+    def clear(self) -> list[str]:
+        """Returns the classes of the metrics that needed pooling, but whose results were not among the logs."""
+        unpooled = [*filter(None, self._unpooled.values())]
+        self._states, self._unpooled, self._of_site = {}, {}, {}
+        return unpooled
+
+    def _total(self, parts: list[dict[str, dict[str, Any]]]) -> dict[str, State]:
+        """Add plain states, without those of metrics that this site lacks or whose shapes differ."""
+        metrics, totals = dict(self._module.named_modules()), {}
+        for path in sorted({path for part in parts for path in part}):
+            states = [part[path] for part in parts if path in part]
+            if isinstance(metric := metrics.get(path), Metric) and all(
+                each.keys() == metric._defaults.keys() for each in states
+            ):
+                terms = {name: [as_tensor(each[name]) for each in states] for name in metric._defaults}
+                if all(len({term.shape for term in each}) == 1 for each in terms.values()):
+                    totals[path] = {name: torch.stack(each).sum(0) for name, each in terms.items()}
+        return totals
+
+    def _results(self, path: str, state: State) -> dict[str, float]:
+        """The numbers that a metric computes from a state, by key or position."""
+        metric: Any = self._module.get_submodule(path)
+        with Patches() as patches, warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # the user's own call has shown them
+            for name, value in state.items():
+                dtype = getattr(metric, name).dtype if value.is_floating_point() else None
+                patches.set(metric, name, value.to(metric.device, dtype if dtype and dtype.is_floating_point else None))
+            try:
+                return numbers_in(type(metric).compute(metric))
+            except Exception:  # then its values are averaged, with a warning
+                return {}
+
+
+def has_only_sums(metric: Metric) -> bool:
+    states = [getattr(metric, name) for name in metric._defaults]
+    are_sums = all(reduction is dim_zero_sum for reduction in metric._reductions.values())
+    return (
+        are_sums and all(isinstance(each, Tensor) for each in states) and sum(map(torch.numel, states)) <= MAX_ELEMENTS
+    )
+
+
+def numbers_in(result: Any) -> dict[str, float]:
+    if isinstance(result, Tensor) and result.dim() <= 1:
+        return {str(place): float(value) for place, value in enumerate(result.flatten().tolist())}
+    if isinstance(result, (Mapping, tuple, list)):
+        parts = result.items() if isinstance(result, Mapping) else enumerate(result)
+        return {f"{name}/{key}": value for name, part in parts for key, value in numbers_in(part).items()}
+    return {"": float(result)} if isinstance(result, (int, float)) else {}
+
+
+def as_plain(states: Mapping[str, State]) -> dict[str, dict[str, Any]]:
+    return {path: {name: value.tolist() for name, value in state.items()} for path, state in states.items()}
+
+
+def as_tensor(values: Any) -> Tensor:
+    tensor = torch.tensor(values)
+    return torch.tensor(values, dtype=torch.float64) if tensor.is_floating_point() else tensor

@@ -1,0 +1,104 @@
+"""Metrics whose states are sums equal their value on the pooled data, and no other state leaves a site."""
+
+import warnings
+
+import pytest
+import torch
+from site_runs import Net, metrics_of, run_sites, trainer_of, training_loader
+from torch.utils.data import DataLoader, TensorDataset
+from torchmetrics import MeanSquaredError, MetricCollection
+from torchmetrics.classification import BinaryAUROC, BinaryF1Score, MulticlassAccuracy
+
+from lightning_fed import FedAvgStrategy
+from lightning_fed.federation.exchange.ranks import Ranks
+
+pytestmark = pytest.mark.integration
+
+
+def rows_of(site):
+    """Sites differ in both scores and prevalence, and site 2 has one class only."""
+    generator = torch.Generator().manual_seed(site)
+    scores = (torch.rand(16 + 8 * site, generator=generator) + site) / 3
+    return scores, (torch.rand(len(scores), generator=generator) < (0.2, 0.6, 2)[site]).long()
+
+
+class Scored(Net):
+    def __init__(self):
+        super().__init__()
+        self.in_step, self.in_hook, self.as_number, self.unlogged = (BinaryAUROC(thresholds=n) for n in (50, 60, 70, 7))
+        self.both = MetricCollection({"f1": BinaryF1Score(), "rmse": MeanSquaredError(squared=False)})
+        self.recalls = MulticlassAccuracy(2, average=None)
+
+    def validation_step(self, batch, batch_idx):
+        for metric in (self.in_step, self.in_hook, self.as_number, self.unlogged, self.both):
+            metric.update(*batch)
+        self.recalls.update(batch[0].round().long(), batch[1])
+        self.log("in_step", self.in_step)
+
+    def on_validation_epoch_end(self):
+        self.log("in_hook", self.in_hook)
+        self.log_dict({"as_number": self.as_number.compute().item(), "recall": self.recalls.compute()[1]})
+        self.log_dict(self.both.compute())
+        self.unlogged.compute()
+        for metric in (self.as_number, self.unlogged, self.both, self.recalls):
+            metric.reset()
+
+
+def expected(*sites):
+    scores, targets = map(torch.cat, zip(*map(rows_of, sites)))
+    named = {"in_step": 50, "in_hook": 60, "as_number": 70}
+    metrics = {name: BinaryAUROC(thresholds=count) for name, count in named.items()}
+    metrics |= {"f1": BinaryF1Score(), "rmse": MeanSquaredError(squared=False)}
+    values = {name: metric(scores, targets).item() for name, metric in metrics.items()}
+    return values | {"recall": (scores[targets == 1] > 0.5).float().mean().item()}
+
+
+def score(site, on_peer_loss):
+    sent, gather = [], Ranks.gather_plain
+    Ranks.gather_plain = lambda ranks, value: (ranks.are_sites and sent.append(value)) or gather(ranks, value)
+    trainer = trainer_of(FedAvgStrategy(data="own", on_peer_loss=on_peer_loss, ping_timeout=60), num_sanity_val_steps=1)
+    with warnings.catch_warnings(record=True) as heard:
+        warnings.simplefilter("always")
+        trainer.fit(Scored(), training_loader(site), DataLoader(TensorDataset(*rows_of(site)), 4))
+    return metrics_of(trainer), repr(sent), [str(each.message) for each in heard if "pooled data" in str(each.message)]
+
+
+@pytest.mark.filterwarnings("ignore:No negative samples")
+@pytest.mark.parametrize("on_peer_loss", ["raise", "drop"])
+def test_values_equal_those_of_the_pooled_data(on_peer_loss, tmp_path):
+    pooled = expected(0, 1, 2)
+    assert pooled["in_step"] > 0.8 and all(expected(site)["in_step"] < 0.7 for site in range(3))
+    for metrics, sent, heard in run_sites((1, 2, 1), tmp_path, score, on_peer_loss):
+        assert {name: metrics[name] for name in pooled} == pytest.approx(pooled, abs=1e-6)
+        for site in range(3):
+            assert {name: metrics[f"{name}/site_{site}"] for name in pooled} == pytest.approx(expected(site), abs=1e-6)
+        assert "'unlogged': {" not in sent and not heard
+
+
+class Unpooled(Net):
+    def __init__(self, metric):
+        super().__init__()
+        self.metric = metric
+
+    def validation_step(self, batch, batch_idx):
+        self.metric.update(*batch)
+
+    def on_validation_epoch_end(self):
+        self.log("percent", 100 * self.metric.compute())
+        self.metric.reset()
+
+
+def hear(site):
+    said = []
+    for metric in (BinaryAUROC(), BinaryAUROC(thresholds=20)):
+        with warnings.catch_warnings(record=True) as heard:
+            warnings.simplefilter("always")
+            trainer = trainer_of(FedAvgStrategy(data="own"))
+            trainer.fit(Unpooled(metric), training_loader(site), DataLoader(TensorDataset(*rows_of(site)), 4))
+        said += [str(each.message) for each in heard if "pooled data" in str(each.message)]
+    return said
+
+
+def test_a_metric_that_is_averaged_warns_once_with_the_fix(tmp_path):
+    for exact, changed in run_sites((1, 1), tmp_path, hear):
+        assert "BinaryAUROC(thresholds=200)" in exact and "unchanged result" in changed
