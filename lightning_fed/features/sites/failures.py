@@ -10,6 +10,7 @@ from contextlib import suppress
 import torch.distributed as dist
 
 from lightning_fed.features.sites.heartbeats import Heartbeats
+from lightning_fed.features.sites.ranks import SiteRanks
 from lightning_fed.features.sites.waiting import names_of, timeout_message
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.waiting import activity
@@ -65,5 +66,5 @@ def diagnose(heartbeats: Heartbeats, error: BaseException) -> str:
 
 
 def failure_of(ranks: Ranks, exception: BaseException) -> str:
-    """What other sites learn of an exception: its type, but not its message, which may quote data."""
-    return f"{ranks.name(ranks.global_rank)} has failed with {type(exception).__name__}; see its output."
+    """What other sites learn of an exception."""
+    return f"{ranks.name(ranks.global_rank)} has failed with {SiteRanks.describe(exception)}"

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
-from typing import Any
 
 from torch import Tensor
 
-from lightning_fed._lightning import LightningModule, LRSchedulerConfig, Trainer
+from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.features.sites.changes.resizing import adapt_to_sizes
 from lightning_fed.features.sites.changes.site_changes import shared_tensors
 from lightning_fed.features.sites.checkpoints import SiteCheckpointing
+from lightning_fed.features.sites.settings import compare_own_choices, compare_schedules
 from lightning_fed.federation.checkpoints.restoring import restore_clients
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
-from lightning_fed.federation.checkpoints.settings import plain
-from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.launch.agreement import Facts, find_difference
 from lightning_fed.federation.module.initial_model import broadcast_differences
 from lightning_fed.federation.trainer.client_setup import ClientSetup
 from lightning_fed.federation.trainer.strategy_hooks import StrategyHooks
@@ -50,6 +46,7 @@ class SiteSetup(ClientSetup):
     def _compare_training(self, trainer: Trainer) -> None:
         super()._compare_training(trainer)
         compare_schedules(self.federation, trainer.lr_scheduler_configs)
+        compare_own_choices(self.federation, trainer)
 
     def _restore_clients(self, strategy: StrategyHooks, saved: FederationCheckpoint, fitting: bool) -> None:
         federation, sites, module = self.federation, self._checkpointing.sites, strategy._connected_module
@@ -66,24 +63,3 @@ class SiteSetup(ClientSetup):
         restore_clients(saved, federation, fitting, self.fit.begin_algorithm, share)
         if fitting and module.trainer.train_dataloader is not None:  # a `setup` hook has loaded it
             adapt_to_sizes(saved, federation, federation.sampler.rounds_per_epoch)
-
-
-def compare_schedules(federation: Federation, configs: Sequence[LRSchedulerConfig]) -> None:
-    """Raise a ValueError if the sites' schedules differ in length, as when each is sized by its own loader.
-
-    With fault tolerance it warns, since a site may have started without the sizes of the others.
-    """
-    facts = {f"scheduler {number}": lengths_of(config.scheduler) for number, config in enumerate(configs)}
-    if difference := find_difference(federation, "schedulers", facts):
-        why = f"{difference} All sites take equally many Trainer steps: use trainer.estimated_stepping_batches."
-        if not federation.ranks.is_elastic:
-            raise ValueError(why)
-        warnings.warn(why, stacklevel=2)
-
-
-def lengths_of(scheduler: Any) -> Facts:
-    """A scheduler's class and step counts, also those in its functions and in the schedulers that it chains."""
-    attributes = vars(scheduler)
-    counts = {name: value for name, value in attributes.items() if type(value) is int and not name.startswith("_")}
-    inner = [*map(lengths_of, attributes.get("_schedulers", ())), *plain(attributes.get("lr_lambdas", []))]
-    return {"class": type(scheduler).__name__, **counts, **({"parts": inner} if inner else {})}

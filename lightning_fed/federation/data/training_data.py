@@ -264,16 +264,16 @@ class SourceSetup:
 
     def _of_ranks(self, function: Callable[[], Result]) -> list[Result]:
         """A function's result on each rank. If it raises on one rank, all ranks raise."""
-        gather, name = self.federation.ranks.gather_plain, self.federation.ranks.name
+        ranks = self.federation.ranks
         try:
             result = function()
         except Exception as error:
-            gather((None, f"{type(error).__name__}: {error}"))
+            ranks.gather_plain((None, ranks.describe(error)))
             raise
-        results = gather((result, None))
+        results = ranks.gather_plain((result, None))
         for rank, (_, failure) in enumerate(results):
             if failure is not None:
-                raise ValueError(f"{name(rank).capitalize()} cannot open its training data. {failure}")
+                raise ValueError(f"{ranks.name(rank).capitalize()} cannot open its training data. {failure}")
         return [result for result, _ in results]
 
 

@@ -86,6 +86,11 @@ class Ranks:
     def host_name(self) -> str:
         return self.name(self.global_rank)
 
+    @staticmethod
+    def describe(error: BaseException) -> str:
+        """What other ranks learn of an error."""
+        return f"{type(error).__name__}: {error}"
+
     def refuse(self, why: str) -> NoReturn:
         """Raise a ValueError that all ranks must get."""
         raise ValueError(why)

@@ -25,7 +25,7 @@ SAME_MODEL = "Build the same model on all ranks."
 
 
 def find_difference(federation: Federation, topic: str, facts: Mapping[str, Any]) -> str:
-    """The first fact in which two ranks differ, in words; empty if there is none. A collective call.
+    """The facts in which two ranks differ, in words; empty if there are none. A collective call.
 
     Fault-tolerant ranks do not synchronize: each compares with the facts that were first written to the store.
     """
@@ -41,15 +41,15 @@ def find_difference(federation: Federation, topic: str, facts: Mapping[str, Any]
 
 
 def describe(everyone: Sequence[Facts], names: Sequence[str]) -> str:
-    """Name the first rank that differs from most others."""
+    """For the first few facts that differ, name the first rank that differs from most others."""
+    sentences = []
     for fact in dict.fromkeys(fact for facts in everyone for fact in facts):
         texts = [json.dumps(facts.get(fact), sort_keys=True) for facts in everyone]
         usual = texts.index(Counter(texts).most_common(1)[0][0])
-        for rank, text in enumerate(texts):
-            if text != texts[usual]:
-                odd, common = (f"{everyone[each].get(fact)!r:.300}" for each in (rank, usual))
-                return f"{names[rank]} has {fact}={odd}, but {names[usual]} has {common}."
-    return ""
+        for rank in [rank for rank, text in enumerate(texts) if text != texts[usual]][:1]:
+            odd, common = (f"{everyone[each].get(fact)!r:.300}" for each in (rank, usual))
+            sentences.append(f"{names[rank]} has {fact}={odd}, but {names[usual]} has {common}.")
+    return " ".join(sentences[:5])
 
 
 def require_agreement(federation: Federation, topic: str, facts: Mapping[str, Any], fix: str) -> None:
