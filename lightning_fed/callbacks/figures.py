@@ -70,14 +70,33 @@ def figure_directory(trainer: Trainer, name: str, directory: str | None = None) 
     """``directory``, or the folder of this name beside the logs; a collective call.
 
     If logs are at a remote address, it is in the working directory: pictures are written to local disks only.
+    A site that writes no logs uses a subfolder, since it may share a disk with the site that does.
     """
-    place = str(trainer.log_dir or trainer.default_root_dir)
+    place, own = str(trainer.log_dir or trainer.default_root_dir), site_subfolder(trainer)
+    place = trainer.default_root_dir if own else place
     if directory is None and "://" in place:
         rank_zero_warn(
             f"{place} is not a local folder, so plots are written to ./{name}. To choose a folder, pass directory=..."
         )
-        return Path(name)
-    return Path(place) / name if directory is None else Path(directory)
+        return Path(own, name)
+    return Path(place, own, name) if directory is None else Path(directory, own)
+
+
+def site_subfolder(trainer: Trainer) -> str:
+    """``site_<k>`` at a site that writes no logs; otherwise empty."""
+    ranks = _ranks_of_sites(trainer)
+    return f"site_{ranks.site_of[ranks.global_rank]}" if ranks and not trainer.is_global_zero else ""
+
+
+def writes_files(trainer: Trainer) -> bool:
+    """Whether this rank writes plots and summaries: rank zero does, and the first rank of every site."""
+    ranks = _ranks_of_sites(trainer)
+    return bool(ranks.site.is_global_zero if ranks else trainer.is_global_zero)
+
+
+def _ranks_of_sites(trainer: Trainer) -> Any:
+    federation = getattr(trainer.strategy, "federation", None)
+    return federation.ranks if federation is not None and federation.ranks.are_sites else None
 
 
 def save_figure(trainer: Trainer, directory: Path, name: str, figure: Figure) -> Path:

@@ -42,6 +42,7 @@ from lightning_fed._lightning import (
 )
 from lightning_fed._lightning.mismatch import FIX, OTHER
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.callbacks.figures import site_subfolder, writes_files
 from lightning_fed.compat.api.deprecation import without_deprecated_defaults
 from lightning_fed.compat.storage import upgrade_checkpoint
 from lightning_fed.configuration.arguments import expanded, joined
@@ -81,6 +82,15 @@ class SavesConfig(SaveConfigCallback):
 
     def __init__(self, parser: LightningArgumentParser, config: Namespace, *args: Any, **kwargs: Any) -> None:
         super().__init__(parser, without_secrets(config), *args, **kwargs)
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        is_due = not self.already_saved and "://" not in trainer.default_root_dir
+        super().setup(trainer, pl_module, stage)
+        if is_due and (own := site_subfolder(trainer)) and writes_files(trainer):
+            (folder := Path(trainer.default_root_dir, own)).mkdir(parents=True, exist_ok=True)
+            self.parser.save(
+                self.config, folder / self.config_filename, skip_none=False, overwrite=True, multifile=False
+            )
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         if self.experiment is not None:
@@ -269,7 +279,7 @@ class FederatedCLI(LightningCLI):
             if isinstance(error.__context__, KeyboardInterrupt):
                 # Lightning has killed the other ranks. The thread that watches this list would now kill this one.
                 getattr(self.trainer.strategy.launcher, "procs", []).clear()
-            if subcommand == "fit" and self.trainer.interrupted and self.trainer.is_global_zero:
+            if subcommand == "fit" and self.trainer.interrupted and writes_files(self.trainer):
                 print(f"\n{self._how_to_resume()}", flush=True)
             raise
 

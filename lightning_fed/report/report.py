@@ -6,10 +6,9 @@ from pathlib import Path
 
 from lightning_fed.comparison.results import NUMBERS
 from lightning_fed.report.comparison_page import comparison_page
-from lightning_fed.report.page import Page, write_page
+from lightning_fed.report.page import write_page
 from lightning_fed.report.run_folder import RunFolder, latest_version, runs_within
 from lightning_fed.report.run_page import run_page
-from lightning_fed.report.table_page import sections_in
 
 
 def write_report(folder: str | Path, out: str | Path | None = None) -> Path:
@@ -34,8 +33,6 @@ def write_report(folder: str | Path, out: str | Path | None = None) -> Path:
         write_page(comparison_page(folder), path)
     elif (run := RunFolder.read(folder)) is not None:
         write_page(run_page(run), path)
-    elif sections := sections_in(folder):  # of a site that writes no logs
-        write_page(Page(f"Run {folder.resolve().name}", sections), path)
     else:
         raise ValueError(f"folder={str(folder)!r} {what_else(folder)}")
     return path
@@ -49,5 +46,5 @@ def what_else(folder: Path) -> str:
         return f"is not a run directory. Use a run inside it ({len(runs)} found), such as {str(runs[-1])!r}."
     return (
         f"is not a run directory or a finished comparison: it has no metrics.csv, history.csv or {NUMBERS}. Train "
-        "with a CSVLogger to write metrics.csv. Of several sites, only the first or the leader writes it."
+        "with a CSVLogger to write metrics.csv. At a site, pass the Trainer's default_root_dir."
     )

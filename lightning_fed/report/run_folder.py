@@ -56,7 +56,7 @@ class RunFolder:
         """The run of a folder; None if it has none."""
         measured = [folder / name for name in MEASURED if folder.joinpath(name).is_file()]
         if not measured:
-            return None
+            return cls._of_site(folder)
         config, summaries = folder / "config.yaml", sorted(folder.rglob(FILE))
         rows, test = rows_since_start(measured[0]), folder / "test.json"
         is_history = measured[0].name == MEASURED[0]
@@ -72,6 +72,37 @@ class RunFolder:
             sorted(folder.rglob("*.ckpt"), key=lambda path: path.stat().st_mtime),
             logged=logged,
         )
+
+    @classmethod
+    def _of_site(cls, folder: Path) -> RunFolder | None:
+        """From a site's own metrics, in its Trainer's root. If sites share that, ``site_<k>`` in it chooses one."""
+        is_chosen = re.fullmatch(r"site_\d+", folder.name) and folder.with_name(f"metrics_{folder.name}.csv").is_file()
+        root = folder.parent if is_chosen else folder
+        files = root.glob(f"metrics_{folder.name if is_chosen else 'site_*'}.csv")
+        if (file := min(files, key=lambda path: (len(path.name), path.name), default=None)) is None:
+            return None
+        own = own if (own := root / file.stem.removeprefix("metrics_")).is_dir() else root
+        rows, config, summary = rows_of_site(file), own / "config.yaml", own / "federation" / FILE
+        return cls(
+            own,
+            config.read_text(encoding="utf-8") if config.is_file() else "",
+            history_of(rows),
+            FederationSummary.read(summary) if summary.is_file() else None,
+            sorted(root.rglob("*.ckpt"), key=lambda path: path.stat().st_mtime),
+            logged={name: values for name, (_, values) in logged_values(rows).items() if name not in COUNTERS},
+        )
+
+
+def rows_of_site(file: Path) -> list[dict[str, str]]:
+    """A site's metrics as a CSVLogger's rows, without those of rounds that a later start has repeated."""
+    kept: list[dict[str, str]] = []
+    for line in read_rows(file):
+        if line.get("value") is None:  # cut short by a crash
+            continue
+        while line["method"] == "fit" and kept and int(kept[-1]["round"]) > int(line["round"]):
+            kept.pop()
+        kept.append(line)
+    return [{line["name"]: line["value"], "epoch": line["epoch"]} for line in kept]
 
 
 def latest_version(folder: Path) -> Path:

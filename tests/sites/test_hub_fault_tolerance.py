@@ -25,7 +25,7 @@ from site_runs import (
     weights_of,
 )
 
-from lightning_fed import newest_complete_checkpoint
+from lightning_fed import SampleLevelPrivacy, newest_complete_checkpoint
 from lightning_fed.data import ClientLoaders
 from lightning_fed.features.fault_tolerance.network.exchange import ElasticExchange
 from lightning_fed.features.sites import waiting
@@ -243,3 +243,43 @@ def test_a_run_survives_twenty_random_kills(name, tmp_path):
                     kills += 1
         release(tmp_path, 32)
         assert_one_model(sites.results())
+
+
+def fit_privately(site, epochs):
+    privacy = SampleLevelPrivacy(clip=1.0, noise_multiplier=2.0, delta=1e-3)
+    options = {"ping_timeout": PING_TIMEOUT, "start_timeout": 120.0, "sample_privacy": privacy}
+    module, gates, strategy = Net(), Gates(0.0), named("fedavg", data="own", on_peer_loss="drop", **options)
+    trainer = trainer_of(strategy, epochs, [gates, ModelCheckpoint("saved", save_last=True)])
+    trainer.fit(module, training_loader(site), ckpt_path="last")
+    return dict(weights=weights_of(module), epsilons=strategy.client_epsilons().tolist(), trained=gates.trained)
+
+
+def with_an_outage(tmp_path, *call):
+    """West trains rounds 0 and 1, is killed, and returns while the others wait at round 4."""
+    hold(tmp_path, 2)
+    hold(tmp_path, 4)
+    with running_hub(tmp_path) as hub, HubSites(hub, tmp_path, *call) as sites:
+        await_round(sites, 2)
+        sites.kill("west")
+        release(tmp_path, 2)
+        await_round(sites, 4, NAMES[:2])
+        sites.start("west")
+        await_round(sites, 4)
+        release(tmp_path, 4)
+        return sites.results(), sites.output("west")
+
+
+def test_a_private_site_that_returns_accounts_for_all_its_rounds(tmp_path):
+    accountant = pytest.importorskip("opacus.accountants").RDPAccountant()
+    results, _ = with_an_outage(tmp_path, fit_privately, 6)
+    assert_one_model(results)
+    for site, (rounds, steps) in enumerate([(6, 3), (6, 5), (2 + len(results[2]["trained"] - {0, 1}), 9)]):
+        accountant.history = [(2.0, 1 / steps, rounds * steps)]
+        assert results[site]["epsilons"][site] == pytest.approx(accountant.get_epsilon(1e-3), rel=1e-2)
+
+
+def test_a_personalized_site_returns_with_its_own_head(tmp_path):
+    results, output = with_an_outage(tmp_path, fit, "fedper", 6)
+    bodies, heads = ({str(each["weights"][name]) for each in results} for name in ("body.0.weight", "head.weight"))
+    assert (len(bodies), len(heads)) == (1, 3) and "personal model is untrained" not in output
+    assert not results[2]["trained"] & {0, 2, 3} and 5 in results[2]["trained"]

@@ -32,7 +32,7 @@ from lightning_fed.callbacks.federation.federation_plots import (
     raster_of,
 )
 from lightning_fed.callbacks.federation.federation_summary import FederationSummary
-from lightning_fed.callbacks.figures import figure_directory, save_figure
+from lightning_fed.callbacks.figures import figure_directory, save_figure, writes_files
 from lightning_fed.checks import check_counts, check_flags, check_paths, given
 from lightning_fed.federation.algorithm import Arrival, RoundFacts
 from lightning_fed.federation.clients.columns import Columns
@@ -123,12 +123,14 @@ class FederationMonitor(Callback):
 
         strategy.fit.growing_rows.observers.append(widen)
         self._forget_after(strategy.round)
+        if any(len(each) != strategy.num_clients for each in self.participation.values()):  # sites have joined or left
+            self.participation, self.arrivals = {}, {}
         if not self.plots or trainer.fast_dev_run:  # type: ignore[attr-defined]
             return
         self._images = figure_directory(trainer, "federation", self.directory)
         # On every rank: the first one may die, and leave the end to another.
         self._began, self._summary = time.monotonic(), FederationSummary.at_the_start(trainer, strategy)
-        if trainer.is_global_zero:
+        if writes_files(trainer):
             self._draw_setting(trainer, strategy, self._summary)
             self._summary.write(self._images)
 
@@ -171,7 +173,7 @@ class FederationMonitor(Callback):
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._model = torch.empty(0)
-        if self._summary is not None and self._images is not None and trainer.is_global_zero:
+        if self._summary is not None and self._images is not None and writes_files(trainer):
             self._draw_outcome(trainer, federation_of(trainer, self), self._summary)
             self._draw_matrices(trainer)
             self._summary.write(self._images)
@@ -184,7 +186,7 @@ class FederationMonitor(Callback):
     def _draw_matrices(self, trainer: Trainer) -> None:
         if self.plots and (matrices := matrices_of(federation_of(trainer, self))):
             directory = self._images or figure_directory(trainer, "federation", self.directory)
-            if trainer.is_global_zero:
+            if writes_files(trainer):
                 save_figure(trainer, directory, "fed/matrix", draw_matrices(matrices))
 
     def state_dict(self) -> dict[str, Any]:

@@ -15,7 +15,14 @@ import torch
 from torch import Tensor
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_info
-from lightning_fed.callbacks.figures import figure_directory, new_figure, or_placeholder, plot_line, save_figure
+from lightning_fed.callbacks.figures import (
+    figure_directory,
+    new_figure,
+    or_placeholder,
+    plot_line,
+    save_figure,
+    writes_files,
+)
 from lightning_fed.callbacks.generators.drawn_samples import diffusion_module, speaks
 from lightning_fed.callbacks.geometry.feature_pass import is_elastic
 from lightning_fed.checks import check_counts, check_flags, check_names, check_paths, given
@@ -126,7 +133,7 @@ class DiffusionMonitor(EpochSums, Callback):
             self.ratios = [*self.ratios[:1], (done, counts)]
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if self._images is not None and trainer.is_global_zero and self.curves:
+        if self._images is not None and writes_files(trainer) and self.curves:
             save_figure(trainer, self._images, f"{self.prefix}/loss_by_noise", draw_losses(self.curves))
             if self.ratios:
                 save_figure(

@@ -17,7 +17,7 @@ from torchmetrics import MeanMetric, Metric
 from torchmetrics.image.fid import FrechetInceptionDistance
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, is_overridden, rank_zero_info
-from lightning_fed.callbacks.figures import figure_directory, new_figure, or_placeholder, save_figure
+from lightning_fed.callbacks.figures import figure_directory, new_figure, or_placeholder, save_figure, writes_files
 from lightning_fed.callbacks.generators.drawn_samples import (
     diffusion_module,
     drawable_module,
@@ -225,7 +225,7 @@ class GenerativeMetrics(Callback):
             pl_module.log(f"{self.prefix}/{name}", value, on_step=False, on_epoch=True, sync_dist=sync)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if self._images is not None and trainer.is_global_zero and self.curves:
+        if self._images is not None and writes_files(trainer) and self.curves:
             save_figure(trainer, self._images, f"{self.prefix}/curves", draw_curves(self.curves))
             if self.fronts:
                 save_figure(trainer, self._images, f"{self.prefix}/fronts", draw_fronts(self.fronts))

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed._lightning import Callback, LightningModule, TensorBoardLogger, Trainer, WandbLogger, rank_zero_info
-from lightning_fed.callbacks.figures import figure_directory, new_figure, warning_on_failure
+from lightning_fed.callbacks.figures import figure_directory, new_figure, warning_on_failure, writes_files
 from lightning_fed.callbacks.generators.drawn_samples import (
     diffusion_module,
     drawable_module,
@@ -108,10 +108,10 @@ class SampleGrid(Callback):
         done = trainer.current_epoch + 1
         if done % self.every_n_epochs or not speaks(trainer):
             return
-        draws = trainer.is_global_zero or samples_together(trainer)
+        draws = writes_files(trainer) or samples_together(trainer)
         with undisturbed(trainer, pl_module):
             samples = self._drawn(trainer, diffusion_module(pl_module, self)) if draws else None
-        if samples is not None and trainer.is_global_zero and self._images is not None:
+        if samples is not None and writes_files(trainer) and self._images is not None:
             path = self._images / f"epoch={done:04d}.png"
             with warning_on_failure(path):
                 path.parent.mkdir(parents=True, exist_ok=True)

@@ -9,7 +9,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_info
-from lightning_fed.callbacks.figures import figure_directory, new_figure, or_placeholder, plot_line, save_figure, style
+from lightning_fed.callbacks.figures import (
+    figure_directory,
+    new_figure,
+    or_placeholder,
+    plot_line,
+    save_figure,
+    style,
+    writes_files,
+)
 from lightning_fed.callbacks.geometry.loss_monitor import LossMonitor
 from lightning_fed.callbacks.geometry.neural_collapse import NeuralCollapseMonitor
 from lightning_fed.callbacks.geometry.neural_collapse_plots import Curves
@@ -59,7 +67,7 @@ class GeometryReport(Callback):
     # After `on_train_end`, so that monitors have measured the last model whatever the order of callbacks.
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         panels = [panel for monitor in monitors_of(trainer) if monitor.curves for panel in monitor.draw()]
-        if self._images is not None and trainer.is_global_zero and panels:
+        if self._images is not None and writes_files(trainer) and panels:
             path = save_figure(trainer, self._images, "geometry", draw_panels(panels + collapse_of(trainer)))
             rank_zero_info(f"Geometry of the loss: {path}")
         self._images = None

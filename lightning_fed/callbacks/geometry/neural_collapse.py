@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from torch import Tensor, nn
 
 from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_zero_info, rank_zero_warn
-from lightning_fed.callbacks.figures import figure_directory, save_figure
+from lightning_fed.callbacks.figures import figure_directory, save_figure, writes_files
 from lightning_fed.callbacks.geometry.feature_pass import (
     FeatureTap,
     Pool,
@@ -187,7 +187,7 @@ class NeuralCollapseMonitor(Callback):
             )
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if self._images is not None and trainer.is_global_zero and self.curves:
+        if self._images is not None and writes_files(trainer) and self.curves:
             self._draw(trainer)
             rank_zero_info(f"Plots of neural collapse: {self._images}")
         self._images = self._tap = None

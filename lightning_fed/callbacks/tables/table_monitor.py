@@ -56,8 +56,7 @@ class TableMonitor(Callback):
         elif federation.ranks.is_elastic and not federation.ranks.are_sites:
             rank_zero_warn("TableMonitor does nothing with on_peer_loss='drop' on shared data.")
         elif not trainer.fast_dev_run:  # type: ignore[attr-defined]
-            is_site = federation.ranks.are_sites  # the logger's folder may be on another site's disk
-            self._folder = _site_folder(trainer) if is_site else figure_directory(trainer, FOLDER)
+            self._folder = figure_directory(trainer, FOLDER)
 
     def on_validation_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, *_: Any, **__: Any
@@ -136,10 +135,3 @@ class TableMonitor(Callback):
             write_record(self._folder / SCORES, record)
         except (OSError, ValueError) as error:
             rank_zero_warn(f"The scores for the report could not be written: {error}")
-
-
-def _site_folder(trainer: Any) -> Path:
-    """Beside the logs at the site that writes them, and else in the site's root directory."""
-    if trainer.is_global_zero and getattr(trainer.logger, "log_dir", None):
-        return Path(trainer.logger.log_dir, FOLDER)
-    return Path(trainer.default_root_dir, f"site_{trainer.strategy.exchange.host}", FOLDER)

@@ -5,7 +5,13 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from lightning_fed._lightning import BaseFinetuning, LightningModule, Trainer
+from lightning_fed._lightning import (
+    BaseFinetuning,
+    LightningModule,
+    StochasticWeightAveraging,
+    Trainer,
+    WeightAveraging,
+)
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.saving import block_name
@@ -38,17 +44,18 @@ def shared_checkpoint(
     private = {name for _, state in groups for name in state["own"]}  # such as a frozen momentum teacher
     metrics = checkpoint[METRICS_KEY]
     means = {name.rpartition("/site_")[0] for name in metrics}  # step values are this site's own
+    shared = common.keys() - private
     return {
         "trainer": {**trainer_progress(checkpoint), METRICS_KEY: {name: metrics[name] for name in means & {*metrics}}},
         "header": {name: saved.header[name] for name in HEADER.split() if name in saved.header},
         "is_written": bool(saved.header["written"]),
-        "weights": {name: tensor.detach().clone() for name, tensor in common.items() if name not in private},
+        "weights": {name: tensor.detach().clone() for name, tensor in common.items() if name in shared},
         # Replicas of one model step with the same aggregated gradients.
         "optimizers": [
             {"optimizers": state["optimizers"], "scaler": state["scaler"], "gradients": None, "own": {}}
             for _, state in (groups if federation.algorithm.one_model else ())
         ],
-        "callbacks": callback_states(trainer),
+        "callbacks": {**callback_states(trainer), "averages": averages_of(trainer, shared)},
     }
 
 
@@ -73,6 +80,25 @@ def load_callback_states(trainer: Trainer, states: dict[str, Any]) -> None:
         saving.best_k_models = {os.path.join(folder, path): s for path, s in files["ranking"].items() if is_below(path)}
     for callback, state in zip(finetuning_callbacks(trainer), states["finetuning"]):
         callback.load_state_dict(state)
+    for averaging, (counters, tensors) in zip(averaging_callbacks(trainer), states["averages"]):
+        averaging._average_model.load_state_dict(tensors, strict=False)
+        averaging.load_state_dict(counters | {"average_model_state": averaging._average_model.state_dict()})
+
+
+def averages_of(trainer: Trainer, shared: set[str]) -> list[tuple[dict[str, Any], dict[str, Any]]]:
+    """The counters of each callback that averages weights, and its average of the tensors that all sites have."""
+    names = {"n_averaged", *shared, *(f"module.{name}" for name in shared)}
+    return [
+        (
+            each.state_dict() | {"before_cut": None, "average_model_state": None},
+            {name: tensor for name, tensor in each._average_model.state_dict().items() if name in names},
+        )
+        for each in averaging_callbacks(trainer)
+    ]
+
+
+def averaging_callbacks(trainer: Any) -> list[Any]:
+    return [each for each in trainer.callbacks if isinstance(each, (WeightAveraging, StochasticWeightAveraging))]
 
 
 def is_below(path: str) -> bool:
