@@ -40,9 +40,10 @@ $(BIN)/pip:
 demo: .venv/runtime
 	$(BIN)/lightning-fed fit --config configs/quickstart.yaml
 
-# Three sites with their own data and checkpoint folders, compared with their simulation.
+# Three sites train on their own tables, through a hub if nats-server is installed.
 demo-sites: .venv/runtime
-	$(BIN)/python examples/sites/demo.py
+	$(BIN)/python -c 'import cryptography, nats' 2>/dev/null || $(BIN)/python -m pip install --no-compile --editable '.[hub]'
+	$(BIN)/python examples/sites/table_demo.py
 
 # The experiments of the headline methods that take minutes. It resumes if interrupted.
 reproduce: .venv/runtime

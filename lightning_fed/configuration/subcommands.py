@@ -3,6 +3,7 @@
 # Name, module whose `main` takes the rest of the command line, and what `lightning-fed --help` says.
 OWN_SUBCOMMANDS = {
     "check": ("lightning_fed.cli.check", "Check that each client trains as if it were alone."),
+    "columns": ("lightning_fed.cli.columns", "Draft the column declarations that sites share, from a table."),
     "compare": ("lightning_fed.cli.compare", "Compare algorithms or settings over several seeds."),
     "configs": ("lightning_fed.cli.configs", "Write the example configurations into ./configs."),
     "doctor": ("lightning_fed.cli.doctor.command", "Check training, resuming and bandwidth on this hardware."),

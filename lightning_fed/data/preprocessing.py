@@ -24,6 +24,10 @@ from lightning_fed.files.table import DATE, MISSING_NUMBER, Table
 Encoding = dict[str, Any]
 MAX_CATEGORIES = 1000  # of an input column; rarer ones count as missing
 FEW_VALUES = 20  # up to which integers may be classes, and a column is not taken for an id
+FAR = 6.0  # of a standardized number: the width of its declared range beyond either end
+PERSONAL_TEXT = re.compile(
+    r"(^|_)((first|last|middle|given|family|maiden|sur|fore|full|patient)_?name|e_?mail|(tele)?phone|address)(_|$)|^name$"
+)
 OR_DECLARE = "; for categories, declare the column as 'category' in the model's columns"
 BOOLEANS = {"true": "true", "yes": "true", "false": "false", "no": "false"}
 
@@ -84,6 +88,8 @@ def _why_unused(table: Table, name: str, rows: np.ndarray, numbers: np.ndarray |
         return "is empty"
     if 2 * matches(text, DATE).sum() > filled:
         return "holds dates"
+    if count > FEW_VALUES and PERSONAL_TEXT.search(column_name(name)):
+        return "looks like persons' names or addresses"
     return "looks like an id or free text" if count > FEW_VALUES and (is_named_id or 2 * count > filled) else ""
 
 
@@ -170,6 +176,11 @@ def _category_numbers(table: Table, name: str, encoding: Encoding) -> np.ndarray
     return np.array([known.get(_key(value), -1) for value in values], dtype=np.int32)[codes]
 
 
+def category_counts(table: Table, name: str, encoding: Encoding) -> np.ndarray:
+    """The number of rows of each category."""
+    return np.bincount(_category_numbers(table, name, encoding) + 1, minlength=len(encoding["categories"]) + 1)[1:]
+
+
 def _scaled(table: Table, name: str, encoding: Encoding) -> np.ndarray:
     return np.asarray((_finite(table, name) - encoding["center"]) / encoding["scale"], dtype=np.float32)
 
@@ -196,7 +207,13 @@ class EncodedTable(Dataset[tuple[Tensor, ...]]):
 
     def _input(self, name: str, encoding: Encoding) -> np.ndarray:
         if "categories" not in encoding:
-            return _scaled(self.table, name, encoding)
+            values = _scaled(self.table, name, encoding)
+            if 2 * (is_far := np.abs(values) > FAR).sum() > np.isfinite(values).sum():
+                rank_zero_warn(
+                    f"{self.table.locate(name, is_far)} is far outside the declared or trained range, as are most of "
+                    "the column's values. Check its unit."
+                )
+            return values
         numbers = _category_numbers(self.table, name, encoding)
         if (unknown := (numbers < 0) & ~matches(self.table.text(name), MISSING_NUMBER)).any():
             rank_zero_warn(f"{self.table.locate(name, unknown)} has an unknown category, which counts as missing.")

@@ -31,8 +31,9 @@ class JoinedTable(Table):
         return [(part, marked) for part, marked in zip(self.parts, pieces) if marked.any()]
 
     def place(self, rows: np.ndarray) -> str:
-        part, marked = self._marked_parts(rows)[0]
-        return part.place(marked)
+        (part, marked), *_ = self._marked_parts(rows)
+        elsewhere = int(rows.sum() - marked.sum())
+        return part.place(marked) + f" (and {elsewhere} in other files)" * bool(elsewhere)
 
     def filter(self, keep: np.ndarray) -> Table:
         return JoinedTable([part.filter(marked) for part, marked in self._marked_parts(keep)], self.where)

@@ -45,7 +45,8 @@ class TabularModel(LightningModule):
         task: ``"auto"`` classifies words and up to 20 different integers.
         columns: declares columns as ``"number"``, ``"category"``, a range ``{"min": 0, "max": 100}`` or a list of
             categories. Differential privacy and ``data="own"`` need a range or a list for every column in use.
-        ignore: columns that are not inputs. The client column is an input only if it is in ``columns``.
+        ignore: columns that are not inputs; ``"*"`` stands for all undeclared ones. The client column is an input only
+            if it is in ``columns``.
         hidden_size: units of each hidden layer.
         hidden_layers: their number; 0 gives logistic or linear regression.
         optimizer: ``"sgd"``, ``"momentum"`` (SGD with momentum 0.9) or ``"adamw"``.
@@ -155,7 +156,7 @@ class TabularModel(LightningModule):
         table = _raw_table(data.datasets.train, "train")
         target = table.require(self.target)
         declared = {table.require(name): each for name, each in self.columns.items()}
-        unused = {target, *map(table.require, self.ignore)} | ({table.find(data.client_column or "")} - {*declared})
+        unused = {target, *self._ignored(table)} | ({table.find(data.client_column or "")} - {*declared})
         names = sorted({*table.column_names} - unused, key=lambda name: (name.casefold(), name))
         known = {name: declared_encoding(declared.get(name)) for name in (*names, target)}
         self._check_may_fit([name for name, encoding in known.items() if encoding is None])
@@ -183,6 +184,11 @@ class TabularModel(LightningModule):
         rank_zero_info(f"{task.title()} of {target!r} from {', '.join(listed[:20])}{', ..' * (len(listed) > 20)}.")
         return json.dumps({"inputs": inputs, "target": output, "split": split})
 
+    def _ignored(self, table: Any) -> set[str]:
+        if "*" in self.ignore and table.find("*") is None:
+            return {*table.column_names} - {*map(table.find, self.columns)}
+        return {*map(table.require, self.ignore)}
+
     def _check_may_fit(self, undeclared: list[str]) -> None:
         strategy = self.trainer.strategy
         if not undeclared or (federation := getattr(strategy, "federation", None)) is None:
@@ -195,7 +201,8 @@ class TabularModel(LightningModule):
             return
         raise ValueError(
             f"{problem} Declare a public range or list of categories for {undeclared}, as in --model.columns "
-            "'{age: {min: 0, max: 100}, sex: [f, m]}', or leave inputs out with --model.ignore."
+            "'{age: {min: 0, max: 100}, sex: [f, m]}', or leave inputs out with --model.ignore. For sites, "
+            "`lightning-fed columns` drafts these declarations."
         )
 
     def _build(self, preprocessing: str) -> None:

@@ -22,12 +22,13 @@ MODELS = {
 }
 METRICS = {
     "auroc": ("AUROC", "how often a row of a class is ranked above another row; 0.5 is guessing, 1 is perfect"),
-    "average_precision": ("Average precision", "the share of flagged rows that belong to the class"),
+    "average_precision": ("Average precision", "how well the top rows single out the class; guessing gives its share"),
     "balanced_acc": ("Balanced accuracy", "the share of a class that is found, averaged over the classes"),
     "r2": ("R²", "the share of the variation that is explained; 0 is guessing the average, 1 is perfect"),
     "mae": ("Mean absolute error", "how far a prediction is off on average, in the target's unit"),
 }
 WEAK = {"auroc": 0.7, "r2": 0.3}
+SUSPICIOUS = 0.97  # AUROC or R²
 MIN_ROWS = 20  # for a verdict
 
 
@@ -67,7 +68,9 @@ def verdict(scores: Scores) -> str:
     if (sign := direction(scores, "constant")) is None:
         return f"Unknown: too few rows{' of each class' * bool(scores['classes'])} were held out to judge this model."
     if sign < 1:
-        return "As far as these rows can tell, this model is no better than giving the same answer for every row."
+        is_open = sign == 0 and estimate[-1] > WEAK[metric]
+        more = " More rows could still show that it is useful." * is_open
+        return f"As far as these rows tell, this model is no better than giving the same answer for every row.{more}"
     if counts := scores.get("confusion"):
         chance = 1 / np.count_nonzero(np.sum(counts, axis=1))
         if min(scores["scores"]["federated"]["balanced_acc"]) <= chance + 1e-9:
@@ -96,23 +99,29 @@ def comparisons(scores: Scores) -> Iterator[str]:
         for k, row in enumerate(counts)
         if 5 * row[k] < sum(row)
     ]:
-        yield f"It finds {', '.join(missed[:5])}. Use its probabilities, or train with class weights."
+        yield f"It finds {', '.join(missed[:5])}. Use its probabilities, or train with --model.class_weights balanced."
+    metric = next(iter(scores["scores"]["federated"]))
+    if any(each[metric] and each[metric][0] >= SUSPICIOUS for each in scores["scores"].values()):
+        yield "So high a score can mean that a column gives the answer away: check that all are known beforehand."
 
 
 def notes(scores: Scores) -> Iterator[str]:
     whose = " of this site" * scores["is_site"]
     yield f"Measured on {scores['rows']:,} rows{whose} that were held out from training. Brackets are 95 % intervals."
+    if person := scores.get("person"):
+        yield f"Rows with the same “{person}” count as one person's, and were held out together."
     for name in scores["scores"]["federated"]:
         label, meaning = METRICS[name]
         if name == "average_precision" and len(scores["classes"]) == 2:
-            meaning += f" “{scores['classes'][np.sum(scores['confusion'], axis=1).argmin()]}”"
+            rarer = scores["classes"][np.sum(scores["confusion"], axis=1).argmin()]
+            meaning = meaning.replace("the class", f"“{rarer}”")
         yield f"{label}: {meaning}."
     if "best_round" in scores:
         name, estimate = next(iter(scores["scores"]["kept"].items()))
         yield (
-            f"Round {scores['best_round']} of {scores['rounds']} was kept. Its {METRICS[name][0]} of "
-            f"{cell(estimate[:1])} is not independent, because these rows chose it. In the tables, each half of the "
-            "rows is therefore predicted by the round that was best on the other half."
+            f"Round {scores['best_round']} of {scores['rounds']} was kept. Expect the scores above on new rows. Its "
+            f"{METRICS[name][0]} on these rows, {cell(estimate[:1])}, is not independent, because they chose it; in "
+            "the tables, each half of them is predicted by the round that was best on the other half."
         )
 
 

@@ -1,7 +1,7 @@
 """Delivery, stores and errors of connections to a real hub."""
 
-import json
 import asyncio
+import json
 import os
 import random
 import time

@@ -23,6 +23,7 @@ def columns_of(model: TabularModel, data: ClientDataModule) -> dict[str, Any]:
     table: Any = data.datasets.train
     used = [*json.loads(model.get_extra_state())["inputs"]]
     reasons = {table.find(name): "listed in ignore" for name in model.ignore}
+    otherwise = "not declared" if "*" in model.ignore else "unknown to the model"
     reasons[table.find(data.client_column or "")] = "names the site"
     taken = {*map(table.find, [*used, model.target])}
     others = [name for name in table.column_names if name not in taken]
@@ -30,8 +31,9 @@ def columns_of(model: TabularModel, data: ClientDataModule) -> dict[str, Any]:
     for name in {*others} - reasons.keys():
         with suppress(ValueError):  # a loaded model ignores further columns, whatever they hold
             reasons[name] = why_unused(table.table, name, rows, is_id=name in data.identifiers.columns)
-    left_out = {name: reasons.get(name) or "unknown to the model" for name in others}
-    return {"target": model.target, "classes": model.classes, "used": used, "left_out": left_out}
+    left_out = {name: reasons.get(name) or otherwise for name in others}
+    person = data.identifiers.person if data.persons is not None and data.datasets.val is None else None
+    return {"target": model.target, "classes": model.classes, "used": used, "left_out": left_out, "person": person}
 
 
 def scores_of(
