@@ -25,7 +25,8 @@ SMALL = ("DigitsDataModule", "ModularArithmeticDataModule", "TextDataModule")
 ON_A_CPU = sorted(path.name for path in CONFIGS.glob("*.yaml") if any(data in path.read_text() for data in SMALL))
 # Those of generators are trained in test_fashion_generators.py.
 REPRODUCTIONS = sorted(path for path in CONFIGS.glob("reproductions/*.yaml") if "Unshuffled" not in path.read_text())
-OTHERS = sorted({path.name for path in CONFIGS.glob("*.yaml")} - {*ON_A_CPU, "table.yaml"})  # see test_tabular_model
+TABLES = "table.yaml", "table_sites.yaml"  # see test_tabular_model and test_every_site
+OTHERS = sorted({path.name for path in CONFIGS.glob("*.yaml")} - {*ON_A_CPU, *TABLES})
 
 STRATEGIES = [getattr(lightning_fed, name) for name in lightning_fed.__all__ if name.endswith("Strategy")]
 CONFIGURED = "".join(path.read_text() for path in CONFIGS.glob("**/*.yaml"))
