@@ -22,7 +22,7 @@ def test_stages_train_resume_and_evaluate(in_tmp_path: Path) -> None:
     short = ["--root=.", "--out=out", "--per-class=1", "--trainer.limit_train_batches=2", "--data.batch_size=2"]
     main([*short, "--trainer.max_epochs=1"])
     rows = json.loads(Path("out/results.json").read_text())
-    assert [row["evaluations"] for row in rows] == [0, 35, 9, 9, 1, 1, 1, 2, 1, 2]
+    assert [row["evaluations"] for row in rows] == [0, 35, 9, 9, 1, 1, 1, 1, 2, 1, 1, 1, 2]
     assert len(set(rows[-1]["frechet_distance"])) == 3
     assert all(torch.tensor(row["frechet_distance"]).isfinite().all() for row in rows)
     assert len([*Path("out").glob("*.png")]) == len(rows) and not Path("runs").exists()

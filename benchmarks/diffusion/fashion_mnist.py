@@ -2,7 +2,7 @@
 
     python -m benchmarks.diffusion.fashion_mnist --out runs/fashion
 
-Training resumes from the checkpoints in the folder. Evaluation compares the samples of the models there with training
+Training and evaluation resume from the folder. Evaluation compares the samples of the models there with training
 images, in the features of a LeNet, and writes results.json and each model's first 100 samples, one class per column.
 Other arguments, such as --trainer.max_epochs=1, override the configs.
 """
@@ -12,7 +12,7 @@ from __future__ import annotations
 import argparse
 import json
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import mean, stdev
 from typing import Any
@@ -30,7 +30,14 @@ from lightning_fed.data import VisionDataModule
 from lightning_fed.modules.networks import lenet
 
 CONFIGS = Path(__file__).parents[2] / "configs" / "reproductions"
-STAGES = ("teacher", "f_distill", "ect", "consistency", "evaluate")
+DISTILL = ["--model.teacher={out}/teacher.ckpt", "--trainer.max_epochs=2"]
+# Stages that train another stage's config with these options.
+VARIANTS = {
+    "f_distill_seed_1": ("f_distill", ["--seed_everything=1"]),
+    "distill_doubling": ("ect", [*DISTILL, "--model.pairs={name: doubling, smallest: 10, largest: 20, mean: -0.4}"]),
+    "distill_fixed": ("ect", [*DISTILL, "--model.pairs={name: fixed, levels: 12}"]),
+}
+STAGES = ("teacher", "f_distill", "ect", "consistency", *VARIANTS, "evaluate")
 # Model, solver, steps and network evaluations. Heun's method is poor in few steps, so Euler's is shown too.
 ROWS = (
     ("teacher", "heun", 18, 35),
@@ -38,8 +45,11 @@ ROWS = (
     ("teacher", "euler", 9, 9),
     ("teacher", "euler", 1, 1),
     ("f_distill", None, 1, 1),
+    ("f_distill_seed_1", None, 1, 1),
     ("ect", None, 1, 1),
     ("ect", None, 2, 2),
+    ("distill_doubling", None, 1, 1),
+    ("distill_fixed", None, 1, 1),
     ("consistency", None, 1, 1),
     ("consistency", None, 2, 2),
 )
@@ -55,10 +65,13 @@ class UnshuffledImages(VisionDataModule):
 
 
 def train(stage: str, out: Path, root: str, overrides: Sequence[str]) -> None:
-    arguments = [f"--config={CONFIGS}/fashion_{stage}.yaml", f"--data.root={root}"]
+    config, options = VARIANTS.get(stage, (stage, []))
+    arguments = [f"--config={CONFIGS}/fashion_{config}.yaml", f"--data.root={root}"]
+    arguments += [f"--trainer.logger.name={stage}", f"--trainer.callbacks.filename={stage}"]
+    arguments += [option.replace("{out}", str(out)) for option in options]
     arguments += [f"--trainer.logger.save_dir={out}", f"--trainer.callbacks.dirpath={out}"]
     arguments += ["--trainer.enable_progress_bar=false", "--trainer.enable_model_summary=false"]
-    if option := {"f_distill": "teacher", "ect": "network"}.get(stage):
+    if option := {"f_distill": "teacher", "ect": "network"}.get(config):
         arguments.append(f"--model.{option}={out}/teacher.ckpt")
     cli, checkpoint = FederatedCLI([*arguments, *overrides], run=False), out / f"{stage}.ckpt"
     cli.trainer.fit(cli.model, datamodule=cli.datamodule, ckpt_path=checkpoint if checkpoint.exists() else None)
@@ -83,20 +96,16 @@ def interleaved(images: Tensor, labels: Tensor) -> Tensor:
     return torch.stack([images[labels == label] for label in range(CLASSES)], dim=1).flatten(0, 1)
 
 
-def sample_sets(out: Path, test_images: Tensor, num: int) -> Iterator[tuple[str, int, Sequence[Tensor]]]:
-    """Each row's name, network evaluations and independent sets of images; expensive rows have one set."""
-    yield "real", 0, test_images.split(num)[:SEEDS]
-    for stage, solver, steps, evaluations in ROWS:
-        if not (checkpoint := out / f"{stage}.ckpt").exists():
-            continue
-        module, sets = load_module(checkpoint), []
-        if solver:
-            module.sampler = solver
-        for seed in range(SEEDS if evaluations <= 2 else 1):
-            sizes = {start: min(BATCH_SIZE, num - start) for start in range(0, num, BATCH_SIZE)}
-            batches = [module.sample(size, steps=steps, seed=seed * num + start) for start, size in sizes.items()]
-            sets.append(pixel_shuffle(torch.cat(batches), 2))
-        yield f"{stage}_{solver}" if solver else stage, evaluations, sets
+def sample_sets(checkpoint: Path, solver: str | None, steps: int, count: int, num: int) -> list[Tensor]:
+    """Independent sets of images."""
+    module, sets = load_module(checkpoint), []
+    if solver:
+        module.sampler = solver
+    for seed in range(count):
+        sizes = {start: min(BATCH_SIZE, num - start) for start in range(0, num, BATCH_SIZE)}
+        batches = [module.sample(size, steps=steps, seed=seed * num + start) for start, size in sizes.items()]
+        sets.append(pixel_shuffle(torch.cat(batches), 2))
+    return sets
 
 
 def evaluate(out: Path, root: str, num: int) -> None:
@@ -105,8 +114,10 @@ def evaluate(out: Path, root: str, num: int) -> None:
     measures = "frechet_distance", "precision_recall", "mode_coverage"
     comparison = Comparison(measures, classifier.features, classifier, lambda: False)
     comparison.add(interleaved(*data.train[:])[:REFERENCE_SIZE], None, real=True)
-    rows = []
-    for name, evaluations, sets in sample_sets(out, interleaved(*data.test[:]), num):
+    file = out / "results.json"
+    earlier, written_at = (json.loads(file.read_text()), file.stat().st_mtime) if file.exists() else ([], 0.0)
+
+    def measure(name: str, evaluations: int, sets: Sequence[Tensor]) -> dict[str, Any]:
         save_grid(sets[0][: CLASSES**2], out / f"{name}_{evaluations}.png")
         results = []
         for images in sets:
@@ -114,8 +125,17 @@ def evaluate(out: Path, root: str, num: int) -> None:
             result = comparison.compute()
             results.append(result | {"classes": round(CLASSES * result["mode_coverage"])})
         columns = {column: [result[column] for result in results] for column in COLUMNS}
-        rows.append({"model": name, "evaluations": evaluations, "samples": num, **columns})
-        (out / "results.json").write_text(json.dumps(rows, indent=1))
+        return {"model": name, "evaluations": evaluations, "samples": num, **columns}
+
+    rows = [measure("real", 0, interleaved(*data.test[:]).split(num)[:SEEDS])]
+    known = {(row["model"], row["evaluations"], row["samples"]): row for row in earlier}
+    for stage, solver, steps, evaluations in ROWS:
+        name, checkpoint = f"{stage}_{solver}" if solver else stage, out / f"{stage}.ckpt"
+        if checkpoint.exists():
+            row = known.get((name, evaluations, num)) if checkpoint.stat().st_mtime < written_at else None
+            count = SEEDS if evaluations <= 2 else 1  # the others are expensive
+            rows.append(row or measure(name, evaluations, sample_sets(checkpoint, solver, steps, count, num)))
+        file.write_text(json.dumps(rows, indent=1))
     print_table(rows)
 
 
