@@ -53,8 +53,7 @@ from types import FrameType
 
 from lightning_fed._interrupts import STATUS, interruptible
 from lightning_fed.cli.errors import ConciseParser
-from lightning_fed.features.hub_transport.start import RUN_FILE_VARIABLE
-from lightning_fed.features.sites.groups import parse_sites
+from lightning_fed.features.sites.sizes import parse_sites
 from lightning_fed.features.sites.store.addresses import INTERFACE_VARIABLE, interface_with
 from lightning_fed.features.sites.store.secret import Signatures, SignedStore, drawn_secret
 from lightning_fed.features.sites.store.store import connect_store
@@ -62,7 +61,7 @@ from lightning_fed.features.sites.store.store_host import host_store, listen
 from lightning_fed.federation.launch.environment import SITES_VARIABLE, STORE_VARIABLE
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.hub.errors import HubError
-from lightning_fed.hub.membership import read_membership
+from lightning_fed.hub.membership import RUN_FILE_VARIABLE, read_membership
 
 SECONDS_BETWEEN_LOOKS = 0.1
 # After a signal that asks ranks to end, as torchrun waits.

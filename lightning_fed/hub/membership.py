@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 ROSTER_VARIABLE = "LIGHTNING_FED_ROSTER"
 IDENTITY_VARIABLE = "LIGHTNING_FED_IDENTITY"
+RUN_FILE_VARIABLE = "LIGHTNING_FED_RUN_FILE"  # in which the launcher finds the run that its site has joined
 STOPPED = "stopped"  # the state of a site whose fit was ended by SIGTERM
 
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from lightning_fed._lightning import Trainer
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.features.hub_transport.start import RUN_FILE_VARIABLE
 from lightning_fed.federation.federation import Federation
+from lightning_fed.hub.membership import RUN_FILE_VARIABLE
 
 KEY = "stopped_fit"
 

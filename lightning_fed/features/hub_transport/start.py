@@ -20,9 +20,7 @@ from lightning_fed.features.sites.groups import SiteStart, leave_group_unless, r
 from lightning_fed.federation.exchange.process_groups import destroy_groups
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.waiting import activity
-from lightning_fed.hub.membership import current_membership, report_status
-
-RUN_FILE_VARIABLE = "LIGHTNING_FED_RUN_FILE"  # in which the launcher finds the run that its site has joined
+from lightning_fed.hub.membership import RUN_FILE_VARIABLE, current_membership, report_status
 
 
 class HubStart(SiteStart):

@@ -14,10 +14,11 @@ from torch.distributed.constants import default_pg_timeout
 
 from lightning_fed._lightning import ClusterEnvironment
 from lightning_fed.features.sites.failures import name_failed_site, watch_sites
-from lightning_fed.features.sites.store.addresses import gloo_listening_at, own_address, route_to
+from lightning_fed.features.sites.sizes import parse_sites
+from lightning_fed.features.sites.store.addresses import gloo_listening_at, is_loopback, own_address, route_to
 from lightning_fed.features.sites.store.rendezvous import Rendezvous, rendezvous
 from lightning_fed.features.sites.store.secret import SECRET_VARIABLE
-from lightning_fed.features.sites.store.store import connect_store, is_loopback, required_store_address, store_address
+from lightning_fed.features.sites.store.store import connect_store, required_store_address, store_address
 from lightning_fed.features.sites.subgroups import SiteGroups, groups_of_single_site
 from lightning_fed.federation.exchange.process_groups import destroy_groups
 from lightning_fed.federation.exchange.ranks import Ranks
@@ -25,18 +26,6 @@ from lightning_fed.federation.launch.environment import SITES_VARIABLE
 
 # The global ranks of each default process group made here: those of all sites or, with fault tolerance, of one.
 _members: WeakKeyDictionary[dist.ProcessGroup, range] = WeakKeyDictionary()
-
-
-def parse_sites(text: str) -> tuple[int, ...]:
-    """The number of ranks of each site, from a text such as ``"1,1,2"``.
-
-    Raises:
-        ValueError: if it is no such list.
-    """
-    parts = [part.strip() for part in text.split(",")]
-    if not all(part.isdecimal() and int(part) for part in parts):
-        raise ValueError(f"{text!r} must list the number of ranks of each site, such as 1,1,2.")
-    return tuple(map(int, parts))
 
 
 class SiteStart:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.features.fault_tolerance.network.network import PeerNetwork
 from lightning_fed.features.fault_tolerance.network.transport import Network
+from lightning_fed.features.sites.store.addresses import is_loopback
 from lightning_fed.features.sites.store.secret import SECRET_VARIABLE, secret_of_run
-from lightning_fed.features.sites.store.store import is_loopback, next_fit_name, required_store_address
+from lightning_fed.features.sites.store.store import next_fit_name, required_store_address
 from lightning_fed.hub.membership import current_membership
 
 

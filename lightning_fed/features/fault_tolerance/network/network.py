@@ -29,9 +29,9 @@ from torch import Tensor
 from lightning_fed.features.fault_tolerance.network.links import RECEIVER, SENDER, Link, PeerLost, Received, pack
 from lightning_fed.features.fault_tolerance.network.threads import ReceiverThread, SenderThread
 from lightning_fed.features.fault_tolerance.network.transport import Network
-from lightning_fed.features.sites.store.addresses import own_address
+from lightning_fed.features.sites.store.addresses import is_loopback, own_address
 from lightning_fed.features.sites.store.secret import Signatures, SignedStore, asking_store, secret_of_run
-from lightning_fed.features.sites.store.store import connect_store, is_loopback
+from lightning_fed.features.sites.store.store import connect_store
 from lightning_fed.federation.exchange.process_groups import FOREVER
 
 __all__ = ["PeerLost", "PeerNetwork", "Received"]

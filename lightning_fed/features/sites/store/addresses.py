@@ -5,6 +5,7 @@ Gloo would use the address of the host name, which is often a loopback address o
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import socket
 import struct
@@ -13,11 +14,19 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from lightning_fed.features.sites.store.store import is_loopback
-
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 STORE_HOST_KEY = "lightning_fed/address of the store"
 GET_INTERFACE_ADDRESS = 0x8915  # SIOCGIFADDR of Linux
+
+
+def is_loopback(host: str) -> bool:
+    """Whether only this machine reaches an address, so that all ranks must be on it."""
+    if host == "localhost":
+        return True
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def route_to(host: str) -> tuple[str, str]:

@@ -8,7 +8,6 @@ the next ``srun`` of a batch script, a run that resumes after all ranks have cra
 from __future__ import annotations
 
 import atexit
-import ipaddress
 import itertools
 import os
 import threading
@@ -56,16 +55,6 @@ def required_store_address() -> tuple[str, int]:
             f"{STORE_VARIABLE} to the host:port of a store."
         )
     return address
-
-
-def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches an address, so that all ranks must be on it."""
-    if host == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def connect_store(host: str, port: int, timeout: float) -> dist.TCPStore:
