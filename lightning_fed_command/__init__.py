@@ -30,7 +30,9 @@ def main() -> None:
             print("lightning-fed", import_module("lightning_fed._version").__version__)
         case ["--help" | "-h"]:
             print_help()
-        case [subcommand, *arguments] if subcommand in WITHOUT_TORCH:
+        case [subcommand, *arguments] if subcommand in WITHOUT_TORCH or (
+            subcommand == "launch" and "--roster" in arguments
+        ):
             for package in ("lightning_fed", "lightning_fed.cli"):
                 skip_initialization(package)
             with import_module("lightning_fed._interrupts").exiting_on_interrupt():

@@ -1,4 +1,4 @@
-"""The parser of the commands that run without torch: ``identity``, ``hub`` and ``status``."""
+"""The parser of the commands that run without torch: ``identity``, ``hub``, ``status`` and ``launch``."""
 
 from __future__ import annotations
 

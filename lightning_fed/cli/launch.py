@@ -50,18 +50,19 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from types import FrameType
+from typing import TYPE_CHECKING
 
 from lightning_fed._interrupts import STATUS, interruptible
-from lightning_fed.cli.errors import ConciseParser
+from lightning_fed.cli.hub_parser import HubParser
 from lightning_fed.features.sites.sizes import parse_sites
 from lightning_fed.features.sites.store.addresses import INTERFACE_VARIABLE, interface_with
-from lightning_fed.features.sites.store.secret import Signatures, SignedStore, drawn_secret
-from lightning_fed.features.sites.store.store import connect_store
-from lightning_fed.features.sites.store.store_host import host_store, listen
 from lightning_fed.federation.launch.environment import SITES_VARIABLE, STORE_VARIABLE
-from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.hub.errors import HubError
 from lightning_fed.hub.membership import RUN_FILE_VARIABLE, read_membership
+
+# The store's modules import torch, so they are imported on use: a site of one rank behind a hub needs none of them.
+if TYPE_CHECKING:
+    from lightning_fed.features.sites.store.secret import SignedStore
 
 SECONDS_BETWEEN_LOOKS = 0.1
 # After a signal that asks ranks to end, as torchrun waits.
@@ -103,7 +104,11 @@ class Launcher:
         self.restarts_left = dict.fromkeys(ranks, restarts)
         self.run_id = uuid.uuid4().hex
         self.restarts, self.grace_period, self.sites = restarts, grace_period, sites
-        self.variables = {**(drawn_secret() if len(ranks) == num_ranks else {}), **(variables or {})}
+        self.variables = dict(variables or {})
+        if len(ranks) == num_ranks:
+            from lightning_fed.features.sites.store.secret import drawn_secret
+
+            self.variables = drawn_secret() | self.variables
         self.running: dict[int, subprocess.Popen] = {}
         self.succeeded: list[int] = []
         self.failure_code = 1  # of the launcher, if too few ranks succeed
@@ -167,7 +172,7 @@ class Launcher:
 
     def _environment(self, rank: int) -> dict[str, str]:
         """What torchrun sets, as far as Lightning and torch read it, and where the store is."""
-        layout = Layout(len(self.sites), self.num_ranks, site_ranks=self.sites) if self.sites else None
+        site_of = [site for site, size in enumerate(self.sites) for _ in range(size)]
         return {
             "OMP_NUM_THREADS": "1",
             **os.environ,
@@ -176,7 +181,7 @@ class Launcher:
             **(_store_variables(*self.address) if self.address else {}),
             "RANK": str(rank),
             "LOCAL_RANK": str(rank - self.ranks.start),
-            "GROUP_RANK": str(rank // len(self.ranks) if layout is None else layout.host_of_rank(rank)),
+            "GROUP_RANK": str(site_of[rank] if site_of else rank // len(self.ranks)),
             "WORLD_SIZE": str(self.num_ranks),
             "LOCAL_WORLD_SIZE": str(len(self.ranks)),
             "TORCHELASTIC_RUN_ID": self.run_id,
@@ -223,6 +228,10 @@ def main(argv: list[str] | None = None) -> int:
     settings = parse(sys.argv[1:] if argv is None else argv)
     if settings.roster is not None:
         return _launch_with_hub(settings)
+    from lightning_fed.features.sites.store.secret import Signatures, SignedStore
+    from lightning_fed.features.sites.store.store import connect_store
+    from lightning_fed.features.sites.store.store_host import host_store, listen
+
     who = f"site {settings.site}" if settings.sites else "this machine"
     store = None
     if settings.store is None:
@@ -277,7 +286,11 @@ def main(argv: list[str] | None = None) -> int:
 def _launch_with_hub(settings: argparse.Namespace) -> int:
     """Run one site of a roster. Several ranks meet on the loopback interface; a single one listens nowhere."""
     mine, membership = settings.of_this_machine, settings.membership
-    store = host_store(listen("127.0.0.1")) if len(mine) > 1 else None
+    store = None
+    if len(mine) > 1:
+        from lightning_fed.features.sites.store.store_host import host_store, listen
+
+        store = host_store(listen("127.0.0.1"))
     variables = membership.environment()
     if loopback := interface_with("127.0.0.1"):
         variables |= dict.fromkeys([INTERFACE_VARIABLE, "NCCL_SOCKET_IFNAME"], loopback)
@@ -324,7 +337,7 @@ def _is_needed_again(launcher: Launcher, settings: argparse.Namespace, run_file:
 
 def parse(argv: list[str]) -> argparse.Namespace:
     """Read the command line; ends the program with a message if it makes no sense."""
-    parser = ConciseParser("lightning-fed launch", description="Launch fault-tolerant ranks.")
+    parser = HubParser("lightning-fed launch", description="Launch fault-tolerant ranks.")
     size = parser.add_mutually_exclusive_group(required=True)
     size.add_argument("--ranks", type=int, help="total number of ranks on all machines; 0 hosts only the store")
     size.add_argument("--sites", metavar="N,N,...", help="number of ranks of each site, for data='own'")

@@ -4,6 +4,8 @@ import os
 import random
 import re
 import signal
+import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -169,3 +171,24 @@ def test_fifty_first_starts_in_random_order(tmp_path):
             first, *others = (site.result() for site in sites)
             assert len(first.ping([site.site for site in others], 60)) == 2
             assert "panic" not in hub.log()
+
+
+def test_a_launcher_with_a_roster_imports_no_torch(tmp_path):
+    with closing(Hub(tmp_path, ["north", "south"])) as hub:
+        program = (
+            "import sys\nfrom lightning_fed_command import main\ntry: main()\nfinally: print('torch' in sys.modules)"
+        )
+        arguments = [
+            "launch",
+            "--roster",
+            hub.roster_path,
+            "--identity",
+            hub.identity("south"),
+            "--",
+            "printenv",
+            "GROUP_RANK",
+        ]
+        printed = subprocess.run(
+            [sys.executable, "-c", program, *arguments], capture_output=True, text=True, check=True
+        )
+    assert printed.stdout.split() == ["1", "False"]

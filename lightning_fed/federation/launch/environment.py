@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
+from typing import TYPE_CHECKING
 
-import torch
+if TYPE_CHECKING:
+    import torch
 
 START_TIMEOUT = 60.0  # seconds for which fault-tolerant ranks wait for the others to start
 STORE_VARIABLE = "LIGHTNING_FED_STORE"
