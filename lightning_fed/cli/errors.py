@@ -13,10 +13,11 @@ from typing import NoReturn
 from lightning_fed._lightning import MisconfigurationException, lightning
 from lightning_fed.configuration.parser_errors import origin_of, original, package_of
 
+COMMON_ERRORS = ValueError, TypeError, FileNotFoundError, MisconfigurationException
 # The exceptions with which each package rejects input.
 INPUT_ERRORS: dict[str, tuple[type[Exception], ...]] = {
-    "lightning_fed": (ValueError, TypeError, FileNotFoundError, ImportError, MisconfigurationException),
-    lightning.__name__: (ValueError, TypeError, FileNotFoundError, MisconfigurationException),
+    "lightning_fed": (*COMMON_ERRORS, ImportError, ConnectionError),  # the last names a site that has failed
+    lightning.__name__: COMMON_ERRORS,
     "lightning_fabric": (ValueError, TypeError, MisconfigurationException),
 }
 PATH_ERRORS = (FileExistsError, FileNotFoundError, IsADirectoryError, NotADirectoryError, PermissionError)

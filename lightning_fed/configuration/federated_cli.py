@@ -306,7 +306,10 @@ class FederatedCLI(LightningCLI):
         kept = [each for each in joined(self._arguments, "--ckpt_path") if not each.startswith("--ckpt_path=")]
         secrets = [each for each in kept if each.startswith("--") and each.rpartition(".")[2] in SECRETS]
         shown = [re.sub(rf"(\.({'|'.join(SECRETS)})=).*", r"\1...", each) for each in joined(kept, *secrets)]
-        return f"To resume, run:\n  {shlex.join(['lightning-fed', *shown, *option])}"
+        federation = getattr(self.trainer.strategy, "federation", None)
+        is_site = federation is not None and federation.ranks.are_sites
+        how = "start every stopped site's launcher again, with" if is_site else "run"
+        return f"To resume, {how}:\n  {shlex.join(['lightning-fed', *shown, *option])}"
 
     def after_fit(self) -> None:
         """Test if asked to, and print where the results are, once for all ranks or for each site."""

@@ -197,10 +197,14 @@ class EncodedTable(Dataset[tuple[Tensor, ...]]):
         table: the raw rows.
         inputs: the encoding of each input column.
         target: the name and encoding of the target column, if it is needed.
+
+    Attributes:
+        problems: of the columns that do not fit their encoding, for the report.
     """
 
     def __init__(self, table: Table, inputs: Mapping[str, Encoding], target: tuple[str, Encoding] | None) -> None:
         self.table, self.column_names, self.find, self.groups = table, table.column_names, table.find, table.groups
+        self.problems: list[str] = []
         self.widths = [*map(input_width, inputs.values())]
         self.columns = [self._input(name, encoding) for name, encoding in inputs.items()]
         self.targets = None if target is None else self._target(*target)
@@ -209,15 +213,18 @@ class EncodedTable(Dataset[tuple[Tensor, ...]]):
         if "categories" not in encoding:
             values = _scaled(self.table, name, encoding)
             if 2 * (is_far := np.abs(values) > FAR).sum() > np.isfinite(values).sum():
-                rank_zero_warn(
-                    f"{self.table.locate(name, is_far)} is far outside the declared or trained range, as are most of "
-                    "the column's values. Check its unit."
-                )
+                self._warn(name, is_far, "is far outside the declared or trained range. Check its unit.")
             return values
         numbers = _category_numbers(self.table, name, encoding)
         if (unknown := (numbers < 0) & ~matches(self.table.text(name), MISSING_NUMBER)).any():
-            rank_zero_warn(f"{self.table.locate(name, unknown)} has an unknown category, which counts as missing.")
+            known = ", ".join(encoding["categories"][:5]) + ", ..." * (len(encoding["categories"]) > 5)
+            self._warn(name, unknown, f"has an unknown category, which counts as missing. The model knows {known}.")
         return numbers
+
+    def _warn(self, name: str, rows: np.ndarray, problem: str) -> None:
+        rank_zero_warn(f"{self.table.locate(name, rows)} {problem}")
+        if rows.mean() > 0.05:
+            self.problems.append(f"In {rows.mean():.0%} of the rows, {name!r} {problem}")
 
     def _target(self, name: str, encoding: Encoding) -> np.ndarray:
         if "categories" not in encoding:

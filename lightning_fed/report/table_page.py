@@ -49,7 +49,8 @@ def table_sections(scores: Scores) -> Iterator[Section]:
         by_model = scores["scores"]
         table = [["", *(METRICS[name][0] for name in by_model["federated"])]]
         table += [[label, *map(cell, by_model[name].values())] for name, label in MODELS.items() if name in by_model]
-        yield Section(title, " ".join(comparisons(scores)), table, verdict=verdict(scores), notes=[*notes(scores)])
+        text = " ".join([*scores.get("problems", ()), *comparisons(scores)])
+        yield Section(title, text, table, verdict=verdict(scores), notes=[*notes(scores)])
         yield from mistakes(scores)
     left_out = ", ".join(f"{name} ({why})" for name, why in scores["left_out"].items())
     yield Section("Columns", table=[["used", "left out"], [", ".join(scores["used"]), left_out or "none"]])

@@ -71,6 +71,7 @@ def test_tables_at_sites_need_no_code(tmp_path):
         assert logged["val/auroc"] == pytest.approx(pooled, abs=2e-3)
         page = (folder / "runs/sites/report.html").read_text()
         assert f"Measured on {len(targets[site])} rows of this site" in page and f"val/loss/site_{site}" in page
+        assert ("unknown category" in page, "Check its unit" in page) == (site == 1, site == 2)
         assert "Run summary" in page and "seed_everything" in page and f"site_{(site + 1) % 3}" not in page
 
 

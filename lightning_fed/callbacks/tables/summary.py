@@ -33,7 +33,8 @@ def columns_of(model: TabularModel, data: ClientDataModule) -> dict[str, Any]:
             reasons[name] = why_unused(table.table, name, rows, is_id=name in data.identifiers.columns)
     left_out = {name: reasons.get(name) or otherwise for name in others}
     person = data.identifiers.person if data.persons is not None and data.datasets.val is None else None
-    return {"target": model.target, "classes": model.classes, "used": used, "left_out": left_out, "person": person}
+    columns = {"used": used, "left_out": left_out, "person": person, "problems": table.problems}
+    return {"target": model.target, "classes": model.classes, **columns}
 
 
 def scores_of(
