@@ -126,7 +126,8 @@ class SiteLogs:
     ) -> tuple[dict[int, Logs], Logs, set[str]]:
         """Each site's logs, their combination, and the pooled names. ``computed`` names may be results of metrics."""
         plain: dict[str, Any] = {name: entry.to_plain() for name, entry in logs.items() if entry.value is not None}
-        values = {name: logs[name].result().item() for name in computed if name in plain}
+        means = [name for name in computed if name in plain and logs[name].reduction == "mean"]
+        values = {name: logs[name].result().item() for name in means}
         if self._may_pool and (origins := self.pool.origins(values, objects)):
             plain[ORIGINS] = origins
         reports = self.reports.gather(source, None if self._has_missed_epoch else plain)

@@ -97,10 +97,9 @@ class MetricPool:
         metrics, totals = dict(self._module.named_modules()), {}
         for path in sorted({path for part in parts for path in part}):
             states = [part[path] for part in parts if path in part]
-            if isinstance(metric := metrics.get(path), Metric) and all(
-                each.keys() == metric._defaults.keys() for each in states
-            ):
-                terms = {name: [as_tensor(each[name]) for each in states] for name in metric._defaults}
+            names = getattr(metrics.get(path), "_defaults", {}).keys()
+            if all(each.keys() == names for each in states):
+                terms = {name: [as_tensor(each[name]) for each in states] for name in names}
                 if all(len({term.shape for term in each}) == 1 for each in terms.values()):
                     totals[path] = {name: torch.stack(each).sum(0) for name, each in terms.items()}
         return totals
@@ -111,8 +110,8 @@ class MetricPool:
         with Patches() as patches, warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the user's own call has shown them
             for name, value in state.items():
-                dtype = getattr(metric, name).dtype if value.is_floating_point() else None
-                patches.set(metric, name, value.to(metric.device, dtype if dtype and dtype.is_floating_point else None))
+                own = getattr(metric, name)
+                patches.set(metric, name, value.to(own) if own.is_floating_point() else value.to(own.device))
             try:
                 return numbers_in(type(metric).compute(metric))
             except Exception:  # then its values are averaged, with a warning
@@ -120,11 +119,12 @@ class MetricPool:
 
 
 def has_only_sums(metric: Metric) -> bool:
+    """Whether a metric's result follows from states that are sums, and are small enough to send."""
     states = [getattr(metric, name) for name in metric._defaults]
-    are_sums = all(reduction is dim_zero_sum for reduction in metric._reductions.values())
-    return (
-        are_sums and all(isinstance(each, Tensor) for each in states) and sum(map(torch.numel, states)) <= MAX_ELEMENTS
-    )
+    if not all(isinstance(each, Tensor) for each in states) or sum(map(torch.numel, states)) > MAX_ELEMENTS:
+        return False
+    has_parts = any(isinstance(part, Metric) for part in metric.modules() if part is not metric)
+    return not has_parts and all(reduction is dim_zero_sum for reduction in metric._reductions.values())
 
 
 def numbers_in(result: Any) -> dict[str, float]:
