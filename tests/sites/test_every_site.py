@@ -190,4 +190,5 @@ def resume_with_callbacks(site, root, names, epochs):
 def test_callbacks_resume_after_sites_have_joined_or_left(tmp_path):
     for epochs, names in enumerate([(0, 1), (2, 0, 1), (2, 1)], 2):
         first, *others = run_sites((1,) * len(names), tmp_path, resume_with_callbacks, tmp_path, names, epochs)
-        assert all(each == first for each in others)
+        differing = [kind for each in others for kind, *models in zip(CALLBACKS, first, each) if models[0] != models[1]]
+        assert not differing, names

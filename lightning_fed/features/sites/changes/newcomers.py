@@ -87,10 +87,11 @@ def load_callback_states(trainer: Trainer, states: dict[str, Any]) -> None:
 
 def averages_of(trainer: Trainer, shared: set[str]) -> list[tuple[dict[str, Any], dict[str, Any]]]:
     """The counters of each callback that averages weights, and its average of the tensors that all sites have."""
+    saved = trainer._checkpoint_connector._loaded_checkpoint.get("callbacks", {})
     names = {"n_averaged", *shared, *(f"module.{name}" for name in shared)}
     return [
         (
-            each.state_dict() | {"before_cut": None, "average_model_state": None},
+            saved.get(each.state_key, each.state_dict()) | {"before_cut": None, "average_model_state": None},
             {name: tensor for name, tensor in each._average_model.state_dict().items() if name in names},
         )
         for each in averaging_callbacks(trainer)
