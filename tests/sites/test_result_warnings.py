@@ -116,7 +116,7 @@ def fit_on_shared_data(site):
 
 @pytest.mark.integration
 def test_the_leader_warns_of_its_own_training_metrics_and_of_a_shared_stream(tmp_path):
-    assert run_sites((1, 1), tmp_path, fit_on_shared_data) == [[[1, 0], [0, 1]], [[0, 0], [0, 0]]]
+    assert run_sites((1, 1), tmp_path, fit_on_shared_data, declared=False) == [[[1, 0], [0, 1]], [[0, 0], [0, 0]]]
 
 
 def fit_with_lost_models(site):
