@@ -2,7 +2,6 @@
 
 import os
 import random
-import re
 import signal
 import subprocess
 import sys
@@ -152,8 +151,8 @@ def test_ten_signals_at_random_sites_and_times(on_peer_loss, tmp_path):
                 if on_peer_loss == "drop":  # the others would wait for its return at the end
                     sites.launchers[victim].join()
                     sites.start(victim)
-                codes = sites.exit_codes()
-                print(number, victim, codes, re.findall("stopped by.*", sites.output(victim)))
+                codes = dict(zip(sites.launchers, sites.exit_codes()))
+            assert all(code == 0 for name, code in codes.items() if name != victim or on_peer_loss == "raise"), number
             resumed = run_hub_sites(hub, folder, train_slowly, on_peer_loss)
             assert resumed == (expected if on_peer_loss == "raise" else [resumed[0]] * 3), number
 
