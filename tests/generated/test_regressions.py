@@ -61,6 +61,7 @@ PROGRAMS = {
     "misaligned minibatches": ("ahead", {"strategy": "fedavg", "unequal": 96, "precision": "32-true"}),
     "HeteroFL narrows an unfrozen layer": ("resume", {"strategy": "heterofl", "encoder": "unfrozen_later"}),
     "FedRep trains an unfrozen layer": ("resume", {"strategy": "fedrep", "encoder": "unfrozen_later", "save_at": 3}),
+    "the server runs a step that toggles": ("runs", {"strategy": "fedftg", "two_optimizers": "in_turn"}),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

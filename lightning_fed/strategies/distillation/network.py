@@ -6,7 +6,7 @@ Shapes: B = samples, D = elements of one input, K = classes.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -67,7 +67,9 @@ def server_network(strategy: ClassAwareStrategy, input_range: tuple[float, float
     """Inside, gradients are enabled and random numbers are seeded; the module and the clients stay as they are."""
     module = strategy.lightning_module
     assert module is not None
-    with strategy.bank.without_traces(), untraced(module), torch.enable_grad():
+    with strategy.bank.without_traces(), untraced(module), torch.enable_grad(), ExitStack() as stack:
+        for parameter in module.parameters():  # a step that ends at the head has toggled an optimizer for good
+            stack.callback(parameter.requires_grad_, parameter.requires_grad)
         seed_generators(derive_seed(Stream.SERVER, strategy.seed, strategy.round), module.device)
         example, _ = next(strategy._minibatches_of(strategy.exchange.clients[0]))
         yield Network(strategy, example, input_range)
