@@ -1,6 +1,7 @@
 """DFedSAM-MGS: the protocol of `dfedsam` on a ring of 32 clients with 32 images each, tested after round 100.
 
-Settings are tuned for the accuracy of the average model with one gossip step per round, and kept for four steps.
+Settings are tuned for the accuracy of the average model with one gossip step per round, and MGS keeps DFedSAM's. Its
+control, DFedAvg with four steps, is tuned for the clients' own models.
 """
 
 from __future__ import annotations
@@ -22,21 +23,21 @@ from benchmarks.papers.runs import (
 )
 
 SEEDS = (0, 1, 2, 3, 4)
-DFEDAVG = {"lr": (0.03, 0.1, 0.2, 0.3, 0.6)}
+DFEDAVG = {"lr": (0.01, 0.03, 0.1, 0.2, 0.3, 0.6)}
 DFEDSAM = {"rho": (0.05, 0.1, 0.25, 0.4), "lr": (0.03, 0.1, 0.3, 0.6)}
 AVERAGE, OWN = "val/acc", "val/acc/clients_mean"
 
 
 def report(run: Runs, axes: Any, seeds: Sequence[int]) -> None:
     def accuracy(metric: str, seed: int, **settings: Any) -> float:
-        settings |= {} if seed == TUNING_SEED else {"evaluate": "both"}
+        settings |= {} if (seed, metric) == (TUNING_SEED, AVERAGE) else {"evaluate": "both"}
         curves = run(train, seed=seed, noise=NOISE, clients=32, topology="ring", every=ROUNDS, **settings)
         return 100 * curves[metric][-1]
 
     plain, sam = (tune(partial(accuracy, AVERAGE), **grid) for grid in (DFEDAVG, DFEDSAM))
     methods = {
         "DFedAvg": plain,
-        "DFedAvg, four steps": plain | {"gossip_steps": 4},
+        "DFedAvg, four steps": tune(partial(accuracy, OWN, gossip_steps=4), **DFEDAVG) | {"gossip_steps": 4},
         "DFedSAM": sam,
         "DFedSAM-MGS": sam | {"gossip_steps": 4},
     }

@@ -1,11 +1,11 @@
 # A reduced version of easy consistency tuning (Geng et al. 2024): fashion_teacher.yaml becomes a generator of one or two
-# steps in 4,000 updates. Its sample quality has not been measured.
+# steps in 10,000 updates, or about 25 CPU minutes.
 # Run it from a checkout: python -m benchmarks.diffusion.fashion_mnist --stages teacher ect evaluate
 seed_everything: 0
 trainer:
   accelerator: cpu
   devices: 1
-  max_epochs: 8
+  max_epochs: 20
   limit_train_batches: 500 # a checkpoint every minute or two
   limit_val_batches: 0
   logger:

@@ -1,7 +1,6 @@
 # A reduced version of f-distill (Xu, Nie and Vahdat 2025): a one-step student of fashion_teacher.yaml, for about 14 CPU
 # minutes.
 # Run it from a checkout: python -m benchmarks.diffusion.fashion_mnist --stages f_distill
-# A second protocol differs only in gan: {weight: 0.1}, since passing the teacher takes a signal from real images.
 seed_everything: 0
 trainer:
   accelerator: cpu
