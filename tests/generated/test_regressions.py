@@ -79,3 +79,10 @@ def test_a_program_that_once_failed(worker, check, program):
 def test_co2_refuses_a_server_optimizer(in_tmp_path):
     verdicts = Trial({"strategy": "co2", "server_optimizer": "momentum"}, ["runs"], None).verdicts()
     assert verdicts["runs"].outcome == "refused" and "server_lr" in verdicts["runs"].kind
+
+
+@pytest.mark.integration
+def test_fine_tuning_warns_that_it_moves_a_per_step_schedule(in_tmp_path):
+    for scheduler, warns in (("one_cycle", True), ("epochs", False)):
+        heard = Trial({"strategy": "fedavg-ft", "scheduler": scheduler}, ["runs"], None).run.warnings
+        assert any("advances the per-step scheduler" in text for text in heard) == warns
