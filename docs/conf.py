@@ -45,6 +45,8 @@ html_show_search_summary = False  # a browser does not fetch pages from disk
 
 def hide_deprecated_keywords() -> None:
     """Show the signatures that the source has, which ``autodoc_preserve_defaults`` also requires."""
+    for name in lightning_fed.__all__:  # importing a strategy registers its keywords
+        getattr(lightning_fed, name)
     for wrapper in DEPRECATED_KEYWORDS:
         vars(wrapper).pop("__signature__", None)
 
