@@ -1,6 +1,7 @@
 """Short names of strategies in Python, on the command line and in comparisons."""
 
 import sys
+from functools import partial
 
 import pytest
 import torch
@@ -80,8 +81,9 @@ def test_a_released_name_is_stored_as_before_if_the_base_has_no_strategy():
     assert read_config([base], {"trainer.strategy": "scaffold"}, "A")["trainer"]["strategy"] == "scaffold"
 
 
-def test_a_program_may_register_its_own_fedprox(monkeypatch):
-    monkeypatch.setitem(StrategyRegistry, "fedprox", StrategyRegistry["fedprox"])  # restores ours afterwards
+def test_a_program_may_register_its_own_fedprox(request):
+    # Not monkeypatch.setitem: it saves the result of `get`, which is a strategy and not its entry.
+    request.addfinalizer(partial(StrategyRegistry.__setitem__, "fedprox", StrategyRegistry["fedprox"]))
     StrategyRegistry.register("fedprox", FedAvgStrategy, mu=0.7)
     assert StrategyRegistry.get("fedprox").mu == 0.7
     with pytest.raises(ValueError, match="already present"):
