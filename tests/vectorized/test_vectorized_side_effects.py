@@ -203,6 +203,20 @@ def test_a_step_that_can_look_up_parameters_runs_sequentially(kind, key):
         assert_as_sequential(partial(later, body), module=Decays)
 
 
+@pytest.mark.parametrize("kind", [list, tuple, None])
+def test_a_step_that_later_compares_parameters_with_a_list_runs_sequentially(kind):
+    class Decays(Program):
+        def setup(self, stage):
+            self.decayed = kind and kind([self.weights[0]])
+
+    def body(self, loss, *_):
+        listed = self.decayed or self.trainer.optimizers[0].param_groups[0]["params"][:1]
+        return loss + sum(each.square().sum() for each in self.parameters() if any(each is one for one in listed))
+
+    with falls_back("look up parameters by identity"):
+        assert_as_sequential(partial(later, body), module=Decays)
+
+
 def test_a_second_pass_does_not_count(vectorized):
     assert_as_sequential(metric_objects, make=partial(DFedSAMStrategy, rho=0.05), max_epochs=1)
     assert sum(vectorized) == 10

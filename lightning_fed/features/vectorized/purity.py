@@ -15,8 +15,8 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import first_line
 from lightning_fed.features.vectorized.pure_functions import PureFunctions
 from lightning_fed.federation.clients.callback_numbers import PREFIX
-from lightning_fed.federation.clients.object_graph import ObjectGraph
-from lightning_fed.federation.clients.places import CONTENTS
+from lightning_fed.federation.clients.object_graph import NOT_OWN, ObjectGraph
+from lightning_fed.federation.clients.places import COLLECTIONS, CONTENTS
 from lightning_fed.federation.clients.values import equal, is_stable_key
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.vectorizable import CannotVectorize
@@ -30,7 +30,10 @@ class Unreadable:
     """Replaces state that differs between the clients of a group, or that each of them would write."""
 
     def _reject(self, *args: Any) -> NoReturn:
-        raise CannotVectorize("uses a logger, the state of a metric, optimizer or parameter, or a per-client number")
+        raise CannotVectorize(
+            "uses a logger, the state of a metric, optimizer or parameter, a per-client number, or a collection in "
+            "which it can look up parameters by identity"
+        )
 
     __bool__ = __len__ = __eq__ = __getitem__ = __str__ = _reject
     __hash__ = object.__hash__  # a metric hashes its states
@@ -42,6 +45,7 @@ class Purity:
     def __init__(self, local: LocalStep) -> None:
         self._local, self._own = local, local.bank.own
         self._found: tuple[ObjectGraph, int, OutsideState] | None = None
+        self._holders: list[tuple[Any, str]] = []  # the attributes with collections of parameters
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_found": None}  # it refers to the user's globals
@@ -75,16 +79,25 @@ class Purity:
             raise CannotVectorize(f"the step can advance the iterator `{self.outside.iterators[0]}`")
 
     def _check_lookups(self, values: list[Any]) -> None:
-        """Under vmap the step sees other objects than the parameters, so it would not find them in a collection."""
+        """Under vmap the step sees other objects than the parameters, so it would not find them in a collection.
+
+        One in an attribute or an optimizer is hidden from the step. Any other prevents vectorizing.
+        """
         ids = {*map(id, self._local.bank.parameters)}
-        for value in (each for each in values if isinstance(each, (dict, set, frozenset, list)) and len(each) <= LARGE):
-            if any(key in ids if type(key) is int else id(key) in ids and not isinstance(value, list) for key in value):
-                raise CannotVectorize(f"the step can look up parameters by identity in a {type(value).__name__}")
+        sized = (each for each in values if isinstance(each, (*COLLECTIONS, frozenset, tuple)) and len(each) <= LARGE)
+        found = {id(each): each for each in sized if any((x if type(x) is int else id(x)) in ids for x in each)}
+        stores = [place.store for place in self._own.detector.graph.stores if place.key is not None]
+        self._holders = [(store, key) for store in stores for key in store.keys() - NOT_OWN if id(store[key]) in found]
+        hidden = {*(id(store[key]) for store, key in self._holders), *(id(group["params"]) for group in self._groups())}
+        for value in (each for number, each in found.items() if number not in hidden):
+            raise CannotVectorize(f"the step can look up parameters by identity in a {type(value).__name__}")
 
     def shared_tensors(self) -> list[Any]:
         """The tensors that clients share, among other values."""
-        groups = [group for optimizer in self._local.bank.training.optimizers for group in optimizer.param_groups]
-        return [*self.outside.tensors.values(), *(value for group in groups for value in group.values())]
+        return [*self.outside.tensors.values(), *(value for group in self._groups() for value in group.values())]
+
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for optimizer in self._local.bank.training.optimizers for group in optimizer.param_groups]
 
     @contextmanager
     def enforced(self, functions: PureFunctions) -> Iterator[None]:
@@ -101,6 +114,10 @@ class Purity:
                     patches.set(trainer, "_loggers", Unreadable())
                 for optimizer in self._local.bank.training.optimizers:
                     patches.set(optimizer, "state", Unreadable())
+                for store, key in (*self._holders, *((group, "params") for group in self._groups())):
+                    if key in store:
+                        patches.callback(store.update, {key: store[key]})
+                        store[key] = Unreadable()
                 for place in self._own.places.values():
                     patches.callback(place.put, place.get())
                     place.put(Unreadable())
@@ -128,7 +145,7 @@ class Purity:
         wrappers, rules = trainer.strategy._lightning_optimizers, self._local.federation.rules
         for owner in (trainer, trainer.strategy, *optimizers, *wrappers, *schedulers, *rules):
             yield watch_of_names(type(owner).__name__, vars(owner))
-        for group in (group for optimizer in optimizers for group in optimizer.param_groups):
+        for group in self._groups():
             yield watch_of_names("param_groups", group)
 
 
