@@ -270,6 +270,20 @@ def test_sigterm_saves_the_steps_that_were_taken(make, resumes_ahead):
         assert resumed.callback_metrics[name] == whole.callback_metrics[name]
 
 
+def test_a_resumed_fit_warns_if_it_ends_before_steps_that_were_taken():
+    ended = partial(Program, lambda *_: os.kill(os.getpid(), signal.SIGTERM))
+    with pytest.raises(SystemExit):
+        fit(
+            True,
+            FedAvgStrategy,
+            ended,
+            callbacks=lambda: [ModelCheckpoint("saved", save_last=True)],
+            enable_checkpointing=True,
+        )
+    with pytest.warns(UserWarning, match="holds later steps of some clients"):
+        fit(True, FedAvgStrategy, path="saved/last.ckpt", max_steps=6)
+
+
 def on_ranks():
     ahead, usual = (fit(each, GossipStrategy, devices=2, logger=False) for each in (True, False))
     torch.testing.assert_close(ahead.model.state_dict(), usual.model.state_dict(), rtol=0, atol=0)

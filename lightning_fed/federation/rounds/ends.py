@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from functools import partial
 
 import numpy as np
@@ -98,6 +99,13 @@ def cut_round(federation: Federation, is_last: bool) -> None:
         is_last: no other one follows in this fit.
     """
     bank = federation.bank
+    if federation.position.steps_taken:
+        warnings.warn(
+            f"Round {federation.round} ends after {federation.joint_index} Trainer steps, but the resumed checkpoint "
+            "holds later steps of some clients, which stay in the model. Let the round finish, or resume from an "
+            "earlier checkpoint.",
+            stacklevel=1,
+        )
     bank.bind_nothing()
     for client in bank.present:
         bank.training.take_gradients(client)  # of optimizer steps to which it has not come
