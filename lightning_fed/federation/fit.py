@@ -42,6 +42,7 @@ class Fit:
         patches: those that last until the current Trainer call ends.
         clients_of: the module and the Trainer for which the clients were created.
         client_metrics: the latest results of evaluation, by logged name and client id.
+        unfrozen: the parameters that the run of a loaded checkpoint had added to its rows.
     """
 
     joint_step = Required[JointStep]("Local steps are taken during a fit.")
@@ -58,6 +59,7 @@ class Fit:
         self.patches = Patches()
         self.clients_of: tuple[LightningModule, Trainer] | None = None
         self.client_metrics: dict[str, dict[str, Any]] = {}
+        self.unfrozen: list[str] = []
 
     def has_clients_of(self, module: LightningModule) -> bool:
         """Whether there are clients of this module and its Trainer, which a further call continues."""

@@ -42,7 +42,8 @@ def reached_max_steps(p, run):
 def stops_at_min_steps(p, run):
     """Whether min_steps delayed an early stop. Lightning then validates after the step that reaches it."""
     request = stop_request(p, run)
-    return request is not None and request.global_step < p.get("min_steps", 0) <= run.global_step
+    is_delayed = request is not None and request.global_step < p.get("min_steps", 0) <= run.global_step
+    return is_delayed and run.last_place[0] >= p.get("min_epochs", 1)  # else the end of an epoch has stopped it
 
 
 def check_end(p, run):

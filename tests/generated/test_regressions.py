@@ -62,6 +62,16 @@ PROGRAMS = {
     "HeteroFL narrows an unfrozen layer": ("resume", {"strategy": "heterofl", "encoder": "unfrozen_later"}),
     "FedRep trains an unfrozen layer": ("resume", {"strategy": "fedrep", "encoder": "unfrozen_later", "save_at": 3}),
     "the server runs a step that toggles": ("runs", {"strategy": "fedftg", "two_optimizers": "in_turn"}),
+    "HyperFL resumes after unfreezing": ("resume", {"strategy": "hyperfl", "encoder": "unfrozen_later", "save_at": 2}),
+    "pFedGate resumes after unfreezing": (
+        "resume",
+        {"strategy": "pfedgate", "encoder": "unfrozen_later", "save_at": 2},
+    ),
+    "min_steps is reached within the first epoch": (
+        "schedule",
+        {"strategy": "fedrep", "clients": 3, "data": "unpartitioned", "local_epochs": 2, "val_check_interval": 2}
+        | {"early_stopping": True, "min_steps": 8, "server_optimizer": "adam", "optimizer": "adamw"},
+    ),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

@@ -218,9 +218,9 @@ def test_a_frozen_layer_costs_no_memory_or_bytes_until_it_is_unfrozen():
 
 
 # These compress, perturb, count or number all columns of a row, also frozen ones.
-DEPEND_ON_WIDTH = ["beer", "cdproxsgt", "choco", "econtrol", "fedecontrol", "ferret"]
+DEPEND_ON_WIDTH = ["beer", "cdproxsgt", "choco", "econtrol", "fedecontrol", "ferret", "pfedgate"]
 DEPEND_ON_WIDTH += ["dadao", "dynamic-reduction", "fa-ld", "fedem", "fedftg", "fedgmm", "fedlama", "fedrc", "ifca"]
-NEED_FIXED_LAYERS = ["dimat", "fedex-lora", "flexlora", "pfedgate"]
+NEED_FIXED_LAYERS = ["dimat", "fedex-lora", "flexlora"]
 
 
 @pytest.mark.parametrize("name", BY_FAMILY)

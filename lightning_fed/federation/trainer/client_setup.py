@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import numpy as np
 from torch import Tensor
 
@@ -61,9 +64,10 @@ class ClientSetup:
         if fitting:
             initialize_lazy_layers(module, strategy.exchange.clients[0])
         tie_identical_buffers(module)
-        algorithm.prepare(module)
-        check_phases(type(strategy).__name__, algorithm.phases, algorithm.extra_models)
-        stack.enter_context(self._auxiliary.attached(module, federation))
+        with self._as_first_frozen(module):
+            algorithm.prepare(module)
+            check_phases(type(strategy).__name__, algorithm.phases, algorithm.extra_models)
+            stack.enter_context(self._auxiliary.attached(module, federation))
         federation.policy.own_parameters = [*strategy._given_own_parameters, *algorithm.personal_parameters()]
         # FSDP makes views of a block's inputs, for which torch's BatchNorm can be wrong in channels-last format.
         stack.enter_context(kept_memory_format(module, converts_inputs=self._moves_module))
@@ -82,6 +86,20 @@ class ClientSetup:
         kind = federation.class_for(Evaluation)
         self.fit.evaluation = kind(federation, module, strategy.batch_to_device, data.ids, results)
         federation.align_parameters()
+
+    @contextmanager
+    def _as_first_frozen(self, module: LightningModule) -> Iterator[None]:
+        """Inside, the parameters that the run has unfrozen so far are frozen, as when the algorithm first saw them."""
+        names = self.fit.unfrozen or (self.federation.bank.unfrozen if self.fit.has_clients_of(module) else [])
+        late = {name: each for name, each in module.named_parameters() if name in names}
+        are_trained = [each.requires_grad or name in self.fit.unfrozen for name, each in late.items()]
+        for parameter in late.values():
+            parameter.requires_grad_(False)
+        try:
+            yield
+        finally:
+            for parameter, is_trained in zip(late.values(), are_trained):
+                parameter.requires_grad_(is_trained)
 
     def _setup_clients(self, strategy: StrategyHooks, module: LightningModule, fitting: bool) -> None:
         """Create the clients, keep those of an earlier fit that this one continues, or read them from a checkpoint."""

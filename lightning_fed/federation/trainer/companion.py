@@ -39,14 +39,13 @@ class Companion(EngineCallback):
         self.fit, self.federation = fit, fit.federation
         self._preemption: Preemption | None = None
         self._validation: ValidationTimes | None = None
-        self._unfrozen: list[str] = []
         self._flags: dict[str, bool] = {}
 
     @classmethod
     def accompany(cls, trainer: Trainer, fit: Fit) -> None:
         """Become the first callback of a Trainer, until its run ends."""
         fit.patches.close()  # those of a call that this one is nested in
-        companion = cls(fit)
+        companion, fit.unfrozen = cls(fit), []
         trainer.callbacks = [companion, *callbacks_of_user(trainer)]  # type: ignore[attr-defined]
         companion._attach(trainer)
 
@@ -75,7 +74,7 @@ class Companion(EngineCallback):
             self._preemption = Preemption(self.federation, trainer, patches)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self.federation.bank.unfrozen += self._unfrozen
+        self.federation.bank.unfrozen += self.fit.unfrozen
         if not trainer.fast_dev_run:  # type: ignore[attr-defined]  # which saves nothing
             claim_folders(self.fit, trainer)
         if trainer.world_size == 1:
@@ -92,9 +91,7 @@ class Companion(EngineCallback):
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         if self._validation is not None or self.federation.policy.evaluate != "consensus":  # clients are restored
-            self._unfrozen = checkpoint.get(UNFROZEN, [])
-            for name, parameter in pl_module.named_parameters() if self._unfrozen else ():
-                parameter.requires_grad_(parameter.requires_grad or name in self._unfrozen)
+            self.fit.unfrozen = checkpoint.get(UNFROZEN, [])
         if self._validation is not None:
             self._flags = checkpoint.get(FLAGS, {})
             self._validation.was_stopped = LAST_STEP in checkpoint.get(KEY, ())

@@ -74,19 +74,14 @@ class Blocks:
                 optional[is_linear] += range(first + 1, len(self.sizes))
         self._groups = [group for group in optional.values() if group and self.density < 1]
 
-    def check(self, layers: Sequence[Layer]) -> None:
-        """Raise a ValueError for a layer that was frozen when the blocks were cut."""
-        if late := [layer.name for layer in layers if layer.name not in self._places]:
-            raise ValueError(f"The gate has no blocks for {late[:5]}, which were frozen. Unfreeze them before the fit.")
-
     def kept(self, gate: Tensor) -> Tensor:
         """1 for the blocks that a gate ``[L]`` selects, and 0 for the others."""
         return select(gate.detach().clamp(min=self._floor), self.sizes, self._groups, self.density - self._floor)
 
     def mask(self, gate: Tensor, layers: Sequence[Layer]) -> Tensor:
-        """The same for each element of these parameters, as one bool vector."""
-        kept = self._spread(self.kept(gate) > 0)
-        return torch.cat([kept[layer.name].flatten() for layer in layers])
+        """The same for each element of these parameters, as one bool vector. Those unfrozen later are all kept."""
+        kept, whole = self._spread(self.kept(gate) > 0), gate.new_ones((), dtype=torch.bool)
+        return torch.cat([kept.get(layer.name, whole.expand(layer.size)).flatten() for layer in layers])
 
     def _spread(self, values: Tensor) -> dict[str, Tensor]:
         """By name, tensors like the parameters in which each element has its block's entry of ``values [L]``."""

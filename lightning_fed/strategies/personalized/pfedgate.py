@@ -52,7 +52,6 @@ class PFedGateStrategy(PersonalizedStrategy):
         return [f"{AUXILIARY}.*"]
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
-        self.blocks.check(self.bank.shared_layers)
         gate = zeros.new_full((len(self.blocks.sizes),), INITIAL_LOGIT).sigmoid()
         return gate if name == "mean_gate" else super().initial_state(name, zeros)
 
