@@ -13,7 +13,7 @@ from torch.utils.hooks import RemovableHandle
 
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.module_state.captured import Slot, captured_by, capturing
-from lightning_fed.module_state.objects import children_of, is_plain_object, walk
+from lightning_fed.module_state.objects import children_of, is_plain_object, parts_in
 
 OF_LAYERS = "forward_hook", "forward_pre_hook", "full_backward_hook", "full_backward_pre_hook"
 OF_PARAMETERS = "hook", "post_accumulate_grad_hook"
@@ -68,7 +68,7 @@ class InstalledHooks:
     def link(self, get: Callable[[], Any]) -> bool:
         """Whether hooks have captured a part of a value that is now per client. They then get each client's own."""
         hooks, is_captured = self._in_place(), False
-        parts = walk(get(), has_parts, DEPTH) if hooks else ()
+        parts = parts_in(get(), has_parts, DEPTH) if hooks else ()
         paths = {id(part): path for path, part in parts if has_parts(part) and not isinstance(part, tuple)}
         for each in hooks:
             for slot, value in captured_by(each.store[each.handle.id]).items():

@@ -7,12 +7,16 @@ import sys
 import threading
 from argparse import Namespace
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
 from types import FunctionType, MemberDescriptorType, SimpleNamespace
-from typing import Any
+from typing import Any, TypeVar
+
+Key = TypeVar("Key")
+Keys = tuple[Any, ...]
+Named = tuple[Key, Any]
 
 # Packages whose code is not the user's.
 LIBRARIES = {
@@ -109,14 +113,25 @@ def children_of(value: Any) -> Mapping[Any, Any]:
     return dict(enumerate(value)) if is_collection else attributes_of(value)
 
 
-def walk(
-    value: Any, enters: Callable[[Any], bool], max_depth: int | None = None, keys: tuple[Any, ...] = ()
-) -> Iterator[tuple[tuple[Any, ...], Any]]:
-    """A value and all that it holds, depth first, each after the keys that lead to it."""
-    yield keys, value
-    if len(keys) != max_depth and enters(value):
-        for key, child in children_of(value).items():
-            yield from walk(child, enters, max_depth, (*keys, key))
+def walk(roots: Iterable[Named[Key]], children: Callable[[Key, Any], Iterable[Named[Key]]]) -> Iterator[Named[Key]]:
+    """Some named values and all that they hold, nearest first. An object that is reached twice is entered once."""
+    queue, seen = deque(roots), {}
+    while queue:
+        name, value = queue.popleft()
+        yield name, value
+        if id(value) not in seen:
+            seen[id(value)] = value
+            queue.extend(children(name, value))
+
+
+def parts_in(value: Any, enters: Callable[[Any], bool], max_depth: int | None = None) -> Iterator[Named[Keys]]:
+    """A value and what its collections and objects hold, each after the keys that lead to it."""
+
+    def children(keys: Keys, part: Any) -> Iterable[Named[Keys]]:
+        is_entered = len(keys) != max_depth and enters(part)
+        return [((*keys, key), child) for key, child in children_of(part).items()] if is_entered else ()
+
+    return walk([((), value)], children)
 
 
 def closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:

@@ -22,7 +22,7 @@ from torch.utils.data import Dataset
 from lightning_fed._lightning import LightningModule
 from lightning_fed.module_state.checksums import crc32
 from lightning_fed.module_state.generators import is_generator, position_bytes
-from lightning_fed.module_state.objects import LIBRARIES, closure_of
+from lightning_fed.module_state.objects import LIBRARIES, closure_of, walk
 
 MAX_VALUES, MAX_ENTRIES, MAX_NUMBERS = 20_000, 200, 1 << 16
 NUMBERS = (int, float, np.number, Tensor, np.ndarray)
@@ -54,13 +54,7 @@ def outside_values(module: nn.Module) -> dict[Name, Any]:
 
 def reachable(roots: Iterable[tuple[Name, Any]], limit: int) -> Found:
     """At most ``limit`` values, nearest first."""
-    queue, seen = deque(roots), {}
-    while queue and (limit := limit - 1) >= 0:
-        name, value = queue.popleft()
-        yield name, value
-        if not isinstance(value, (*PLAIN, Tensor, np.ndarray)) and id(value) not in seen:
-            seen[id(value)] = value
-            queue.extend(references(name, value))
+    return itertools.islice(walk(roots, references), limit)
 
 
 def checksums_of(found: Found) -> dict[Name, Any]:
@@ -129,7 +123,7 @@ def references(name: Name, value: Any) -> Found:
     elif isinstance(value, type):
         for owner in filter(lambda owner: is_users(owner.__module__), value.__mro__):
             yield from attributes(("the class attribute", owner.__name__), owner)
-    elif not isinstance(value, ModuleType):
+    elif not isinstance(value, (*PLAIN, Tensor, np.ndarray, ModuleType)):
         yield from held_by(name, value)
 
 

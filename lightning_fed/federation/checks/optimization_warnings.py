@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from types import FunctionType
 from typing import Any
 
 from torch.optim import SGD
@@ -14,6 +15,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
+from lightning_fed.module_state.objects import closure_of, walk
 from lightning_fed.module_state.weight_views import watch_weight_views
 from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
 from lightning_fed.step_watchers.metric_reads import MetricReads
@@ -98,22 +100,19 @@ def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> None:
             )
 
 
-def numbers_of(value: Any, depth: int = 5) -> Iterator[float]:
+def numbers_of(scheduler: Any) -> Iterator[float]:
     """The numbers in a scheduler, its nested schedulers and its functions; its length is usually among them."""
-    inner: list[Any] = []
-    if isinstance(value, (int, float)):
-        yield value
-    elif isinstance(value, (list, tuple)):
-        inner = list(value)
-    elif isinstance(value, partial):
-        inner = [*value.args, *value.keywords.values()]
-    elif hasattr(value, "optimizer"):
-        inner = [each for name, each in vars(value).items() if name not in ("last_epoch", "_step_count")]
-    else:
-        with suppress(ValueError):  # an empty cell
-            inner = [cell.cell_contents for cell in getattr(value, "__closure__", None) or ()]
-    for each in inner if depth else ():
-        yield from numbers_of(each, depth - 1)
+
+    def children(depth: int, value: Any) -> list[tuple[int, Any]]:
+        if isinstance(value, partial):
+            value = [*value.args, *value.keywords.values()]
+        elif isinstance(function := getattr(value, "__func__", value), FunctionType):
+            value = [inner for _, inner in closure_of(function)]
+        elif hasattr(value, "optimizer"):
+            value = [each for name, each in vars(value).items() if name not in ("last_epoch", "_step_count")]
+        return [(depth + 1, each) for each in value] if depth < 5 and isinstance(value, (list, tuple)) else []
+
+    return (value for _, value in walk([(0, scheduler)], children) if isinstance(value, (int, float)))
 
 
 def is_open_ended(scheduler: Any, steps: int) -> bool:

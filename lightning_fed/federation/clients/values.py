@@ -26,7 +26,7 @@ from lightning_fed.module_state.objects import (
     children_of,
     is_plain_object,
     is_restorable,
-    walk,
+    parts_in,
     with_attributes,
 )
 from lightning_fed.module_state.references import is_unchanged
@@ -110,16 +110,8 @@ def refill(collection: Any, entries: Any) -> None:
 
 def atoms_of(value: Any, common: Container[int] = ()) -> Iterator[Any]:
     """The constants, leaves and opaque objects in a value, without entering the objects whose ids are ``common``."""
-    stack, seen = [value], set()
-    while stack:
-        value = stack.pop()
-        if id(value) in common or id(value) in seen:
-            continue
-        if has_entries(value):
-            seen.add(id(value))
-            stack += children_of(value).values()
-        else:
-            yield value
+    parts = parts_in(value, lambda part: id(part) not in common and has_entries(part))
+    return (part for _, part in parts if id(part) not in common and not has_entries(part))
 
 
 def is_data_object(value: Any) -> bool:
@@ -233,7 +225,7 @@ def have_same_bytes(one: np.ndarray, other: np.ndarray) -> bool:
 
 def named_tensors(value: Any, path: str = "") -> Iterator[tuple[str, Tensor]]:
     """The tensors in a value and its lists, tuples and dictionaries, each after an expression for it."""
-    for keys, part in walk(value, lambda part: isinstance(part, (dict, list, tuple))):
+    for keys, part in parts_in(value, lambda part: isinstance(part, (dict, list, tuple))):
         if isinstance(part, Tensor):
             yield path + "".join(f"[{key!r}]" for key in keys), part
 
