@@ -7,6 +7,7 @@ An algorithm overrides the methods of :class:`~lightning_fed.federation.algorith
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any, ClassVar, Literal
 
@@ -54,6 +55,7 @@ from lightning_fed.federation.trainer.client_setup import ClientSetup
 from lightning_fed.federation.trainer.companion import Companion
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.strategy_hooks import StrategyHooks
+from lightning_fed.step_watchers.random_splits import watch_random_splits
 
 PARTS: list[type] = [Consensus, Fit, DataLoading, Checkpointing, ClientSetup]  # they outlast a Trainer call
 
@@ -375,7 +377,8 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         self.participation.validate(self.num_clients - self.new_clients)
         self._check_client_options()
         call_plugins("check_run", self, self.federation.policy)
-        super().setup_distributed()
+        with watch_random_splits(self._until_teardown) if self.world_size == 1 else nullcontext():
+            super().setup_distributed()
         self.exchange.keep_time(self.clock, self.seed)
         for extension in self.federation.extensions:
             extension.connect(self._connected_module)

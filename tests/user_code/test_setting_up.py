@@ -7,7 +7,7 @@ from gpu.training import BY_FAMILY, Net, SaveAfter, strategy
 from lightning.pytorch.callbacks import BaseFinetuning, LambdaCallback
 from ranks import run_ranks
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, random_split
 
 from lightning_fed import DFedSAMStrategy, FedAvgStrategy, GossipStrategy
 from lightning_fed.callbacks import SharpnessAware
@@ -344,3 +344,16 @@ def test_a_layer_that_a_hook_creates_is_refused():
     add = LambdaCallback(on_train_epoch_end=lambda _, module: module.add_module("late", nn.Linear(1, 1)))
     with pytest.raises(ValueError, match=r"'late\.weight', 'late\.bias'\] were created during the fit"):
         fit(Net, FedAvgStrategy(num_clients=2), callbacks=[add])
+
+
+@pytest.mark.parametrize("is_seeded", [False, True])
+def test_a_split_that_differs_from_that_of_plain_lightning_gets_a_warning(is_seeded, recwarn, monkeypatch):
+    class Splits(Net):
+        def setup(self, stage):
+            options = {"generator": torch.Generator().manual_seed(0)} if is_seeded else {}
+            self.held_out = random_split(range(20), [15, 5], **options)[1].indices
+
+    monkeypatch.setenv("PL_GLOBAL_SEED", "0")
+    plain, federated = (fit(Splits, each, max_epochs=1).held_out for each in ("auto", FedAvgStrategy(num_clients=2)))
+    assert (plain != federated) == any("another split" in str(each.message) for each in recwarn) == (not is_seeded)
+    assert torch.utils.data.dataset.randperm is torch.randperm
