@@ -14,6 +14,8 @@ from functools import lru_cache
 from types import FunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any, TypeVar
 
+from torch.quasirandom import SobolEngine
+
 Key = TypeVar("Key")
 Keys = tuple[Any, ...]
 Named = tuple[Key, Any]
@@ -92,7 +94,7 @@ def added_attributes(optimizer: Any) -> dict[str, Any]:
 
 @lru_cache(maxsize=1024)
 def is_plain_class(kind: Any) -> bool:
-    bases = [base for base in kind.__mro__[:-1] if base not in (SimpleNamespace, *Namespace.__mro__)]
+    bases = [base for base in kind.__mro__[:-1] if base not in (SimpleNamespace, SobolEngine, *Namespace.__mro__)]
     if not any(map(is_ours, bases)):  # Lightning's base class of callbacks has no state, so a helper may derive from it
         bases = [base for base in bases if base.__module__ not in CALLBACK_MODULES]
     packages = {str(base.__module__).partition(".")[0] for base in bases}

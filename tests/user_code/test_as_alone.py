@@ -88,6 +88,7 @@ class FollowsItsLoss(Net):
 
 
 GENERATORS: dict[str, tuple[Callable[[int], Any], Callable[[Any], float]]] = {
+    "sobol": (lambda seed: torch.quasirandom.SobolEngine(1, scramble=True, seed=seed), lambda own: float(own.draw())),
     "torch": (lambda seed: torch.Generator().manual_seed(seed), lambda own: float(torch.rand((), generator=own))),
     "numpy": (np.random.default_rng, lambda own: own.random()),
     "python": (random.Random, lambda own: own.random()),
