@@ -1,5 +1,6 @@
 """A module may set itself up while it trains: hooks, shapes of buffers, unfrozen layers, counters in its optimizer."""
 
+import numpy as np
 import pytest
 import torch
 from federations import CLASSES, FEATURES, clients, samples, silent_trainer
@@ -357,3 +358,23 @@ def test_a_split_that_differs_from_that_of_plain_lightning_gets_a_warning(is_see
     plain, federated = (fit(Splits, each, max_epochs=1).held_out for each in ("auto", FedAvgStrategy(num_clients=2)))
     assert (plain != federated) == any("another split" in str(each.message) for each in recwarn) == (not is_seeded)
     assert torch.utils.data.dataset.randperm is torch.randperm
+
+
+class Reordered(torch.utils.data.Dataset):
+    def __init__(self, kind):
+        self.data, self.order = samples(32), kind(range(32))
+
+    def __len__(self):
+        return 32
+
+    def __getitem__(self, index):
+        return self.data[int(self.order[index]) % 32]
+
+
+@pytest.mark.parametrize("kind", [list, np.array, torch.tensor])
+@pytest.mark.parametrize("order", [range(32), range(31, -1, -1), range(32, 64)], ids=["same", "reversed", "changed"])
+def test_a_dataset_that_moves_samples_between_clients_gets_a_warning(kind, order, recwarn):
+    data = Reordered(kind)
+    reorder = LambdaCallback(on_train_epoch_end=lambda *_: setattr(data, "order", kind(order)))
+    fit(Net, FedAvgStrategy(num_clients=2), DataLoader(data, 4), callbacks=[reorder], max_epochs=2)
+    assert any("Reordered.order was reordered" in str(each.message) for each in recwarn) == (order.step < 0)

@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.data.sample_checksums import nested
 from lightning_fed.federation.federation import Federation
 from lightning_fed.module_state.objects import closure_of, walk
 from lightning_fed.module_state.weight_views import watch_weight_views
@@ -21,6 +22,7 @@ from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
 from lightning_fed.step_watchers.metric_reads import MetricReads
 from lightning_fed.step_watchers.optimizer_edits import watch_optimizer_edits
 from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
+from lightning_fed.step_watchers.sample_order import watch_sample_order
 from lightning_fed.step_watchers.two_step_optimizers import watch_two_step_optimizer
 
 
@@ -47,12 +49,18 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches, on_r
         hooks = trainer.strategy.fit.joint_step.hooks  # type: ignore[attr-defined]
         MetricReads(trainer.lightning_module, hooks, lambda: federation.bank.bound, patches)
         module = trainer.lightning_module
+        if federation.sources is None:
+            watch_sample_order(trainer, partial(training_sets, trainer), patches)
         if len(federation.exchange.clients) > 1 and module.automatic_optimization and not module._compiler_ctx:
             watch_gradient_reads(hooks.local, patches)
         if federation.policy.optimizer_state == "keep" and not federation.algorithm.one_model:
             watch_optimizer_edits(trainer, patches)
         if not step_schedulers(trainer):
             watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
+
+
+def training_sets(trainer: Trainer) -> Iterator[Any]:
+    return nested(getattr(getattr(trainer.train_dataloader, "dataset", None), "data_of_user", None))
 
 
 def step_schedulers(trainer: Trainer) -> list[Any]:
