@@ -30,6 +30,7 @@ from lightning_fed.strategies.weights.fedau import FedAU
 from lightning_fed.strategies.weights.ida import IDA
 
 COHORTS_BY_ARRIVAL = {"uniform_cohorts": "leave out {it}"}
+MAX_CHECKED_ROUNDS = 1000
 
 
 class AsynchronousStrategy(ServerStrategy):
@@ -160,7 +161,7 @@ class AsynchronousStrategy(ServerStrategy):
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         """Restore each client's starting model, which may be stale."""
         weights = self.client_weights
-        if isinstance(weights, FedAU) or (isinstance(weights, IDA) and len(self.cohort) < self.num_clients):
+        if isinstance(weights, FedAU) or (isinstance(weights, IDA) and not self._all_arrive()):
             raise ValueError(f"weighting={weights!r} needs synchronous rounds. Use weighting='samples' or 'uniform'.")
         self.timeline.forget_before(self.round - 1)
         exchange.server_bytes += len(self.cohort) * exchange.message_bytes(rows)
@@ -168,6 +169,14 @@ class AsynchronousStrategy(ServerStrategy):
         rows[slots] = self.start[slots]
         if self.float_buffers == "mix":
             buffers[slots] = self.start_buffers[slots]
+
+    def _all_arrive(self) -> bool:
+        """Whether every client arrives in this round; in the first, also in those that are sure to follow."""
+        trainer, cohorts = self._connected_module.trainer, list[Any]([self.cohort])
+        if self.round == 0 and trainer.max_steps < 0:
+            rounds = min((trainer.max_epochs or 0) * self.sampler.rounds_per_epoch, MAX_CHECKED_ROUNDS)
+            cohorts += self.participation.forecast(rounds, self.num_clients, self.seed) or []
+        return all(len(cohort) == self.num_clients for cohort in cohorts)
 
     def pass_time(self, clock: VirtualClock, cohort: np.ndarray, local_steps: np.ndarray) -> None:
         for moment in self.timeline.moments(self.round):
