@@ -76,6 +76,8 @@ def stops_within_epoch(trainer: Trainer, federation: Federation, settings: dict[
     loop = trainer.fit_loop.epoch_loop
     if not is_stopping(trainer) or federation.extensions or is_private({"settings": settings}):
         return False
+    if federation.joint_index and federation.algorithm._writes_frozen_weights:
+        return False
     is_within = bool(federation.joint_index) or federation.round != federation.epoch_start
     return is_within and not loop.batch_progress.is_last_batch
 

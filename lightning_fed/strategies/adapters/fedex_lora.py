@@ -20,7 +20,7 @@ class FedExLoRAStrategy(ChangedBase):
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
-    supports_sample_privacy = True
+    supports_sample_privacy = _writes_frozen_weights = True
     shared = ("pending",)
     pending: Tensor  # the rank of the residuals that each client has yet to download, in multiples of r
 
