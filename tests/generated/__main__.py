@@ -1,7 +1,7 @@
 """Check many generated programs, or a given one (docs/development/testing.md).
 
-    python -m tests.generated --seed 1 --count 3000 --workers 2
-    python -m tests.generated --program '{"strategy": "dfedsam", "batchnorm": true}' --check resume
+python -m tests.generated --seed 1 --count 3000 --workers 2
+python -m tests.generated --program '{"strategy": "dfedsam", "batchnorm": true}' --check resume
 """
 
 import argparse

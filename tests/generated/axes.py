@@ -58,6 +58,7 @@ def draw(seed, number):
     p["strategy"] = p.rng.choice(HEADLINE if p.rng.random() < 0.5 else sorted({*SHORT_NAMES} - {*HEADLINE}))
     for part in (draw_data, draw_rounds, draw_algorithm, draw_module, draw_trainer, draw_callbacks, draw_resuming):
         part(p)
+    draw_plugins(p)
     return dict(p)
 
 
@@ -192,3 +193,14 @@ def draw_resuming(p):
     if p.get("save") == "shorter_fit" and p.get("scheduler") in LENGTH_OF_FIT:
         p["save"] = "step"
     p.maybe("save_at", 0.75, *[2, 3, 4, 5] if p.get("save") == "step" else [1, 2])
+
+
+def draw_plugins(p):
+    """The rarer rules and callbacks, which the reference does not implement."""
+    kind = StrategyRegistry[p["strategy"]]["strategy"]
+    if issubclass(kind, fed.ServerStrategy) and "weighting" not in p:
+        p.maybe("weight_rule", 0.1, "FedAU", "FedCE", "FedDisco", "FedNova", "IDA")
+    if "participation" in p and issubclass(kind, fed.ServerStrategy):
+        p.maybe("cohort_rule", 0.6, "curriculum", "stragglers", "dropped_stragglers")
+    p.maybe("gradient_callback", 0.04, "orthogonal", "median")
+    p.maybe("monitor", 0.06, "HealthMonitor", "GradientCoherence", "GradientWeightAlignment", "LocalLipschitz")

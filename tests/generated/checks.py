@@ -17,6 +17,7 @@ from tests.generated.verdicts import Crashed, Outcome, Refused, Skipped, Verdict
 OBSERVERS = (
     *("collapse", "federation_monitor", "lr_monitor", "sharpness_monitor", "isolation", "logger", "best", "profiler"),
     *("num_sanity_val_steps", "enable_progress_bar", "enable_model_summary", "log_clients", "log_train", "metrics"),
+    "monitor",
 )
 BETWEEN_STEPS = "isolation", "federation_monitor", "profiler", "accumulate_grad_batches", "averaging", "random_hook"
 VALIDATION = ("val_check_interval", "check_val_every_n_epoch", "cross_evaluate")
@@ -185,6 +186,8 @@ class Trial:
             resumed = fit(p, resume=saved.path)
             if any("so this one step is inexact" in text for text in resumed.warnings) and "encoder" not in p:
                 raise Skipped("SAM has warned that it resumes within an accumulation window")
+            if p["strategy"] == "fedex-lora" and any("stopped within an epoch" in text for text in resumed.warnings):
+                raise Skipped("the fit has warned that it cannot undo the early change of the base weights")
             compare_runs(resumed, whole, 0)
             schedule.check_resumed_validations(resumed, whole, saved)
         except Refused as refusal:

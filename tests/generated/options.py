@@ -44,6 +44,7 @@ AVERAGING = {
     "ema_every_2": partial(lightning_callbacks.EMAWeightAveraging, decay=0.8, update_every_n_steps=2),
     "mean": lightning_callbacks.WeightAveraging,
 }
+GRADIENT_CALLBACKS = {"orthogonal": callbacks.OrthogonalGradient, "median": partial(callbacks.MedianGradient, 1.0)}
 MIN_DELTA = 0.1
 
 
@@ -54,6 +55,8 @@ def strategy_class(p):
 def participation(p):
     """A server takes uniform samples by ``cohort_size``."""
     n = num_clients(p)
+    if rule := p.get("cohort_rule"):
+        return fed.ClientCurriculum(2, 3) if rule == "curriculum" else fed.Stragglers(0.4, drop="dropped" in rule)
     return fed.PowerOfChoice(n - 1, n) if issubclass(strategy_class(p), fed.ServerStrategy) else UniformSample(n - 1)
 
 
@@ -74,6 +77,8 @@ def strategy_options(p):
         "attack": lambda: SignFlip([0]),
     }
     options |= {key: make() for key, make in objects.items() if key in p}
+    if "weight_rule" in p:
+        options["weighting"] = getattr(fed, p["weight_rule"])()
     if p.get("sam") == "local_rule":
         options["local_rule"] = SharpnessAwareRule(0.05)
     if p["strategy"] == "modest":
@@ -97,6 +102,8 @@ def callbacks_of(p, folder):
         "federation_monitor": lambda: callbacks.FederationMonitor(plots=False),
         "lr_monitor": lightning_callbacks.LearningRateMonitor,
         "sharpness_monitor": lambda: callbacks.SharpnessMonitor(every_n_epochs=2, iterations=2, trace_samples=2),
+        "gradient_callback": lambda: GRADIENT_CALLBACKS[p["gradient_callback"]](),
+        "monitor": lambda: getattr(callbacks, p["monitor"])(every_n_epochs=2),
         "isolation": lambda: callbacks.IsolationCheck(2),
         "best": lambda: lightning_callbacks.ModelCheckpoint(folder / "best", monitor="val_loss"),
     }

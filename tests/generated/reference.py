@@ -19,6 +19,8 @@ def unsupported(p):
     """Why the reference does not cover a program; None if it does."""
     if p["strategy"] not in ALGORITHMS:
         return "another algorithm"
+    if {"weight_rule", "cohort_rule", "gradient_callback"} & {*p}:
+        return "another rule for weights, cohorts or gradients"
     if "attack" in p or "message_dtype" in p or ("robust" in p and p["strategy"] != "fedavg"):
         return "an attack, rounded messages or robust gossip"
     if "overfit_batches" in p and p.get("data") == "loaders":

@@ -96,3 +96,15 @@ def test_fine_tuning_warns_that_it_moves_a_per_step_schedule(in_tmp_path):
     for scheduler, warns in (("one_cycle", True), ("epochs", False)):
         heard = Trial({"strategy": "fedavg-ft", "scheduler": scheduler}, ["runs"], None).run.warnings
         assert any("advances the per-step scheduler" in text for text in heard) == warns
+
+
+@pytest.mark.integration
+def test_a_late_client_refuses_ida_before_the_first_step(in_tmp_path):
+    verdict = Trial({"strategy": "fedbuff", "unequal": 72, "weight_rule": "IDA"}, ["runs"], None).verdicts()["runs"]
+    assert verdict.outcome == "refused" and "needs synchronous rounds" in verdict.kind
+
+
+@pytest.mark.integration
+def test_fedex_lora_warns_when_it_resumes_a_round_that_was_aggregated_early(in_tmp_path):
+    p = {"strategy": "fedex-lora", "max_steps": 7, "save": "shorter_fit"}
+    assert "has warned" in Trial(p, ["resume"], None).verdicts()["resume"].kind
