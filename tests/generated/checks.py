@@ -198,8 +198,8 @@ class Trial:
     def observers(self):
         """Validation, monitors, loggers and checkpoints do not change a bit of the weights."""
         expected, p = self.run, without(self.p, *OBSERVERS)
-        if any("Fine-tuning advances the per-step scheduler" in text for text in expected.warnings):
-            raise Skipped("the fit has warned that evaluation moves its schedule")
+        if any("Fine-tuning counts as steps" in text for text in expected.warnings):
+            raise Skipped("the fit has warned that evaluation moves its schedule or its end")
         validates = "early_stopping" in p or p.get("scheduler") == "plateau"
         if not validates:
             p = without(p, *VALIDATION, *["evaluate"] * (p.get("evaluate") != "personal"))

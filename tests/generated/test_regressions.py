@@ -92,10 +92,10 @@ def test_co2_refuses_a_server_optimizer(in_tmp_path):
 
 
 @pytest.mark.integration
-def test_fine_tuning_warns_that_it_moves_a_per_step_schedule(in_tmp_path):
-    for scheduler, warns in (("one_cycle", True), ("epochs", False)):
-        heard = Trial({"strategy": "fedavg-ft", "scheduler": scheduler}, ["runs"], None).run.warnings
-        assert any("advances the per-step scheduler" in text for text in heard) == warns
+def test_fine_tuning_warns_that_it_counts_as_steps(in_tmp_path):
+    for p, warns in (({"scheduler": "one_cycle"}, True), ({"max_steps": 4}, True), ({"scheduler": "epochs"}, False)):
+        heard = Trial({"strategy": "fedavg-ft", **p}, ["runs"], None).run.warnings
+        assert any("Fine-tuning counts as steps" in text for text in heard) == warns
 
 
 @pytest.mark.integration

@@ -152,11 +152,11 @@ class PersonalizedStrategy(ServerStrategy):
     @override
     def on_train_start(self) -> None:
         super().on_train_start()
-        configs = self._connected_module.trainer.lr_scheduler_configs
-        if self.federation.phases[-1].after_mix and any(config.interval == "step" for config in configs):
+        trainer = self._connected_module.trainer
+        if self.adapts and (trainer.max_steps > 0 or any(x.interval == "step" for x in trainer.lr_scheduler_configs)):
             rank_zero_warn(
-                "Fine-tuning advances the per-step scheduler too, so the global model depends on how often clients "
-                "are fine-tuned for evaluation. Schedule by epoch, or set personalize_every."
+                "Fine-tuning counts as steps for max_steps and per-step schedulers, so the global model depends on how "
+                "often clients are fine-tuned for evaluation. Limit and schedule by epoch, or set personalize_every."
             )
         has_state = self.bank.num_shared < self.bank.rows.width or self.extra_models or not self.sends_model
         if has_state and not self.fine_tunes_all and self.federation.position.first_round and not self.round:
