@@ -9,6 +9,7 @@ from torch.optim import SGD
 from torch.optim.lr_scheduler import StepLR
 
 from lightning_fed import BEERStrategy, DSGTStrategy, EControlStrategy
+from lightning_fed.callbacks import Grokfast
 from lightning_fed.federation.steps.rules import Proximal
 
 
@@ -61,6 +62,20 @@ def fit(make, strategy=EControlStrategy, **settings):
 )
 def test_it_equals_automatic_optimization(strategy):
     torch.testing.assert_close(fit(Manual, strategy), fit(Automatic, strategy), rtol=0, atol=1e-6)
+
+
+def test_grokfast_filters_the_exchanged_gradient():
+    class OneOptimizer(Automatic):
+        automatic_optimization = False
+
+        def training_step(self, batch, batch_idx):
+            self.zero_grad()
+            self.manual_backward(super().training_step(batch, batch_idx))
+            self.optimizers().step()
+            self.lr_schedulers().step()
+
+    manual, automatic = (fit(each, callbacks=[Grokfast(alpha=0.8, lamb=0.5)]) for each in (OneOptimizer, Automatic))
+    torch.testing.assert_close(manual, automatic, rtol=0, atol=1e-6)
 
 
 def test_weights_that_are_not_stepped_yet_may_be_read():

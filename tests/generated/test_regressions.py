@@ -72,6 +72,10 @@ PROGRAMS = {
         {"strategy": "fedrep", "clients": 3, "data": "unpartitioned", "local_epochs": 2, "val_check_interval": 2}
         | {"early_stopping": True, "min_steps": 8, "server_optimizer": "adam", "optimizer": "adamw"},
     ),
+    "Grokfast with EControl's deferred steps": (
+        "ranks",
+        {"strategy": "econtrol", "two_optimizers": "together", "grokfast": True},
+    ),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

@@ -18,8 +18,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.direct_calls import call_closure
+from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback
 from lightning_fed.federation.steps.joint_step import JointStep
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
@@ -42,6 +44,7 @@ class DeferredSteps(ManualSteps):
         self._name = type(local.federation.algorithm).__name__
         self._hyperparameters: dict[Optimizer, list[dict[str, Any]]] = {}  # when `step` was called
         self._gradients: dict[nn.Parameter, Tensor | None] = {}  # likewise, of the current client
+        self._hooked: set[Optimizer] = set()  # those that step through Lightning, which calls the callbacks
         self._guards = ExitStack()
 
     def training_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -53,6 +56,8 @@ class DeferredSteps(ManualSteps):
             )
         self._gradients = {}
         with self._guards:
+            for callback in self._of_common_state():
+                self._guards.enter_context(Patch(callback, "on_before_optimizer_step", self._defer_hook))
             output = self.local.training_step(step, *args, **kwargs)
         self.require_single_steps(self._name)
         assert self.local.gradient_step is not None and self.bank.bound is not None
@@ -97,8 +102,19 @@ class DeferredSteps(ManualSteps):
 
     def _step_optimizers(self, closure: Callable[[], Any]) -> None:
         for optimizer in self.module.trainer.optimizers:
+            for callback in self._of_common_state() if optimizer in self._hooked else ():
+                callback.on_before_optimizer_step(self.module.trainer, self.module, optimizer)
             with self.bank.training.entries.watch(optimizer):
                 optimizer.step(closure=closure)
+
+    def _defer_hook(self, trainer: Any, module: LightningModule, optimizer: Optimizer) -> None:
+        self._hooked.add(optimizer)
+
+    def _of_common_state(self) -> list[EntrywiseCallback]:
+        """The callbacks whose state is in an optimizer that all clients share. They act on the exchanged gradient."""
+        callbacks: list[Any] = self.module.trainer.callbacks  # type: ignore[attr-defined]
+        is_common = self.local.federation.algorithm.one_model
+        return [each for each in callbacks if is_common and isinstance(each, EntrywiseCallback)]
 
 
 def scheduled_values(group: dict[str, Any]) -> dict[str, Any]:
