@@ -11,6 +11,7 @@ from typing import Any
 from torch import Tensor
 from typing_extensions import override
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_numbers, given
 from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.checks.settings import check_undecided
@@ -90,6 +91,8 @@ class OverlappedStrategy(ServerStrategy):
     def on_train_end(self) -> None:
         self.change.receive()  # before the process group ends
         super().on_train_end()
+        if self.round < 2:
+            rank_zero_warn("The fit ended before the server's first update, so the model is untrained. Train longer.")
 
 
 class CO2Strategy(OverlappedStrategy):
