@@ -76,6 +76,8 @@ PROGRAMS = {
         "ranks",
         {"strategy": "econtrol", "two_optimizers": "together", "grokfast": True},
     ),
+    "a phase freezes the toggled optimizer": ("resume", {"strategy": "fedrep", "two_optimizers": "in_turn"}),
+    "CO2 ends before its first update": ("runs", {"strategy": "co2", "unequal": 61, "max_steps": 4}),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from torch import Tensor
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.parameters import names_like
 from lightning_fed.federation.federation import Federation
 
@@ -38,7 +42,9 @@ class PhaseSettings:
         """Frozen parameters get no gradient, so optimizers skip them. Callbacks and checkpoints see no change."""
         if self._rows is not self._federation.bank.rows:
             self._select()
-        with ExitStack() as undo:
+        with Patches() as undo:
+            if self._frozen[phase] and not self._module.automatic_optimization:
+                undo.wrap(self._module, "manual_backward", backward_if_trained)
             for parameter in (each for each in self._frozen[phase] if each.requires_grad):
                 parameter.requires_grad_(False)
                 undo.callback(parameter.requires_grad_, True)
@@ -55,3 +61,9 @@ class PhaseSettings:
             undo.callback(group.__setitem__, "lr", group["lr"])
             group["lr"] = given or group.get("max_lr", group.get("initial_lr", group["lr"]))
         training.entries.begin_step()  # every client starts from these rates
+
+
+def backward_if_trained(backward: Callable[..., None], loss: Tensor, *args: Any, **kwargs: Any) -> None:
+    """A step that toggles optimizers may have chosen one whose parameters the phase has all frozen."""
+    if loss.requires_grad:
+        backward(loss, *args, **kwargs)
