@@ -1,8 +1,8 @@
 """EControl: the error on least squares as the clients' optima move apart.
 
 Client i of 5 minimizes |(i^2 / 5) x - b_i|^2 / 2 in 300 dimensions, with b_i ~ N(0, zeta^2 / i^2). Gradients have noise
-of norm 10, and messages keep the top 10 %. The error is |x - x*|^2 after 1,200 steps of size 0.001. One more control is
-classic error feedback with the step size that is best at zeta = 100 on a separate seed.
+of norm 10, and messages keep the top 10 %. The error is |x - x*|^2 after 1,200 steps of size 0.001, times 1,000. One
+more control is classic error feedback with the step size that is best at zeta = 100 on a separate seed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from lightning.pytorch import LightningModule, seed_everything
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from benchmarks.papers.runs import TUNING_SEED, Curves, Runs, fit, print_row, spread
+from benchmarks.papers.runs import TUNING_SEED, Curves, Runs, fit, print_header, print_row, spread
 from lightning_fed import EControlStrategy
 from lightning_fed.compression import Identity, TopK
 from lightning_fed.data import FederatedDataset
@@ -66,10 +66,10 @@ def report(run: Runs, axes: Any, seeds: Sequence[int]) -> None:
         f"classic, tuned step {tuned}": {"feedback": "ef", "lr": tuned},
         "uncompressed": {"feedback": "none", "compressed": False},
     }
-    print_row("Method", *(f"zeta {zeta}" for zeta in ZETAS))
+    print_header("Method", *(f"zeta {zeta}" for zeta in ZETAS))
     for name, settings in methods.items():
         errors = [[error(seed=seed, zeta=zeta, **settings) for seed in seeds] for zeta in ZETAS]
-        print_row(name, *(spread(each, ".5f") for each in errors))
+        print_row(name, *(spread(np.multiply(each, 1000), ",.2f") for each in errors))
         axes.plot([*map(str, ZETAS)], np.mean(errors, axis=1), "o-", label=name)
     axes.set(title="EControl", xlabel="heterogeneity zeta", ylabel="squared error", yscale="log")
     axes.legend(frameon=False, fontsize="small")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from benchmarks.papers.runs import TUNING_SEED, Curves, Runs, cost_to_reach, draw, fit_config, print_row
+from benchmarks.papers.runs import TUNING_SEED, Curves, Runs, cost_to_reach, draw, fit_config, print_header, print_row
 
 SEEDS = (0, 1, 2)
 TARGET = 0.95
@@ -26,11 +26,12 @@ def report(run: Runs, axes: Any, seeds: Sequence[int]) -> None:
         return cost_to_reach(curves, TARGET, "step")
 
     tuned = min(ADAMW, key=lambda settings: steps(run(train, seed=TUNING_SEED, **settings)))
-    methods = {"Grokfast": {"filtered": True}, "Adam": {"weight_decay": 0.0}, "tuned AdamW": tuned}
-    print_row("Method", "Settings", "Steps to 95 %", "Last accuracy")
+    adamw = f"AdamW, tuned: rate {tuned['lr']:g}, decay {tuned['weight_decay']:g}"
+    methods = {"Grokfast": {"filtered": True}, "Adam": {"weight_decay": 0.0}, adamw: tuned}
+    print_header("Method", "Steps to 95 %", "Last accuracy")
     for name, settings in methods.items():
         runs = [run(train, seed=seed, **settings) for seed in seeds]
-        reached = ", ".join(f"{steps(curves):.0f}" for curves in runs)
-        print_row(name, settings, reached, ", ".join(f"{curves['val/acc'][-1]:.1%}" for curves in runs))
-        draw(axes, runs, "step", "val/acc", name)
+        reached = ", ".join(f"{steps(curves):.0f}".replace("inf", "none") for curves in runs)
+        print_row(name, reached, ", ".join(f"{curves['val/acc'][-1]:.1%}" for curves in runs))
+        draw(axes, runs, "step", "val/acc", name.partition(":")[0])
     axes.set(title="Grokfast", xlabel="step", ylabel="validation accuracy")

@@ -21,12 +21,13 @@ from benchmarks.papers.runs import (
     draw,
     fit_config,
     paired_difference,
+    print_header,
     print_row,
     spread,
 )
 
 SEEDS = (0, 1, 2)
-LEARNING_RATES = (0.02, 0.05, 0.1)
+LEARNING_RATES = (0.05, 0.1, 0.2)
 TARGET = 0.8
 OVERRIDES: dict[str, dict[str, Any]] = {
     "MoDeST": {},
@@ -56,14 +57,13 @@ def report(run: Runs, axes: Any, seeds: Sequence[int]) -> None:
     sampled = max(LEARNING_RATES, key=lambda lr: accuracy(run(train, seed=TUNING_SEED, method="FedAvg", lr=lr)))
     gossip = min(LEARNING_RATES, key=lambda lr: megabytes(run(train, seed=TUNING_SEED, method="gossip", lr=lr)))
     results = {}
-    print_row("Method", "Learning rate", "Accuracy", "Rounds to 80 %", "MB to 80 %")
+    print_header("Method", "Learning rate", "Accuracy", "Rounds to 80 %", "MB to 80 %")
     for method, lr in {"MoDeST": sampled, "FedAvg": sampled, "gossip": gossip}.items():
         runs = results[method] = [run(train, seed=seed, method=method, lr=lr) for seed in seeds]
         final = "" if method == "gossip" else spread([*map(accuracy, runs)], ".2f")
         rounds = [cost_to_reach(curves, TARGET, "round") for curves in runs]
         print_row(method, lr, final, spread(rounds, ".0f"), spread([*map(megabytes, runs)], ".0f"))
         draw(axes, runs, "bytes", "val/acc", method)
-    print("MoDeST minus FedAvg:", paired_difference(*([*map(accuracy, results[n])] for n in ("MoDeST", "FedAvg"))))
-    ratios = np.divide(*([*map(megabytes, results[name])] for name in ("gossip", "MoDeST")))
-    print("Bytes of gossip over those of MoDeST:", ratios.round(1))
+    difference = paired_difference(*([*map(accuracy, results[name])] for name in ("MoDeST", "FedAvg")))
+    print_row("MoDeST minus FedAvg", "", difference, "", "")
     axes.set(title="MoDeST", xlabel="bytes sent", ylabel="test accuracy", xscale="log", ylim=(0.6, None))

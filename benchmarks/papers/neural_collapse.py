@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.papers.images import ConvClassifier, subset
-from benchmarks.papers.runs import Curves, Runs, draw, fit, print_row
+from benchmarks.papers.runs import Curves, Runs, draw, fit, print_header, print_row
 from lightning_fed.callbacks import NeuralCollapseMonitor
 
 SEEDS = (0, 1, 2)
@@ -37,7 +37,7 @@ def train(seed: int, weight_decay: float, per_class: int = 200, epochs: int = 15
 
 
 def report(run: Runs, axes: Any, seeds: Sequence[int], control: bool = True, **protocol: Any) -> None:
-    print_row("Weight decay", "Seed", "First epoch without errors", *(f"{name} then, at the end" for name in METRICS))
+    print_header("Weight decay", "Seed", "First epoch without errors", *map(str.upper, METRICS))
     for decay, chosen in [(5e-3, seeds), (5e-4, seeds[:1])][: 1 + control]:
         runs = [run(train, seed=seed, weight_decay=decay, **protocol) for seed in chosen]
         draw(axes, runs, "epoch", "nc1", f"weight decay {decay}")
@@ -46,7 +46,7 @@ def report(run: Runs, axes: Any, seeds: Sequence[int], control: bool = True, **p
                 print_row(decay, seed, "none")
                 continue
             fitted = curves["val/acc"].index(1)
-            cells = (f"{curves[name][fitted]:.3g}, {curves[name][-1]:.3g}" for name in METRICS)
+            cells = (f"{curves[name][fitted]:.2g}→{curves[name][-1]:.2g}" for name in METRICS)
             print_row(decay, seed, int(curves["epoch"][fitted]), *cells)
             axes.plot(curves["epoch"][fitted], curves["nc1"][fitted], "k.")
     axes.set(title="Neural collapse (dots: zero error)", xlabel="epoch", ylabel="NC1", yscale="log")
