@@ -30,9 +30,13 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_known, given
 from lightning_fed.constraints import OptionConstraints, check_constraints, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
-from lightning_fed.federation.checkpoints import arguments
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
-from lightning_fed.federation.checkpoints.settings import plain
+from lightning_fed.federation.checkpoints.settings import (
+    constructor_settings,
+    overridden_defaults,
+    plain,
+    running_constructors,
+)
 from lightning_fed.federation.checks.settings import listed_patterns, listed_rules
 from lightning_fed.federation.clients.state import DeclaredState, declared
 from lightning_fed.federation.federation import Federation
@@ -161,10 +165,6 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         *COMPONENTS,
     )
 
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        super().__init_subclass__(**kwargs)
-        arguments.record_arguments(cls)
-
     def __init__(
         self,
         num_clients: int | None = None,
@@ -211,7 +211,7 @@ class FederatedStrategy(Algorithm, StrategyHooks):
     ) -> None:
         if unknown:
             reject_wrapper_arguments(unknown)
-            check_known(unknown, arguments.constructor_settings(self))
+            check_known(unknown, constructor_settings(self))
         policy = Policy(
             local_epochs=local_epochs,
             local_steps=local_steps,
@@ -237,10 +237,10 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         check_kinds(VirtualClock, **given(clock=clock))
         check_choice("on_missing_state", on_missing_state, "raise", "restart")
         check_phases(type(self).__name__, self.phases, self.extra_models)
-        self._replaced_settings = arguments.replaced_settings(self)
-        free, settings = declared(self, "free_settings"), arguments.constructor_settings(self)
-        self._settings = {name: value for name, value in settings.items() if name not in free}
-        self._overridden_defaults = arguments.overridden_defaults(self, self._settings)
+        self._arguments = running_constructors(self)[-1]
+        free = declared(self, "free_settings")
+        self._settings = {name: value for name, value in constructor_settings(self).items() if name not in free}
+        self._overridden_defaults = overridden_defaults(self, self._settings)
         self._is_optimizer_state_auto = optimizer_state is None
         if optimizer_state is None:
             is_stateful = self._has_stateful_clients or isinstance(participation, FullParticipation | None)
@@ -418,6 +418,3 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         self._num_clients = results["num_clients"]
         self.fit.take_worker_results(trainer, results)
         self._checkpointing.was_fitted_in_workers |= trainer.state.fn == TrainerFn.FITTING
-
-
-arguments.record_arguments(FederatedStrategy)

@@ -128,55 +128,14 @@ def test_a_used_pfedme_strategy_is_pickled_with_its_rule():
     assert isinstance(pickle.loads(pickle.dumps(strategy)).federation.rules[-1], Halved)
 
 
-class Reassigns(fed.FedAvgStrategy):
-    def __init__(self, kept=None, used=None, same=1, **options):
-        kept, used = kept or 0.5, used or 0.25
-        self.kept, self.scaled, self.same = kept, 2 * used, same
-        options["local_steps"] *= 2
+class Converts(fed.FedAvgStrategy):
+    def __init__(self, sizes, scale=None, **options):
+        sizes, scale = [*sizes], scale or 0.5
+        options.pop("hook")
         super().__init__(**options)
 
 
-def resume_format_3(strategy, **saved):
-    """With the settings that 0.3.0 saved: the arguments as the constructors had changed them."""
-    fitted(copy.deepcopy(strategy), max_epochs=1).save_checkpoint("a.ckpt")
-
-    class Earlier(pl.plugins.TorchCheckpointIO):
-        def load_checkpoint(self, path, *args, **kwargs):
-            checkpoint = torch.load(path, weights_only=False)
-            checkpoint["lightning_fed"]["settings"] |= saved
-            checkpoint["lightning_fed"]["lightning_fed_format"] = 3
-            return checkpoint
-
-    trainer = silent_trainer(strategy, max_epochs=2, plugins=[Earlier()])
-    trainer.fit(FastClassifier(norm=False, dropout=0.0), *loaders(clients(2), shuffle=False), ckpt_path="a.ckpt")
-    assert trainer.strategy.round == 2
-
-
-def test_a_constructor_that_changes_its_arguments_resumes(in_tmp_path):
-    resume_format_3(Reassigns(num_clients=2, local_steps=1), kept=0.5, local_steps=2)
-    with pytest.warns(UserWarning, match="has used=0.25, but this run was given None"):
-        resume_format_3(Reassigns(num_clients=2, local_steps=1), used=0.25)
-
-
-@pytest.mark.parametrize("saved", [{"same": 2}, {"local_steps": 3}])
-def test_other_arguments_of_such_a_constructor_are_refused(saved, in_tmp_path):
-    with pytest.raises(ValueError, match=f"has {next(iter(saved))}="):
-        resume_format_3(Reassigns(num_clients=2, local_steps=1), **saved)
-
-
-class Pops(fed.FedAvgStrategy):
-    def __init__(self, **options):
-        self.scale = options.pop("scale", 1)
-        self.finish_construction(options)
-
-    def finish_construction(self, options):
-        super().__init__(**options)
-
-
-def test_an_argument_that_a_constructor_removes_is_pickled_and_compared(in_tmp_path):
-    trainer = fitted(Pops(num_clients=2, scale=3), max_epochs=1)
-    assert pickle.loads(pickle.dumps(trainer.strategy)).scale == 3
-    trainer.save_checkpoint("a.ckpt")
-    other = silent_trainer(Pops(num_clients=2, scale=4), max_epochs=2)
-    with pytest.raises(ValueError, match="has scale=3, but this run has 4"):
-        other.fit(FastClassifier(norm=False, dropout=0.0), *loaders(clients(2), shuffle=False), ckpt_path="a.ckpt")
+def test_arguments_are_saved_as_the_constructor_has_converted_them():
+    strategy = fitted(Converts((size for size in (1, 2)), hook=lambda: None, num_clients=2), max_epochs=1).strategy
+    assert (strategy.fixed_settings["sizes"], strategy.fixed_settings["scale"]) == ([1, 2], 0.5)
+    assert pickle.dumps(strategy)

@@ -99,6 +99,7 @@ def translate_constructor(cls: Any, keywords: Mapping[str, Keyword], translate: 
     current = cls.__init__
     signature = inspect.signature(current)
 
+    # `constructor_settings` records the `kwargs` of consecutive frames named `__init__`.
     def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
         other = None
         if old := {name: kwargs.pop(name) for name in keywords if name in kwargs}:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -11,7 +12,6 @@ from torch import Tensor
 
 from lightning_fed.compat.storage.format_1_algorithms import migrate_algorithm
 from lightning_fed.compat.storage.format_1_diffusion import migrate_diffusion
-from lightning_fed.compat.storage.format_3 import arguments_of_user
 from lightning_fed.compat.storage.migration import Migration, StoredFederation
 
 # The arguments that strategies had in format 1, without those that may change on resume.
@@ -68,7 +68,11 @@ class FromFormat1(Migration):
 
 def existing_arguments(strategy: object) -> list[str]:
     """The arguments that a run may have set without format 1 recording them, also those of a user's subclass."""
-    return sorted({*ARGUMENTS.split(), *arguments_of_user(strategy)})
+    names = set(ARGUMENTS.split())
+    for kind in type(strategy).__mro__:
+        if not kind.__module__.startswith("lightning_fed.") and "__init__" in vars(kind):
+            names.update(inspect.signature(vars(kind)["__init__"]).parameters)
+    return sorted(names)
 
 
 def dicts_with(keys: set[str], value: Any) -> Iterator[dict[Any, Any]]:

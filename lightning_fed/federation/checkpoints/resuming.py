@@ -12,8 +12,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed._lightning import CheckpointIO, Strategy, rank_zero_warn
-from lightning_fed.compat.storage import FORMAT_KEY, federation_migrations
-from lightning_fed.compat.storage.format_3 import settings_as_saved
+from lightning_fed.compat.storage import federation_migrations
 from lightning_fed.federation.checkpoints.durable_files import DurableCheckpointIO, followed, read_mapped
 from lightning_fed.federation.checkpoints.earlier_formats import migrated_files
 from lightning_fed.federation.checkpoints.manifest import DIRECTORY, MANIFEST, Manifest, has_manifest
@@ -25,7 +24,7 @@ from lightning_fed.federation.checkpoints.resaved_files import (
     weights_checksum,
 )
 from lightning_fed.federation.checkpoints.saving import ALGORITHM, KEY, LAST_STEP, block_name, last_step_name
-from lightning_fed.federation.checkpoints.settings import plain, require_equal
+from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.checkpoints.single_file import (
     STATELESS,
     can_restart_clients,
@@ -227,14 +226,12 @@ class FederationCheckpoint:
         return int(round - round % rounds_per_epoch if start is None else start)
 
     @refusing_by_name
-    def check(self, settings: Mapping[str, Any], defaults: Mapping[str, Any], strategy: Strategy) -> None:
+    def check(self, settings: Mapping[str, Any], defaults: Mapping[str, Any]) -> None:
         """Refuse to resume another federation. An argument that was added since it was saved must have its default.
 
         Raises:
             ValueError: naming what differs.
         """
-        if self.migrated or self.header[FORMAT_KEY] <= 3:
-            settings = settings_as_saved(self.header["settings"], settings, strategy, plain)
         implied = {name: value for name, value in defaults.items() if name not in self.header.get("unrecorded", ())}
         require_equal(implied | self.header["settings"], settings, str(self.path))
         require_directory(self.directory, self.path, self.header)

@@ -17,6 +17,53 @@ from lightning_fed.federation.plan.local_work import LocalWork
 
 # Instructions of Python that load one, by the names of several versions.
 NUMBERS = ("LOAD_CONST", "LOAD_SMALL_INT", "RETURN_CONST")
+
+
+def running_constructors(instance: object) -> list[dict[str, Any]]:
+    """The arguments of each constructor that is running for an object, the innermost first.
+
+    Only frames show an argument as its constructor has converted it, which is how checkpoints and pickles hold it.
+    """
+    levels: list[dict[str, Any]] = []
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals is globals():
+        frame = frame.f_back
+    while frame is not None and frame.f_code.co_name == "__init__":
+        names, _, keywords, values = inspect.getargvalues(frame)
+        if not names or values[names[0]] is not instance:
+            break
+        passed_on = values[keywords] if keywords is not None else {}
+        levels.append({**{name: values[name] for name in names[1:]}, **passed_on})
+        frame = frame.f_back
+    return levels
+
+
+def overridden_defaults(instance: object, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """The defaults of the settings that the user changed, as opposed to those that a class passes to its base."""
+    constructors = [vars(kind)["__init__"] for kind in type(instance).__mro__ if "__init__" in vars(kind)]
+    # Unwrapping leaves out deprecated keywords, which are compared under their current names.
+    signatures = [inspect.signature(inspect.unwrap(each)).parameters for each in constructors]
+    chosen = {*signatures[0], *running_constructors(instance)[-1]} & settings.keys()
+    defaults = {
+        name: plain(parameter.default)
+        for parameters in reversed(signatures)
+        for name, parameter in parameters.items()
+        if name in chosen and parameter.default is not parameter.empty
+    }
+    return {name: default for name, default in defaults.items() if settings.get(name, default) != default}
+
+
+def constructor_settings(instance: object) -> dict[str, Any]:
+    """The arguments of the constructors that are running for an object, from that of its class to the caller's.
+
+    What a class passes on to its base under the same name counts as the class was given it.
+    """
+    settings: dict[str, Any] = {}
+    for level in reversed(running_constructors(instance)):  # what the user has said comes first, and counts
+        settings = {**settings, **{name: value for name, value in level.items() if name not in settings}}
+    return {name: plain(value) for name, value in settings.items()}
+
+
 # What an attribute may be that a constructor has made of its arguments; sets and dictionaries fill up later.
 OF_SETTINGS = (bool, int, float, str, list, tuple, range, np.ndarray, torch.Tensor)
 

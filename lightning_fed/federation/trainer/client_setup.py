@@ -116,7 +116,7 @@ class ClientSetup:
                 and resume.header["settings"].get("optimizer_state", "reset") == "reset"
             ):
                 federation.policy.optimizer_state = strategy._settings["optimizer_state"] = "reset"  # as the run began
-            resume.check(strategy.fixed_settings, strategy._overridden_defaults, strategy)
+            resume.check(strategy.fixed_settings, strategy._overridden_defaults)
             strategy.seed = resume.header["seed"]  # before the algorithm is set up, whose messages may be random
             self._restore_clients(strategy, resume, fitting)
             self._checkpointing.resume = self._data.resumed = resume if fitting else None

@@ -8,7 +8,6 @@ from torch import nn
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_names
-from lightning_fed.federation.checkpoints.arguments import record_resolved
 from lightning_fed.strategies.adapters.freezing import trainable_names, training_only
 from lightning_fed.strategies.layer_search import find_head, warn_of_default
 from lightning_fed.strategies.server.fedavg import FedAvgStrategy
@@ -34,7 +33,6 @@ class FedPEFTStrategy(FedAvgStrategy):
         self.trains = [*trains] if isinstance(trains, (list, tuple)) and trains else [trains]
         for pattern in self.trains:
             check_names(trains=pattern)
-        record_resolved(self, trains=trains)
         super().__init__(**fedavg)
 
     def prepare(self, module: nn.Module) -> None:

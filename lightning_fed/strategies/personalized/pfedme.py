@@ -45,6 +45,8 @@ class PFedMeStrategy(PersonalizedStrategy):
             raise ValueError(f"The inner steps diverge with {personal_lr=} and {lam=}. Keep their product below 2.")
         rules = listed_rules(personalized.pop("local_rule", None))
         super().__init__(local_rule=[MoreauRule(self, lam, inner_steps, personal_lr), *rules], **personalized)
+        if rules and type(self).__init__ is PFedMeStrategy.__init__:  # for pickles, since it was removed above
+            self._arguments["local_rule"] = [*rules]
         self.lam, self.inner_steps, self.personal_lr, self.server_lr = lam, inner_steps, personal_lr, server_lr
 
     def prepare(self, module: nn.Module) -> None:

@@ -28,7 +28,6 @@ from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_callables, check_kinds, check_numbers, given
 from lightning_fed.compression import Layer
 from lightning_fed.constraints import OptionConstraints, members_of, shown, without_own_row
-from lightning_fed.federation.checkpoints.arguments import record_resolved
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.clients.state import declared, state_dtype
 from lightning_fed.federation.exchange.exchange import Exchange
@@ -117,7 +116,6 @@ class ServerStrategy(LocalWorkMixin):
         check_kinds(RobustMix, **given(robust=robust))
         check_kinds(Attack, **given(attack=attack))
         participation = checks.participation_for(cohort_size, cohort_fraction, participation, privacy)
-        record_resolved(self, participation=participation)
         super().__init__(participation=participation, **federation)
         if weighting is None:
             weighting = "uniform" if self.needs_uniform_weights else "samples"
