@@ -78,6 +78,11 @@ PROGRAMS = {
     ),
     "a phase freezes the toggled optimizer": ("resume", {"strategy": "fedrep", "two_optimizers": "in_turn"}),
     "CO2 ends before its first update": ("runs", {"strategy": "co2", "unequal": 61, "max_steps": 4}),
+    "a rank that is idle in the first manual step": (
+        "ranks",
+        {"strategy": "fedavg", "clients": 3, "cohort_size": 2, "batchnorm": True, "two_optimizers": "in_turn"}
+        | {"max_steps": 11, "scheduler": "warm_up"},
+    ),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

@@ -47,6 +47,7 @@ class JointStep:
         self._result = ClosureResult(closure_loss=None)
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         self.manual, self._manual_steps = manual(self.local), [1] * 4  # see `run_manual`
+        self._is_first_step = True
         self.runs_clients = False
         self._outcome: Outcome | None = None
         self.hooks = ModuleHooks(self.local)
@@ -239,6 +240,7 @@ class JointStep:
                 self.hooks.end(output, part)
             if number == 0:
                 self._manual_steps = [owner[name] - start for (owner, name), start in zip(counters, starts)]
+        self._inform_idle_ranks(joint)
         # global_step advances as if for one client, also on a rank whose clients have no work left in this round.
         for (owner, name), start, steps in zip(counters, starts, self._manual_steps):
             owner[name] = start + steps
@@ -247,6 +249,16 @@ class JointStep:
             self.manual.end_round()
         self._finish(joint)
         return output
+
+    def _inform_idle_ranks(self, joint: JointBatch) -> None:
+        """A rank without work in the fit's first step learns how a step advances optimizers and schedulers."""
+        federation, schedulers = self.federation, self.local.schedulers
+        if self._is_first_step and (joint.index or len(federation.cohort) < federation.num_clients):
+            answers = federation.ranks.gather_plain([self._manual_steps, schedulers.stepped()] if joint.parts else None)
+            if not joint.parts and any(answers):
+                self._manual_steps, stepped = next(filter(None, answers))
+                schedulers.follow(stepped)
+        self._is_first_step = False
 
     def _finish(self, joint: JointBatch) -> None:
         self.local.part = None

@@ -101,6 +101,15 @@ class SchedulerSteps:
             if not is_finished(step.args[0]):
                 step()
 
+    def stepped(self) -> list[int]:
+        """The numbers of the schedulers that this joint step has stepped without arguments, in order."""
+        steps = (step for step in self._settled + self._asked if len(step.args) == 1 and not step.keywords)
+        return [self._schedulers.index(step.args[0]) for step in steps]
+
+    def follow(self, stepped: list[int]) -> None:
+        """Let a rank without work take the steps that another has :meth:`stepped`."""
+        self._last = [partial(type(each := self._schedulers[number]).step, each) for number in stepped]
+
     def end_step(self) -> None:
         """The joint step is over. A rank whose clients had no work takes the steps of the one before, as others do."""
         if self._client is None and not self._settled:
