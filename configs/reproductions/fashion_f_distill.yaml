@@ -1,11 +1,11 @@
-# A reduced version of f-distill (Xu, Nie and Vahdat 2025): a one-step student of fashion_teacher.yaml, for about 14 CPU
+# A reduced version of f-distill (Xu, Nie and Vahdat 2025): a one-step student of fashion_teacher.yaml, for about 25 CPU
 # minutes.
 # Run it from a checkout: python -m benchmarks.diffusion.fashion_mnist --stages f_distill
 seed_everything: 0
 trainer:
   accelerator: cpu
   devices: 1
-  max_epochs: 8
+  max_epochs: 13
   limit_train_batches: 500 # a checkpoint every minute or two
   limit_val_batches: 0
   logger:
