@@ -48,7 +48,7 @@ class Purity:
         self._holders: list[tuple[Any, str]] = []  # the attributes with collections of parameters
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_found": None}  # it refers to the user's globals
+        return vars(self) | {"_found": None, "_holders": []}  # it refers to the user's globals
 
     @property
     def outside(self) -> OutsideState:
