@@ -7,6 +7,7 @@ import sys
 import warnings
 from collections import defaultdict
 from functools import partial
+from types import SimpleNamespace
 
 import lightning.pytorch as pl
 import numpy as np
@@ -45,6 +46,7 @@ class Program(pl.LightningModule):
         self.scores = tm.MetricCollection([tm.Precision(**TASK), tm.Recall(**TASK)], prefix="train/")
         self.error, self.calls = tm.MeanSquaredError(), torch.zeros(())
         self.large, self.array, self.weights = torch.ones(10_000), np.ones(10_000), [*self.parameters()]
+        self.kept = SimpleNamespace(weight=self.weights[0])
         self.outputs, self.history, self.meter, self.average = [], defaultdict(list), Meter(), None
 
     def training_step(self, batch, batch_idx):
@@ -353,7 +355,7 @@ IMPURE = {
     "retain_grad": (lambda self, loss, *_: loss.retain_grad(), "`retain_grad`"),
     "forward hook": (adds_a_hook, "registers a hook"),
     "weight": (shrinks_a_weight, "a parameter in place"),
-    "reference": (lambda self, loss, *_: loss + self.weights[0].sum() ** 2 / 100, "own reference to a parameter"),
+    "reference": (lambda self, loss, *_: loss + self.kept.weight.sum() ** 2 / 100, "own reference to a parameter"),
     "large tensor": (lambda self, loss, *_: loss / self.large.data.add_(1)[0].item(), "changes a tensor in place"),
     "array": (writes_an_array, "changes `array`"),
     "optimizer state": (lambda self, loss, *_: loss * len(self.optimizers().state), "optimizer"),
