@@ -53,6 +53,7 @@ if TYPE_CHECKING or PACKAGE == UNIFIED:
         ProgressBar,
         StochasticWeightAveraging,
         ThroughputMonitor,
+        Timer,
         TQDMProgressBar,
         WeightAveraging,
     )
@@ -153,6 +154,7 @@ else:
         ProgressBar,
         StochasticWeightAveraging,
         ThroughputMonitor,
+        Timer,
         TQDMProgressBar,
         WeightAveraging,
     )

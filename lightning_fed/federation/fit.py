@@ -108,7 +108,7 @@ class Fit:
 
     def _load(self, batch: JointBatch) -> None:
         if (sources := self.federation.sources) is not None:
-            sources.load(batch, self.federation.sampler)
+            sources.load(batch, self.federation.sampler, reads_ahead=self.federation.phases[batch.phase].after_mix)
             batch.replace(self.joint_step.module.trainer.precision_plugin.convert_input, one_by_one=True)
 
     def _show(self, batch: JointBatch) -> Any:

@@ -40,7 +40,7 @@ class IsolationCheck(EngineCallback):
     Before each round, forked processes train it with all clients and with single ones, which take turns. A client's
     weights after every local step must be the same in both. Validation and epoch hooks are repeated without the other
     clients too. The check changes neither the fit nor its logs or files, and ends by stating what it has covered. It
-    needs Linux and the CPU, and raises an error if it has compared nothing.
+    needs Linux and the CPU, and raises an error if it has compared nothing, or warns in a resumed fit.
 
     Args:
         num_clients: how many clients of each rank train alone in a round, those first that were checked least.
@@ -86,13 +86,16 @@ class IsolationCheck(EngineCallback):
         fit: CheckedFit = vars(self)["_fit"]
         self._patches.close()
         self.compared = dict(sorted(self.compared.items()))
-        if not self.compared:
+        if self.compared:
+            rank_zero_info(fit.coverage.verdict(fit.settings.samples.is_readable, self._omitted))
+        elif trainer.ckpt_path is None:
             raise ValueError(NOTHING_COMPARED)
-        rank_zero_info(fit.coverage.verdict(fit.settings.samples.is_readable, self._omitted))
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if not self.compared:  # training has not even started
+        if not self.compared and trainer.ckpt_path is None:  # training has not even started
             raise ValueError(NOTHING_COMPARED)
+        if not self.compared:  # the rest of a resumed fit may be too short
+            rank_zero_warn(NOTHING_COMPARED)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._patches.close()

@@ -10,9 +10,8 @@ from lightning_fed._lightning import Trainer, TrainerFn
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.layout import Layout
+from lightning_fed.federation.plan.step_counts import certain_rounds
 from lightning_fed.federation.strategy import FederatedStrategy
-
-MAX_CHECKED_ROUNDS = 10_000
 
 
 def count_sites(layout: Layout, clients: np.ndarray) -> int:
@@ -32,9 +31,7 @@ class CohortCheck(Extension):
         if self._has_checked or federation.participation.looks or federation.num_clients == federation.layout.num_hosts:
             return
         self._has_checked, first = True, federation.round
-        # Under max_steps, only the first round is certain to take place.
-        end = (trainer.max_epochs or 0) * federation.sampler.rounds_per_epoch if trainer.max_steps < 0 else 0
-        for round in range(first, min(max(end, first + 1), first + MAX_CHECKED_ROUNDS)):
+        for round in range(first, max(certain_rounds(trainer, federation.sampler), first + 1)):
             cohort = federation.participation.cohort(round, federation.num_trained, federation.seed)
             if (count := count_sites(federation.layout, np.asarray(cohort))) in (1, 2):
                 raise ValueError(

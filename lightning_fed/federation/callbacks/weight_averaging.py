@@ -20,7 +20,8 @@ class ConsensusAverage:
 
     def __init__(self, callback: Any, federation: Federation, patches: Patches) -> None:
         self._callback, self._federation = callback, federation
-        self._deferred = 0
+        self._deferred = self._step = 0  # updates that wait, and `global_step` after the last batch
+        self._fine_tuned = 0  # steps after an aggregation, which do not train the consensus model
         self._update: Callable[[], None] = lambda: self._average.update_parameters(federation.bank.module)
         self._before_cut: dict[str, Any] | None = None  # for a fit that resumes the round which this one has cut short
         patches.hide_from_copies(callback)
@@ -33,8 +34,10 @@ class ConsensusAverage:
 
     def _after_batch(self, hook: Callable[..., None], trainer: Trainer, module: LightningModule, *args: Any) -> None:
         callback, federation, self._before_cut = self._callback, self._federation, None
-        is_due = trainer.global_step > callback._latest_update_step
-        is_due = is_due and callback.should_update(step_idx=trainer.global_step - 1)
+        steps, self._step = trainer.global_step - self._step, trainer.global_step
+        is_fine_tuning = federation.phases[federation.position.joint_batch.phase].after_mix
+        self._fine_tuned += steps * is_fine_tuning
+        is_due = steps > 0 and not is_fine_tuning and callback.should_update(step_idx=self._step - self._fine_tuned - 1)
         is_single = federation.num_clients == len(federation.phases) == 1 and not federation.algorithm.hides_clients
         self._update = partial(hook, trainer, module, *args)
         if is_due:
@@ -63,15 +66,18 @@ class ConsensusAverage:
         return self._callback._average_model
 
     def _state_dict(self, state_dict: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-        return {**state_dict(), "deferred": self._deferred, "before_cut": self._before_cut}
+        own = {"deferred": self._deferred, "before_cut": self._before_cut, "fine_tuned": self._fine_tuned}
+        return {**state_dict(), **own}
 
     def _load_state_dict(self, load: Callable[[dict[str, Any]], None], state: dict[str, Any]) -> None:
         state = dict(state)
         self._deferred, self._before_cut = state.pop("deferred", 0), state.pop("before_cut", None)
+        self._fine_tuned = state.pop("fine_tuned", 0)
         load(state)
 
-    def _resume(self, hook: Callable[..., None], *args: Any) -> None:
+    def _resume(self, hook: Callable[..., None], trainer: Trainer, module: LightningModule) -> None:
+        self._step = trainer.global_step
         if self._before_cut is not None and self._federation.joint_index:
             self._average.load_state_dict(self._before_cut["average"])
             self._deferred, self._before_cut = self._before_cut["deferred"], None
-        hook(*args)
+        hook(trainer, module)

@@ -199,7 +199,9 @@ class FederationCheckpoint:
                 "goes on after that round's early aggregation, and differs from an uninterrupted fit."
             )
             return
-        checkpoint.update(last_step["entries"])
+        entries, weights = dict(last_step["entries"]), checkpoint["state_dict"]
+        weights.update({name: each for name, each in entries.pop("state_dict", {}).items() if name in weights})
+        checkpoint.update(entries)
         self.header.update(last_step["header"])
         self.reads_last_step = has_files
 

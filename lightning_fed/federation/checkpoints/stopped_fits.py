@@ -39,7 +39,7 @@ class LastStep:
     """What a checkpoint that was saved at the end of a fit's last batch would have, where the final one differs.
 
     Attributes:
-        entries: of Lightning's checkpoint.
+        entries: of Lightning's checkpoint; ``state_dict`` has only the frozen weights that aggregation changes.
         header: entries of the federation header.
         files: entries of this rank's files, by name.
         was_aggregated: whether the round was aggregated afterwards; otherwise the clients' state is the final one.
@@ -76,8 +76,6 @@ def stops_within_epoch(trainer: Trainer, federation: Federation, settings: dict[
     loop = trainer.fit_loop.epoch_loop
     if not is_stopping(trainer) or federation.extensions or is_private({"settings": settings}):
         return False
-    if federation.joint_index and federation.algorithm._writes_frozen_weights:
-        return False
     is_within = bool(federation.joint_index) or federation.round != federation.epoch_start
     return is_within and not loop.batch_progress.is_last_batch
 
@@ -98,7 +96,11 @@ def copy_last_step(
                 header = header_of(federation, {}, disk)
                 header = {key: value for key, value in header.items() if key not in OF_FINAL_HEADER}
                 files = contents_of(federation, running.saved(), {}, disk)
-            last_step = LastStep(trainer_state(trainer), *copy.deepcopy((header, files)), will_aggregate)
+            entries = trainer_state(trainer)
+            if will_aggregate and federation.algorithm._writes_frozen_weights:
+                frozen = ((name, each) for name, each in bank.module.named_parameters() if not each.requires_grad)
+                entries["state_dict"] = {name: each.detach().to("cpu", copy=True) for name, each in frozen}
+            last_step = LastStep(entries, *copy.deepcopy((header, files)), will_aggregate)
         if bound is not None:
             bank.bind_client(bound)
     return last_step

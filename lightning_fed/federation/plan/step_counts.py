@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from lightning_fed._lightning import EarlyStopping, Timer, Trainer
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
+
+MAX_CHECKED_ROUNDS = 1000
 
 
 def steps_per_phase(sampler: ClientBatchSampler, turns: np.ndarray) -> np.ndarray:
@@ -19,3 +22,10 @@ def active_clients(sampler: ClientBatchSampler, round: int) -> np.ndarray:
     """Which clients take each optimizer step of a round, bool ``[steps, N]``."""
     phases = steps_per_phase(sampler, sampler.turns_in(round))
     return np.concatenate([np.arange(steps.max())[:, None] < steps for steps in phases])
+
+
+def certain_rounds(trainer: Trainer, sampler: ClientBatchSampler) -> int:
+    """How many rounds an early check may take for certain; none if the fit can end before ``max_epochs``."""
+    may_stop = any(isinstance(each, (EarlyStopping, Timer)) for each in vars(trainer)["callbacks"])
+    epochs = 0 if may_stop or trainer.max_steps >= 0 else max(trainer.max_epochs or 0, 0)
+    return min(epochs * sampler.rounds_per_epoch, MAX_CHECKED_ROUNDS)

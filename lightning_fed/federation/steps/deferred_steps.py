@@ -44,7 +44,8 @@ class DeferredSteps(ManualSteps):
         self._name = type(local.federation.algorithm).__name__
         self._hyperparameters: dict[Optimizer, list[dict[str, Any]]] = {}  # when `step` was called
         self._gradients: dict[nn.Parameter, Tensor | None] = {}  # likewise, of the current client
-        self._hooked: set[Optimizer] = set()  # those that step through Lightning, which calls the callbacks
+        self._hooked: dict[Optimizer, int] = {}  # `global_step` when Lightning last called the callbacks for one
+        self._progress = local.module.trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress
         self._guards = ExitStack()
 
     def training_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -103,12 +104,13 @@ class DeferredSteps(ManualSteps):
     def _step_optimizers(self, closure: Callable[[], Any]) -> None:
         for optimizer in self.module.trainer.optimizers:
             for callback in self._of_common_state() if optimizer in self._hooked else ():
-                callback.on_before_optimizer_step(self.module.trainer, self.module, optimizer)
+                with Patch(self._progress.total, "completed", self._hooked[optimizer]):
+                    callback.on_before_optimizer_step(self.module.trainer, self.module, optimizer)
             with self.bank.training.entries.watch(optimizer):
                 optimizer.step(closure=closure)
 
     def _defer_hook(self, trainer: Any, module: LightningModule, optimizer: Optimizer) -> None:
-        self._hooked.add(optimizer)
+        self._hooked[optimizer] = trainer.global_step
 
     def _of_common_state(self) -> list[EntrywiseCallback]:
         """The callbacks whose state is in an optimizer that all clients share. They act on the exchanged gradient."""

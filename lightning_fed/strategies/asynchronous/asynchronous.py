@@ -23,6 +23,7 @@ from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.participation import Participation
+from lightning_fed.federation.plan.step_counts import certain_rounds
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
 from lightning_fed.strategies.asynchronous.timeline import Moment, Timeline
 from lightning_fed.strategies.server.server import ServerStrategy
@@ -30,7 +31,6 @@ from lightning_fed.strategies.weights.fedau import FedAU
 from lightning_fed.strategies.weights.ida import IDA
 
 COHORTS_BY_ARRIVAL = {"uniform_cohorts": "leave out {it}"}
-MAX_CHECKED_ROUNDS = 1000
 
 
 class AsynchronousStrategy(ServerStrategy):
@@ -172,9 +172,9 @@ class AsynchronousStrategy(ServerStrategy):
 
     def _all_arrive(self) -> bool:
         """Whether every client arrives in this round; in the first, also in those that are sure to follow."""
-        trainer, cohorts = self._connected_module.trainer, list[Any]([self.cohort])
-        if self.round == 0 and trainer.max_steps < 0:
-            rounds = min((trainer.max_epochs or 0) * self.sampler.rounds_per_epoch, MAX_CHECKED_ROUNDS)
+        cohorts = list[Any]([self.cohort])
+        if self.round == 0:
+            rounds = certain_rounds(self._connected_module.trainer, self.sampler)
             cohorts += self.participation.forecast(rounds, self.num_clients, self.seed) or []
         return all(len(cohort) == self.num_clients for cohort in cohorts)
 

@@ -13,7 +13,7 @@ from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.sources.feed import Feed, Position
-from lightning_fed.federation.plan.sources.loaders import LoaderView, Strided, independent
+from lightning_fed.federation.plan.sources.loaders import LoaderView, Strided, independent, is_map_style, members_of
 from lightning_fed.federation.plan.sources.sizes import ENDLESS, Size
 from lightning_fed.federation.plan.sources.source import CPU
 
@@ -51,10 +51,11 @@ class ClientSources:
         self._phase: tuple[tuple[int, int], int, np.ndarray] | None = None
         self._loaded: tuple[int, int] | None = None  # round and index of the last joint step
         self._before: dict[int, Position] = {}  # of the feeds that it read
+        self._ahead: dict[Feed, Feed] = {}
         self._active: set[int] = set()  # clients whose loaders may have workers
 
-    def load(self, joint: JointBatch, sampler: ClientBatchSampler) -> None:
-        """Read the minibatches of a joint step that is about to run."""
+    def load(self, joint: JointBatch, sampler: ClientBatchSampler, *, reads_ahead: bool = False) -> None:
+        """Read the minibatches of a joint step that is about to run; with ``reads_ahead``, keep the positions."""
         self._loaded, self._before = (joint.round, joint.index), {}
         if self.kind == "own" and joint.index == 0:
             sampled = {*np.concatenate(sampler.cohorts_of(joint.round)).tolist()} if self._active else set()
@@ -63,14 +64,28 @@ class ClientSources:
             self._active &= sampled
         self._active.update(part.client for part in joint.parts)
         shares = {}
+        if joint.begins_phase:
+            self._ahead = {}
         for feed, step, active, cohort in self._readers(joint, sampler):
-            self._before[feed.clients.start] = feed.position
+            if reads_ahead and all(map(is_map_style, members_of(feed.source.loader))):
+                feed = self._ahead_of(feed, step, self._phase_plan(joint, sampler)[1])
+            else:
+                self._before[feed.clients.start] = feed.position
             shares.update(feed.read(step, active, cohort))
         joint.stacked = None
         for part in joint.parts:
             part.batch, part.weight = shares[part.client]
         # What hooks draw must not depend on what this rank has read.
         seed_generators(derive_seed(Stream.DATA, sampler.seed, joint.round, joint.index), CPU)
+
+    def _ahead_of(self, feed: Feed, step: int, counts: np.ndarray) -> Feed:
+        """A copy of the feed for this phase, whose clients take ``counts`` steps; a resumed fit repeats its reads."""
+        if feed not in self._ahead:
+            self._ahead[feed] = ahead = feed.next_pass()
+            cohort = {client for client in feed.clients if counts[client]}
+            for earlier in range(step):
+                ahead.read(earlier, sorted(client for client in cohort if counts[client] > earlier), cohort)
+        return self._ahead[feed]
 
     def stop(self, round: int, index: int, sampler: ClientBatchSampler) -> None:
         """The fit ends after ``index`` joint steps of a round; keep the unread minibatches for the next round."""
@@ -134,7 +149,7 @@ class ClientSources:
 
     def restore(self, positions: Mapping[int, dict[str, Any]]) -> None:
         """Close the iterators of the given feeds, which continue from these positions."""
-        self._loaded = None
+        self._loaded, self._ahead = None, {}
         for client in self.feeds.keys() & positions.keys():
             self.feeds[client].load_state_dict(positions[client])
 

@@ -85,6 +85,12 @@ class Feed:
                 for client in self.clients
             }
 
+    def next_pass(self) -> Feed:
+        """A feed that begins with the source's next pass, and leaves this one's position alone."""
+        feed = Feed(self.source.next_pass(), self.clients, self.work)
+        feed.length, feed.is_truncated = self.length, self.is_truncated
+        return feed
+
     @property
     def position(self) -> Position:
         """Before the first minibatch that no client has received yet."""

@@ -21,6 +21,7 @@ from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_g
 from lightning_fed.federation.plan.sources.loaders import (
     batch_size_of,
     end_persistent_workers,
+    independent,
     is_map_style,
     length_of,
     members_of,
@@ -113,6 +114,14 @@ class Source:
         self.number, self.index = self.number + 1, 0
         if is_hugging_face_stream(self._dataset):  # it would start every pass from a loaded state
             self._dataset.load_state_dict({})
+
+    def next_pass(self) -> Source:
+        """A source over a copy of the loader, which begins with the next pass."""
+        if self._saved is not None and self._saved["has_memory"]:
+            self._seek()
+        source = Source(independent(self.loader), self.name, self.key)
+        source.number = self.number + bool(self.index)
+        return source
 
     def close(self) -> None:
         """Drop the iterator, which ends its workers."""
