@@ -14,6 +14,7 @@ from functools import lru_cache
 from types import FunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any, TypeVar
 
+from torch import Tensor
 from torch.quasirandom import SobolEngine
 
 Key = TypeVar("Key")
@@ -170,7 +171,7 @@ def with_attributes(kind: Any, attributes: Mapping[str, Any]) -> Any:
 
 
 def class_named(name: str) -> type:
-    """The latest definition of a restorable class or an enumeration, which may be local to a function.
+    """The latest definition of a restorable class, enumeration or tensor subclass, which may be local to a function.
 
     Raises:
         ValueError: if the program has not defined it.
@@ -181,6 +182,6 @@ def class_named(name: str) -> type:
         kinds += [child for child in children if child.__base__ is kind]
     for kind in reversed(kinds):
         is_named = name.endswith(kind.__qualname__) and name_of(kind) == name
-        if is_named and (is_restorable(kind) or issubclass(kind, Enum)):
+        if is_named and (is_restorable(kind) or issubclass(kind, (Enum, Tensor))):
             return kind
     raise ValueError(f"A client's saved state has an object of the class {name}. Import that class before resuming.")

@@ -142,3 +142,24 @@ def test_when_it_ends_clients_forget() -> None:
     federated(strategy, Grokfast(stop_step=2), max_epochs=2)
     memories = [strategy.bank.training.of(client)[0]["grokfast"] for client in range(3)]  # type: ignore[index]
     assert memories == [{}, {}, {}]
+
+
+class Manual(FastClassifier):
+    def __init__(self) -> None:
+        super().__init__(norm=False, dropout=0.0)
+        self.automatic_optimization = False
+
+    def training_step(self, batch: Any, batch_idx: int) -> None:
+        self.optimizers().zero_grad()
+        self.manual_backward(super().training_step(batch, batch_idx))
+        self.optimizers().step()
+
+
+def test_the_filter_stops_at_the_same_step_when_manual_steps_are_deferred() -> None:
+    def trained(make: Any) -> torch.Tensor:
+        torch.manual_seed(0)
+        module, strategy = make(), EControlStrategy(Identity(), num_clients=2)
+        silent_trainer(strategy, callbacks=[Grokfast(stop_step=2)], max_steps=3).fit(module, loaders(clients(2))[0])
+        return torch.nn.utils.parameters_to_vector(module.parameters())
+
+    torch.testing.assert_close(trained(Manual), trained(lambda: FastClassifier(norm=False, dropout=0.0)))

@@ -6,11 +6,13 @@ from lightning.pytorch.strategies import StrategyRegistry
 
 import lightning_fed as fed
 from lightning_fed.strategies import SHORT_NAMES
+from tests.generated.idioms import IDIOMS
 
 HEADLINE = ("fedavg", "dfedsam", "econtrol", "modest")
 ONE_STEP = ("econtrol", "dpsgd", "dsgt", "dproxsgt", "cdproxsgt", "beer")
 ANY_TOPOLOGY = ("dfedsam", "dfedsam-mgs", "gossip", "dfedavg", "dpsgd", "choco", "dsgt")
 LORA = ("fedit", "ffa-lora", "fedex-lora", "flexlora", "fedsa-lora")
+CLUSTERED = ("ifca", "fedem", "fedrc", "fedgmm")
 OWN_SECOND_PASS = ("dfedsam", "dfedsam-mgs", "mofedsam", "fedspeed", "fedgamma", "fedsmoo")
 LENGTH_OF_FIT = ("cosine", "one_cycle")  # schedulers that read estimated_stepping_batches
 
@@ -59,6 +61,7 @@ def draw(seed, number):
     for part in (draw_data, draw_rounds, draw_algorithm, draw_module, draw_trainer, draw_callbacks, draw_resuming):
         part(p)
     draw_plugins(p)
+    draw_idioms(p)
     return dict(p)
 
 
@@ -204,3 +207,27 @@ def draw_plugins(p):
         p.maybe("cohort_rule", 0.6, "curriculum", "stragglers", "dropped_stragglers")
     p.maybe("gradient_callback", 0.04, "orthogonal", "median")
     p.maybe("monitor", 0.06, "HealthMonitor", "GradientCoherence", "GradientWeightAlignment", "LocalLipschitz")
+
+
+def draw_idioms(p):
+    """Further ways to write the module, the loaders and the callbacks, in about half of the programs."""
+    if p.rng.random() < 0.5:
+        return
+    p.flags(**dict.fromkeys(IDIOMS, 0.1))
+    if "scheduler" in p or "two_optimizers" in p:
+        p.pop("warm_up_by_hand", None)
+    if p.get("clip") == "value":  # which fails without gradients, also in plain Lightning
+        p.pop("skips", None)
+    p.maybe("layer", 0.25, "layer_norm", "recurrent", "weight_norm", "spectral_norm")
+    p.flags(param_groups=0.2, augment=0.15, stream=0.25 * ("data" in p))
+    if "stream" not in p and "overfit_batches" not in p:
+        p.maybe("sampler", 0.2, "generator", "weighted")
+    if not {"averaging", "scheduler", "two_optimizers", "batchnorm"} & {*p}:
+        p.flags(swa=0.3)
+    p.flags(pruning=0.08 * ("averaging" not in p and "swa" not in p))
+    if p["strategy"] in CLUSTERED:  # they refuse the first write, which cannot be known in advance
+        for key in ("shrinks", "pruning", "swa"):
+            p.pop(key, None)
+    if issubclass(StrategyRegistry[p["strategy"]]["strategy"], fed.PersonalizedStrategy):
+        p.maybe("new_clients", 0.3, 1)
+        p.maybe("personalize_every", 0.3, "validation", "end", 2)

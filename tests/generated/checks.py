@@ -5,11 +5,14 @@ from functools import cached_property
 
 import torch
 
+from lightning_fed import AsynchronousStrategy, OverlappedStrategy
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation import selection
 from tests.generated import schedule
+from tests.generated.axes import LENGTH_OF_FIT
 from tests.generated.fits import fit
 from tests.generated.learner import Learner, flatten
+from tests.generated.options import OF_STRATEGY, strategy_class
 from tests.generated.problem import max_epochs, num_clients
 from tests.generated.reference import Reference, unsupported
 from tests.generated.verdicts import Crashed, Outcome, Refused, Skipped, Verdict, Wrong
@@ -21,6 +24,14 @@ OBSERVERS = (
 )
 BETWEEN_STEPS = "isolation", "federation_monitor", "profiler", "accumulate_grad_batches", "averaging", "random_hook"
 VALIDATION = ("val_check_interval", "check_val_every_n_epoch", "cross_evaluate")
+# What plain Lightning lacks, or defines differently: the federation's options, random numbers and weight averaging.
+NOT_ALONE = (
+    *OF_STRATEGY,
+    *("unequal", "client_validation", "per_client", "clock", "participation", "server_optimizer", "server_scheduler"),
+    *("robust", "attack", "compressor", "weight_rule", "cohort_rule", "federation_monitor", "isolation", "monitor"),
+    *("shuffle", "dropout", "random_hook", "augment", "sampler", "averaging", "precision", "overfit_batches"),
+)
+DELAYED = AsynchronousStrategy, OverlappedStrategy  # SWA may average only the untrained model of their first round
 # How often the search runs each check that needs another fit.
 SAMPLED = {
     "resume": 0.6,
@@ -30,6 +41,7 @@ SAMPLED = {
     "ranks": 0.1,
     "replicas": 0.12,
     "ahead": 0.15,
+    "alone": 0.2,
 }
 
 
@@ -43,17 +55,20 @@ def checks_for(p, rng=None):
         "runs": True,
         "schedule": True,
         "reference": unsupported(p) is None,
-        "best": "best" in p,
-        "resume": True,
+        # As in plain Lightning, these change the weights after they were scored, and a checkpoint has no pruning masks.
+        "best": "best" in p and not {"shrinks", "pruning", "swa"} & {*p},
+        "resume": "pruning" not in p,
         "observers": True,
         # These compare closely, which only float64 allows.
         **dict.fromkeys(["vectorized", "traced"], "precision" not in p),
         # As under DDP, limit_val_batches counts the batches of each rank.
         "ranks": not {"precision", "limit_val_batches"} & {*p},
-        # Each replica has its own batch statistics and random numbers.
+        # Each replica has its own batch statistics, random numbers and branches.
         "replicas": not {"precision", "limit_val_batches", "batchnorm", "dropout", "random_hook"} & {*p}
+        and not {"baseline", "branch", "skips", "augment", "sampler", "stream"} & {*p}
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
+        "alone": True,
     }
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
@@ -123,6 +138,7 @@ class Trial:
         shares_no_weight = self.p["strategy"] in ("fedins", "fedproto", "fedsa", "local")
         is_personal = run.evaluate == "personal" or shares_no_weight
         has_no_round = any("ended within round 0" in text or "server's first update" in text for text in run.warnings)
+        has_no_round |= "swa" in self.p and len(run.lengths) == 2 and issubclass(strategy_class(self.p), DELAYED)
         if largest_difference(run.weights, run.initial_weights)[0] == 0 and not (is_personal or has_no_round):
             raise Wrong("weights are untrained", f"after {run.global_step} steps")
         numbers, generator = list(run.hook_numbers.values()), torch.Generator()
@@ -186,8 +202,6 @@ class Trial:
             resumed = fit(p, resume=saved.path)
             if any("so this one step is inexact" in text for text in resumed.warnings) and "encoder" not in p:
                 raise Skipped("SAM has warned that it resumes within an accumulation window")
-            if p["strategy"] == "fedex-lora" and any("stopped within an epoch" in text for text in resumed.warnings):
-                raise Skipped("the fit has warned that it cannot undo the early change of the base weights")
             compare_runs(resumed, whole, 0)
             schedule.check_resumed_validations(resumed, whole, saved)
         except Refused as refusal:
@@ -205,9 +219,10 @@ class Trial:
             p = without(p, *VALIDATION, *["evaluate"] * (p.get("evaluate") != "personal"))
         compare_weights(fit(p, records=False, validates=validates), expected.weights, 0)
 
-    def same_as_sequential(self, run, tolerance):
-        compare_runs(run, self.run, tolerance)
-        places, expected = ([each.place for each in record.validations] for record in (run, self.run))
+    @staticmethod
+    def same_as(other, run, tolerance):
+        compare_runs(run, other, tolerance)
+        places, expected = ([each.place for each in record.validations] for record in (run, other))
         if places != expected:
             raise Wrong("validates at other times", f"at {places} instead of {expected}")
 
@@ -223,7 +238,7 @@ class Trial:
             run = fit(p, records=False)
         except Refused as refusal:
             raise Crashed("refuses to vectorize", *refusal.args) from refusal
-        self.same_as_sequential(run, 1e-8)
+        self.same_as(self.run, run, 1e-8)
         return "fell back" * any("clients_per_step" in text or "compile_clients" in text for text in run.warnings)
 
     def ahead(self):
@@ -240,6 +255,23 @@ class Trial:
             raise Wrong("global_step differs", f"{run.global_step} instead of {usual.global_step}")
         return "" if run.rounds_ahead else "fell back"
 
+    def alone(self):
+        """Clients with identical data train as plain Lightning does on that data."""
+        p = without(self.run and self.p, "strategy", *NOT_ALONE, *["sam"] * (self.p.get("sam") == "local_rule"))
+        if p.get("layer") == "spectral_norm":  # which is iterated once more for each global model
+            del p["layer"]
+        if "stream" in p and p.get("scheduler") in LENGTH_OF_FIT:  # plain Lightning does not count a stream
+            del p["scheduler"]
+        p |= {"identical": True, **({"data": "loaders"} if {"data", "stream"} & {*p} else {})}
+        is_live = "val_check_interval" in p or self.p["strategy"] != "fedavg"  # a server shows the last round's model
+        try:
+            plain = fit(p | {"clients": 1, "data": "unpartitioned"}, records=False)
+        except Outcome as outcome:
+            raise Skipped("plain Lightning fails", *outcome.args[:1]) from outcome
+        run = fit(p | {"strategy": "gossip" if is_live else "fedavg", "optimizer_state": "keep"}, records=False)
+        plain.bytes = run.bytes
+        self.same_as(plain, run, 1e-8)
+
     def traced(self):
         return self.vectorized(compile_clients="trace")
 
@@ -249,7 +281,7 @@ class Trial:
             raise Skipped("the fit has warned that a limit of batches counts per rank")
         run = self.on_two_ranks(self.without_side_effects | {"devices": 2, **options})
         run.logged.pop("train_loss_step", None)  # covers only the rank's own clients
-        self.same_as_sequential(run, 1e-6)
+        self.same_as(self.run, run, 1e-6)
 
     def replicas(self):
         """Two ranks that share each client, with half the batch size, equal one."""

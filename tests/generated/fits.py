@@ -12,7 +12,8 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 
 import lightning_fed
 from lightning_fed import MoDeSTStrategy, ServerStrategy
-from tests.generated.module import RECORD, Data, module_of
+from tests.generated.data import Data
+from tests.generated.module import RECORD, module_of
 from tests.generated.options import callbacks_of, strategy_class, strategy_options, trainer_options
 from tests.generated.problem import BATCH
 from tests.generated.verdicts import Crashed, Refused, Skipped
@@ -94,7 +95,7 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
     """Run a program in a new folder below the working directory.
 
     Args:
-        p: the program.
+        p: the program; without a strategy, it runs in plain Lightning.
         saves: whether to save a checkpoint to resume from.
         resume: the path of such a checkpoint.
         records: whether to record each local step, which prevents vectorizing.
@@ -109,12 +110,13 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         try:
-            strategy = strategy_class(p)(**strategy_options(p))
+            strategy = strategy_class(p)(**strategy_options(p)) if "strategy" in p else "auto"
+            record.evaluate = getattr(strategy, "evaluate", None)
             record.callbacks, options = callbacks_of(p, folder), trainer_options(p, folder)
             callbacks = [*record.callbacks.values(), Recorder(), *([OneCheckpoint(p, folder)] if saves else [])]
             options["enable_checkpointing"] |= saves
             trainer = Trainer(strategy=strategy, callbacks=callbacks, **options)
-            validates_clients = "client_validation" in p or strategy.evaluate == "personal"
+            validates_clients = "client_validation" in p or record.evaluate == "personal"
             data = Data(p, BATCH // p.get("ranks_per_client", 1), validates_clients)
             if "datamodule" in p and validates:
                 trainer.fit(module, datamodule=data, ckpt_path=resume)
@@ -126,9 +128,10 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
             if torch.are_deterministic_algorithms_enabled():
                 torch.use_deterministic_algorithms(False)
     record.weights, record.logged = weights_of(module), metrics_of(trainer, "train_")
-    record.bytes, record.global_step = strategy.exchange.total_bytes, trainer.global_step
-    record.rounds_ahead = getattr(strategy.fit.joint_step, "rounds_ahead", 0)
-    record.evaluate, record.warnings = strategy.evaluate, [str(each.message) for each in caught]
+    record.global_step, record.warnings = trainer.global_step, [str(each.message) for each in caught]
+    if "strategy" in p:
+        record.bytes = strategy.exchange.total_bytes
+        record.rounds_ahead = getattr(strategy.fit.joint_step, "rounds_ahead", 0)
     return record
 
 

@@ -1,19 +1,17 @@
-"""A program's LightningModule and loaders, written as a user would write them."""
+"""A program's LightningModule, written as a user would write it."""
 
 from collections import namedtuple
 from contextvars import ContextVar
 
-import numpy as np
 import torch
-from lightning.pytorch import LightningDataModule, LightningModule
+from lightning.pytorch import LightningModule
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics.classification import MulticlassAccuracy, MulticlassF1Score
 
-from lightning_fed.data import ClientLoaders, FederatedDataset
 from tests.generated import problem
 from tests.generated.axes import LORA
-from tests.generated.problem import BATCH, CLASSES, PER_STEP
+from tests.generated.idioms import IDIOMS
+from tests.generated.problem import CLASSES, PER_STEP
 
 # The fit's record. It is kept outside the module, where it would be a client's state.
 RECORD = ContextVar("record")
@@ -21,7 +19,7 @@ Step = namedtuple("Step", "x y generator_state loss")
 
 
 def network(p):
-    if p["strategy"] not in LORA:
+    if p.get("strategy") not in LORA:
         return problem.network(p)
     from peft import LoraConfig, get_peft_model
 
@@ -56,7 +54,7 @@ class Classifier(LightningModule):
         if self.p.get("two_optimizers") == "in_turn":
             self.toggle_optimizer(self.optimizers()[0])
         logits = self(x)
-        loss = cross_entropy(logits, y)
+        loss = self.regularized(cross_entropy(logits, y), y)
         if self.records and self.training and self.trainer.training:  # only the first pass counts
             step = Step(x.detach().clone(), y.clone(), state, loss.item())
             RECORD.get().steps.setdefault(self.place(batch_idx), step)
@@ -66,6 +64,9 @@ class Classifier(LightningModule):
             self.train_acc(logits, y)
             self.log("train_acc", self.train_acc, on_step=False, on_epoch=True)
         return loss if self.automatic_optimization else self.optimize(loss, x, y)
+
+    def regularized(self, loss, y):
+        return loss
 
     def optimize(self, loss, x, y):
         first, second = self.optimizers()
@@ -125,26 +126,8 @@ class NoisyClassifier(Classifier):
 
 
 def module_of(p, records):
+    kind = NoisyClassifier if "random_hook" in p else Classifier
+    if mixins := [mixin for key, mixin in IDIOMS.items() if key in p]:
+        kind = type(kind.__name__, (*mixins, kind), {})
     # Lightning converts to float64 only after it has loaded a checkpoint and set up WeightAveraging.
-    return (NoisyClassifier if "random_hook" in p else Classifier)(p, records).to(problem.dtype_of(p))
-
-
-class Data(LightningDataModule):
-    def __init__(self, p, batch_size, validates_clients):
-        super().__init__()
-        self.p, self.batch_size, self.validates_clients = p, batch_size, validates_clients
-
-    def train_dataloader(self):
-        p, (x, y), shards = self.p, problem.training_samples(self.p), problem.shards(self.p)
-        options = {"batch_size": self.batch_size, "shuffle": "shuffle" in p, "drop_last": "drop_last" in p}
-        if p.get("data") == "loaders":
-            return ClientLoaders([DataLoader(TensorDataset(x[shard], y[shard]), **options) for shard in shards])
-        samples = TensorDataset(x, y)
-        return DataLoader(samples if "data" in p else FederatedDataset(samples, shards), **options)
-
-    def val_dataloader(self):
-        x, y = problem.validation_samples(self.p)
-        if not self.validates_clients:
-            return DataLoader(TensorDataset(x, y), batch_size=BATCH)
-        parts = np.array_split(np.arange(len(x)), problem.num_clients(self.p))
-        return ClientLoaders([DataLoader(TensorDataset(x[part], y[part]), batch_size=BATCH) for part in parts])
+    return kind(p, records).to(problem.dtype_of(p))

@@ -22,6 +22,7 @@ OF_STRATEGY = (
     *("local_steps", "local_epochs", "rounds_per_epoch", "optimizer_state", "float_buffers", "own_parameters", "seed"),
     *("evaluate", "cross_evaluate", "log_clients", "rows_device", "save_client_models", "schedule_by", "on_nonfinite"),
     *("on_missing_state", "cohort_size", "cohort_fraction", "weighting", "max_update_norm", "mu", "error_feedback"),
+    *("new_clients", "personalize_every"),
     *("topology", "gossip_steps", "message_dtype", "clients_per_step", "compile_clients", "ranks_per_client"),
 )
 OF_TRAINER = (
@@ -98,6 +99,8 @@ def callbacks_of(p, folder):
         "grokfast": lambda: callbacks.Grokfast(alpha=0.8, lamb=0.5),
         "early_stopping": lambda: lightning_callbacks.EarlyStopping("val_loss", MIN_DELTA, patience=1, strict=False),
         "averaging": lambda: AVERAGING[p["averaging"]](),
+        "swa": lambda: lightning_callbacks.StochasticWeightAveraging(0.02, 2, annealing_epochs=1, device=None),
+        "pruning": lambda: lightning_callbacks.ModelPruning("l1_unstructured", parameter_names=["bias"], amount=0.2),
         "collapse": lambda: callbacks.NeuralCollapseMonitor(every_n_epochs=2, plots=False),
         "federation_monitor": lambda: callbacks.FederationMonitor(plots=False),
         "lr_monitor": lightning_callbacks.LearningRateMonitor,

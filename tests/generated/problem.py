@@ -6,6 +6,7 @@ from itertools import accumulate
 
 import torch
 from torch import nn
+from torch.nn.utils import parametrizations
 from torch.optim import lr_scheduler
 
 CLASSES, FEATURES, HIDDEN, BATCH, VALIDATION_SAMPLES = 4, 6, 8, 8, 13
@@ -43,7 +44,9 @@ def _samples(are_tokens, count, seed):
 
 
 def training_samples(p):
-    return _samples(p.get("body") == "embedding", sum(map(len, shards(p))), 1)
+    copies = num_clients(p) if "identical" in p else 1
+    x, y = _samples(p.get("body") == "embedding", sum(map(len, shards(p))) // copies, 1)
+    return x.repeat(copies, 1), y.repeat(copies)
 
 
 def validation_samples(p):
@@ -52,6 +55,19 @@ def validation_samples(p):
 
 def halve(layer, inputs, output):
     return output / 2
+
+
+class Recurrent(nn.GRU):
+    def forward(self, x):
+        return super().forward(x[None])[0][0]
+
+
+LAYERS = {
+    "layer_norm": partial(nn.LayerNorm, HIDDEN),
+    "recurrent": partial(Recurrent, HIDDEN, HIDDEN),
+    "weight_norm": lambda: parametrizations.weight_norm(nn.Linear(HIDDEN, HIDDEN)),
+    "spectral_norm": lambda: parametrizations.spectral_norm(nn.Linear(HIDDEN, HIDDEN)),
+}
 
 
 class Network(nn.Module):
@@ -73,6 +89,8 @@ class Network(nn.Module):
         elif "tied" in p:
             self.twin = nn.Linear(HIDDEN, HIDDEN)
             self.twin.weight = self.hidden.weight
+        if "layer" in p:
+            self.twin = LAYERS[p["layer"]]()
         self.encoder.requires_grad_("encoder" not in p)
         self.needs_hook = "lazy_hook" in p
 
@@ -126,7 +144,14 @@ def optimizers(p, net):
     groups = {False: [], True: []}
     for name, weight in optimized_parameters(p, net).items():
         groups["two_optimizers" in p and ("head" in name or "lora_B" in name)].append(weight)
-    return [OPTIMIZERS[p.get("optimizer")](group) for group in groups.values() if group]
+    return [OPTIMIZERS[p.get("optimizer")](by_rate(p, group)) for group in groups.values() if group]
+
+
+def by_rate(p, weights):
+    """The parameters of an optimizer, perhaps in two groups."""
+    if "param_groups" not in p or len(weights) < 2:
+        return weights
+    return [{"params": weights[1:]}, {"params": weights[:1], "lr": 0.003}]
 
 
 def scheduler(p, optimizer, total_steps):

@@ -10,6 +10,7 @@ from collections import defaultdict
 
 from tests.generated import problem
 from tests.generated.algorithms import ALGORITHMS
+from tests.generated.idioms import IDIOMS
 from tests.generated.learner import Learner, assign
 from tests.generated.problem import BATCH, PER_STEP
 from tests.generated.verdicts import Skipped, Wrong
@@ -21,6 +22,10 @@ def unsupported(p):
         return "another algorithm"
     if {"weight_rule", "cohort_rule", "gradient_callback"} & {*p}:
         return "another rule for weights, cohorts or gradients"
+    if {*IDIOMS, "param_groups", "augment", "stream", "sampler", "swa", "pruning"} & {*p}:
+        return "an idiom of the module, the loaders or the callbacks"
+    if p.get("layer") == "spectral_norm":
+        return "power iteration"
     if "attack" in p or "message_dtype" in p or ("robust" in p and p["strategy"] != "fedavg"):
         return "an attack, rounded messages or robust gossip"
     if "overfit_batches" in p and p.get("data") == "loaders":

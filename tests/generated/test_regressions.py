@@ -83,6 +83,32 @@ PROGRAMS = {
         {"strategy": "fedavg", "clients": 3, "cohort_size": 2, "batchnorm": True, "two_optimizers": "in_turn"}
         | {"max_steps": 11, "scheduler": "warm_up"},
     ),
+    "FedEx-LoRA resumes a cut round": ("resume", {"strategy": "fedex-lora", "max_steps": 7, "save": "shorter_fit"}),
+    "fine-tuning keeps the loaders' positions": (
+        "observers",
+        {"strategy": "fedavg-ft", "data": "loaders", "shuffle": 1},
+    ),
+    "resuming within fine-tuning, with the loader's own generator": (
+        "resume",
+        {"strategy": "fedavg-ft", "data": "loaders", "shuffle": True, "sampler": "generator"}
+        | {"save": "step", "save_at": 5},
+    ),
+    "fine-tuning updates no weight average": ("observers", {"strategy": "fedavg-ft", "averaging": "ema_every_2"}),
+    "a resumed IsolationCheck with nothing left to compare": (
+        "resume",
+        {"strategy": "fedbuff", "clients": 3, "overfit_batches": 2, "max_epochs": 2, "isolation": True},
+    ),
+    "the teacher of a client that has not trained": ("resume", {"strategy": "modest", "teacher": True}),
+    "an average is swapped with teachers": (
+        "observers",
+        {"strategy": "fedavg", "averaging": "ema", "teacher": 1},
+    ),
+    "a pruned teacher": ("runs", {"strategy": "fedavg", "teacher": True, "pruning": True}),
+    "pruning ends vectorizing": ("vectorized", {"strategy": "fedavg", "pruning": True}),
+    "pruned sub-models": ("runs", {"strategy": "dynamic-reduction", "pruning": True}),
+    "choosing a cohort changes no attribute": ("resume", {"strategy": "fedavg", "participation": True, "baseline": 1}),
+    "choosing a cluster changes no attribute": ("ranks", {"strategy": "ifca", "baseline": True}),
+    "a write reaches clients that are under way": ("resume", {"strategy": "fedbuff", "shrinks": True}),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},
@@ -116,6 +142,6 @@ def test_a_late_client_refuses_ida_before_the_first_step(in_tmp_path):
 
 
 @pytest.mark.integration
-def test_fedex_lora_warns_when_it_resumes_a_round_that_was_aggregated_early(in_tmp_path):
-    p = {"strategy": "fedex-lora", "max_steps": 7, "save": "shorter_fit"}
-    assert "has warned" in Trial(p, ["resume"], None).verdicts()["resume"].kind
+def test_ida_is_not_refused_for_a_round_that_early_stopping_prevents(in_tmp_path):
+    p = {"strategy": "fedbuff", "unequal": 72, "weight_rule": "IDA", "max_epochs": 30, "early_stopping": True}
+    assert Trial(p, ["runs"], None).verdicts()["runs"].outcome != "refused"

@@ -16,6 +16,7 @@ from module_zoo import FEATURES, Net
 from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
 
+from lightning_fed import FedAvgStrategy
 from lightning_fed.data import FederatedDataset
 
 KINDS: dict[str, tuple[Callable[[], Any], Callable[[Any, float], Any]]] = {
@@ -105,3 +106,34 @@ def test_an_epochs_end_sees_the_results_of_all_clients(tmp_path: Path) -> None:
         assert mean == pytest.approx(by_sums, rel=1e-5)
     assert module.found[0][1] > module.found[1][1] > module.found[2][1]
     assert module.calls == 3 * number
+
+
+class Labelled(Tensor):
+    def __deepcopy__(self, memo: Any) -> Tensor:
+        raise AttributeError("results of arithmetic have no labels")
+
+
+class KeepsLabelled(Net):
+    kept: Any = None
+
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        loss = super().training_step(batch, batch_idx)
+        assert self.kept is None or (type(self.kept) is Labelled and self.kept.labels == ["loss"])
+        weight = 1.0 if self.kept is None else self.kept.item()
+        self.kept = loss.detach().as_subclass(Labelled)
+        self.kept.labels = ["loss"]
+        return loss * weight
+
+
+def test_a_tensor_subclass_resumes_with_its_attributes(tmp_path: Path) -> None:
+    x = torch.randn(24, FEATURES)
+
+    def fit(epochs: int, **resume: Any) -> Tensor:
+        torch.manual_seed(0)
+        trainer, module = silent_trainer(FedAvgStrategy(num_clients=3), max_epochs=epochs), KeepsLabelled()
+        trainer.fit(module, DataLoader(TensorDataset(x, x[:, :1]), 4), **resume)
+        trainer.save_checkpoint(tmp_path / f"{epochs}.ckpt")
+        return torch.nn.utils.parameters_to_vector(module.parameters())
+
+    fit(1)
+    assert torch.equal(fit(2, ckpt_path=tmp_path / "1.ckpt"), fit(2))

@@ -7,6 +7,7 @@ import pytest
 import pytorch_optimizer
 import torch
 from federations import silent_trainer
+from lightning.pytorch import Callback
 from module_zoo import FEATURES, Net
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import MeanMetric
@@ -16,11 +17,11 @@ from lightning_fed import FedAvgStrategy
 CLIENTS, STEPS = 4, 8  # Trainer steps in two epochs
 
 
-def count_warnings(words, module, **options):
+def count_warnings(words, module, callbacks=(), **options):
     x = torch.randn(CLIENTS * STEPS, FEATURES, generator=torch.Generator().manual_seed(0))
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        trainer = silent_trainer(FedAvgStrategy(num_clients=CLIENTS, **options), max_epochs=2)
+        trainer = silent_trainer(FedAvgStrategy(num_clients=CLIENTS, **options), max_epochs=2, callbacks=[*callbacks])
         trainer.fit(module, DataLoader(TensorDataset(x, x[:, :1]), 2))
     assert "training_step" not in vars(module)
     return sum(words in str(each.message) for each in caught)
@@ -146,3 +147,31 @@ class Viewing(Net):
 def test_an_attribute_that_is_a_view_of_a_weight(hook):
     assert count_warnings("'kept' keeps a view", Viewing(hook, torch.detach)) == 1
     assert count_warnings("keeps a view", Viewing(hook, lambda weight: weight.detach().clone())) == 0
+
+
+class ReturnsInputs(Net):
+    def training_step(self, batch, batch_idx):
+        return {"loss": super().training_step(batch, batch_idx), "inputs": batch[0]}
+
+
+@pytest.mark.parametrize(
+    ("read", "choice", "warnings", "calls"),
+    [
+        (lambda outputs: outputs["inputs"], None, 1, STEPS),
+        (lambda outputs: outputs.get("inputs"), None, 1, STEPS),
+        (lambda outputs: [*outputs.values()], None, 1, STEPS),
+        (lambda outputs: outputs["loss"], None, 0, STEPS),
+        (lambda outputs: outputs["inputs"], False, 0, STEPS),
+        (lambda outputs: outputs["inputs"], True, 0, STEPS * CLIENTS),
+    ],
+)
+def test_a_callback_is_told_that_it_collects_the_outputs_of_one_client(read, choice, warnings, calls):
+    class Collects(Callback):
+        runs_per_client = choice
+
+        def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+            collected.append(read(outputs))
+
+    collected = []
+    assert count_warnings("outputs are one client's", ReturnsInputs(), [Collects()]) == warnings
+    assert len(collected) == calls and all(each is not None for each in collected)

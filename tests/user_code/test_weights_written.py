@@ -16,11 +16,16 @@ from ranks import run_ranks
 from torch import Tensor, nn
 
 from lightning_fed import (
+    ADPSGDStrategy,
     ChocoStrategy,
+    DSGTStrategy,
     EControlStrategy,
     FedAsyncStrategy,
     FedAvgStrategy,
+    FedInitStrategy,
     GossipStrategy,
+    IFCAStrategy,
+    LogNormal,
     MoDeSTStrategy,
     VirtualClock,
 )
@@ -238,10 +243,33 @@ def test_what_is_written_between_rounds_is_every_clients(name: str) -> None:
     assert len(look.seen[0]) == N and (look.seen[0] == 0).all()
 
 
-def test_an_algorithm_that_keeps_copies_refuses_what_is_written_between_rounds() -> None:
-    strategy = ChocoStrategy(num_clients=N, compressor=TopK(0.5))
-    with pytest.raises(ValueError, match="weights were written between two rounds, which ChocoStrat"):
-        fit(strategy, seeded(Plain), callbacks=[Zeroes()])
+KEEP_COPIES = {
+    "choco": lambda: ChocoStrategy(num_clients=N, compressor=TopK(0.5)),
+    "dsgt": lambda: DSGTStrategy(num_clients=N),
+    "ad-psgd": lambda: ADPSGDStrategy(num_clients=N, clock=VirtualClock(LogNormal(0.1, 0.5))),
+    "fedasync": lambda: FedAsyncStrategy(num_clients=N, clock=VirtualClock(LogNormal(0.1, 1.0))),
+    "fedinit": lambda: FedInitStrategy(num_clients=N, cohort_size=1),
+}
+
+
+@pytest.mark.parametrize("name", KEEP_COPIES)
+def test_what_is_written_between_rounds_also_reaches_an_algorithms_copies_of_idle_clients(name: str) -> None:
+    class Masked(Plain):
+        """Only a stale copy can move the pruned weights."""
+
+        def on_after_backward(self) -> None:
+            self.net[0].weight.grad[:2] = 0
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.SGD(self.parameters(), lr=0.1)
+
+    strategy = KEEP_COPIES[name]()
+    assert float(fit(strategy, seeded(Masked), 5, callbacks=[Zeroes()]).net[0].weight.detach()[:2].abs().max()) < 1e-6
+
+
+def test_a_clustered_strategy_refuses_what_is_written_between_rounds() -> None:
+    with pytest.raises(ValueError, match="weights were written between two rounds, which IFCAStrat"):
+        fit(IFCAStrategy(num_clients=N, num_clusters=2, evaluate="clients"), seeded(Plain), callbacks=[Zeroes()])
 
 
 class Stages(Plain):
@@ -280,12 +308,6 @@ def test_all_aggregators_of_modest_have_what_is_written() -> None:
     trainer = silent_trainer(MoDeSTStrategy(num_clients=12, **settings), callbacks=callbacks)
     trainer.fit(module := Classifier(lr=0.0), *loaders(clients(12, 8, 0)))
     torch.testing.assert_close(module.net[0].weight, torch.ones_like(module.net[0].weight))
-
-
-def test_a_server_whose_clients_are_under_way_refuses_what_is_written() -> None:
-    strategy = FedAsyncStrategy(num_clients=N, clock=VirtualClock())
-    with pytest.raises(ValueError, match="FedAsyncStrategy does not support"):
-        fit(strategy, Plain(), callbacks=[LambdaCallback(on_train_epoch_end=fill_once)])
 
 
 class Shrinks(Plain):

@@ -30,6 +30,12 @@ class ClientView:
         self.tensors = [tensor for rows in local.bank.matrices for tensor in rows.tensors]
         self._places = [places_of(tensor, self.module) for tensor in self.tensors]
 
+    def check_places(self) -> None:
+        """Raise CannotVectorize if the module no longer has a tensor under its first name."""
+        for owner, name in (place for places in self._places for place in places):
+            if name not in owner:
+                raise CannotVectorize(f"has moved a layer's {name!r} during the fit, as pruning does")
+
     @contextmanager
     def showing(
         self, tensors: Sequence[Tensor], context: dict[str, Tensor], batch_values: dict[int, list[Any]] | None = None

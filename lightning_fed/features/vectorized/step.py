@@ -66,6 +66,7 @@ class VectorizedStep:
             CannotVectorize: if a setting or the module's state does not allow it.
         """
         check_step_settings(self.local)
+        self._view.check_places()
         self._purity.begin_step()
         metrics = [metric for owner in self._purity.outside.metrics.values() for metric in metrics_in(owner)]
         keeps_order = bool(metrics) if self.local.sees_ends else not all(map(only_sums, metrics))

@@ -95,6 +95,7 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
         if range(start, stop) == exchange.clients:  # a rank with other clients times them again
             bank.timed_group_size = content.get("clients_per_step")
         saved.positions |= copy.deepcopy(content.get("positions", {}))
+        saved.initial |= content.get("initial", {})
         positions = clients_of_block(federation, start, stop, content)
         for index, taken in content.get("steps_taken", {}).items():
             mine = copy.deepcopy({client: step for client, step in taken.items() if client in positions})
@@ -229,6 +230,7 @@ def restore_training(saved: FederationCheckpoint, bank: ClientBank, keeps_states
     while saved.states:
         rows, state = saved.states.pop()
         bank.load_states(rows, state if keeps_states else {**state, "optimizers": [], "other optimizers": {}})
+    bank.own.load_initial_tensors(saved.initial)
     bank.training.detach()  # from what Lightning's file has of the client that was bound
 
 
@@ -237,6 +239,7 @@ def restore_own_values(saved: FederationCheckpoint, bank: ClientBank) -> None:
     """Instead, to evaluate: what clients have changed in the module beside their rows."""
     for rows, state in saved.states:
         bank.load_own_values(rows, state)
+    bank.own.load_initial_tensors(saved.initial)
 
 
 def blocks(saved: FederationCheckpoint, federation: Federation) -> Iterator[tuple[int, int, dict[str, Any]]]:

@@ -58,6 +58,7 @@ class OwnValues:
         may_change: whether the module had tensors in no row, or room for them in a plain object, from the start.
         compares_all: in this joint step, also compare large tensors to which no write was recorded.
         keeps: whether clients keep what their turns change.
+        is_training: a step has begun in this fit.
         has_turn: the bound client is taking a turn whose changes it keeps.
         hooks: those that steps have installed, which all clients share.
     """
@@ -78,10 +79,11 @@ class OwnValues:
         self._of_all: dict[str, Any] = {}  # the combined values
         self._numbers: dict[str, list[float]] = {}  # those of all ranks by path, when they were last combined
         self._shown: dict[str, Any] = {}  # a copy of what hooks see in each place, to find what they write
+        self._overwritten: dict[str, tuple[Any, list[Any]]] = {}  # since the last step: as shown, and as clients had it
         self._counters: set[str] = set()  # paths of dictionary entries that steps have created and counted in
         self._pending: dict[int, tuple[dict[str, Any], dict[str, Any], torch.device]] = {}  # restored, without a place
         self._client: int | None = None
-        self._is_training = self._is_in_step = self.has_turn = self._is_due = self.compares_all = False
+        self.is_training = self._is_in_step = self.has_turn = self._is_due = self.compares_all = False
         self.keeps, self.hooks = True, InstalledHooks()
         self._hook_values = HookValues()
         self.detector = ChangeDetector(module, in_rows, width, shared, self.places, self._drop_replaced)
@@ -93,14 +95,14 @@ class OwnValues:
     def begin_step(self, compares_all: bool) -> None:
         """A joint step begins; see :attr:`compares_all`."""
         self.begin_epoch()  # Lightning skips that hook when it resumes within an epoch
-        self.compares_all, self._is_training, self._is_in_step, self._is_due = compares_all, True, True, True
+        self.compares_all, self.is_training, self._is_in_step, self._is_due = compares_all, True, True, True
 
     # ------------------------------------------------------------------------------------------------ a client's turn
 
     def begin_turn(self, client: int) -> None:
         """A client's code is about to run. Call it before :meth:`bind`, and also if the client is bound already."""
         if not self._is_in_step:
-            self._is_training = self._is_in_step = self._is_due = True
+            self.is_training = self._is_in_step = self._is_due = True
         if client == self._client and self._is_due:
             self.put_away()
             self.bind(client)
@@ -109,7 +111,7 @@ class OwnValues:
         """Give the module this client's values."""
         self._hide()
         if self._is_due and self._is_in_step:
-            self._is_due = False
+            self._is_due, self._overwritten = False, {}
             self.detector.refresh(self.compares_all)
             self._shared_writes.begin_step()
         self._client, self.has_turn = client, self._is_in_step and self.keeps
@@ -138,7 +140,7 @@ class OwnValues:
             self._put(self._begin)
         self._client, self.has_turn = None, False
         self._is_due |= not self.keeps
-        if self.keeps and self._is_training and client is not None:
+        if self.keeps and self.is_training and client is not None:
             self._find(client, had_turn)
         self.hooks.begin_pass(None, is_repeated=not self.keeps)
 
@@ -225,7 +227,7 @@ class OwnValues:
     def remove(self, name: str) -> None:
         """Let a place be common to all clients again."""
         self._results.take(name, None)
-        for values in (self.places, self._begin, self._of_all, self._shown, *self._of.values()):
+        for values in (self.places, self._begin, self._of_all, self._shown, self._overwritten, *self._of.values()):
             values.pop(name, None)
         self.detector.is_stale = True
 
@@ -250,7 +252,7 @@ class OwnValues:
 
     def stop_tracking(self) -> None:
         """The fit has ended, possibly with an exception."""
-        self._is_training = self._is_in_step = False
+        self.is_training = self._is_in_step = False
         self.detector.leaves.close()
 
     # -------------------------------------------------------------------------------------- the model of all clients
@@ -353,6 +355,8 @@ class OwnValues:
             return
         self._drop_replaced()
         for name, before, now in self._written():
+            if self.places[name].is_registered and self._undoes_write(name, before, now):
+                continue
             after = {path: number for path, number, _ in self._numbers_in(name, now)}
             self._note_resets(name, after)
             for values in (*self._of.values(), self._of_all, self._begin):
@@ -362,6 +366,16 @@ class OwnValues:
                 if not equal(number, after.get(path)):
                     self._numbers.pop(path, None)
         self._resets.warn()
+
+    def _undoes_write(self, name: str, before: Any, now: Any) -> bool:
+        """A hook that has swapped in another tensor, such as an average, gives clients theirs back with the first."""
+        holders = (*self._of.values(), self._of_all, self._begin)
+        first, held = self._overwritten.setdefault(name, (before, [(each, each.get(name)) for each in holders]))
+        if not equal(first, now):
+            return False
+        for values, value in held:
+            values.pop(name, None) if value is None else values.update({name: value})
+        return True
 
     def add_up(self) -> None:
         """The fit is over: turn integers into totals, but keep the mean in a callback, whose schedule may continue."""
@@ -448,8 +462,19 @@ class OwnValues:
         for name in (name for name in self.places if INITIAL + name in state):
             self._begin[name] = restored(state[INITIAL + name], {}, host_mask(self._begin[name]), device)
         waiting = {name: value for name, value in state.items() if name not in own}
-        if not self._is_training:
+        if not self.is_training:
             self._pending[client] = waiting, on_host, device
+
+    def initial_tensors(self) -> dict[str, Tensor]:
+        """The frozen parameters of a client that has not trained; the module's own checkpoint has their mean."""
+        return {name: self._begin[name].cpu() for name, place in self.places.items() if place.is_frozen}
+
+    def load_initial_tensors(self, tensors: dict[str, Tensor]) -> None:
+        """Inverse of :meth:`initial_tensors`."""
+        if tensors.keys() - self.places.keys():
+            self._add_named(tensors)
+        for name in tensors.keys() & self.places.keys():
+            self._begin[name] = tensors[name].to(self._begin[name], copy=True)
 
     def _add_named(self, names: Iterable[str]) -> None:
         """Make the places with these names per client, as far as they exist."""

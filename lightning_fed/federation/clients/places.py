@@ -102,7 +102,8 @@ def detached_places(places: Iterable[Place], hidden: Mapping[Any, Any]) -> list[
             held[place.id] = {id(child) for _, child in place.children(hidden.get(place.id, place.stored))}
         return id(link.child) in held[place.id] and is_attached(place.link)
 
-    return [place.name for place in places if not is_attached(place.link)]
+    # Pruning moves a parameter to another name.
+    return [each.name for each in places if not is_attached(each.link) or (each.is_frozen and each.stored is ABSENT)]
 
 
 def unwrapped(path: str, value: Any) -> Iterator[tuple[str, Any]]:

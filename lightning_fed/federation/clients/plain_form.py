@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from lightning_fed.federation.clients.object_graph import LARGE
 from lightning_fed.federation.clients.placement import placed
@@ -33,7 +33,7 @@ from lightning_fed.federation.clients.values import (
 from lightning_fed.module_state.generators import GENERATORS, generator_at, is_generator, position_of
 from lightning_fed.module_state.objects import MAX_DEPTH, class_named, name_of, with_attributes
 from lightning_fed.module_state.snapshot import LARGE_BYTES
-from lightning_fed.module_state.tensor_subclasses import detach
+from lightning_fed.module_state.tensor_subclasses import detach, plain_view
 
 KIND = "kind of value"  # the key that marks an encoded value
 FACTORIES = {kind.__name__: kind for kind in (int, float, list, dict, set, deque, Counter)}  # of a defaultdict
@@ -61,7 +61,11 @@ def to_plain(value: Any, paths: Mapping[int, str], depth: int = 0) -> Any:
     if id(value) in paths:
         return {KIND: "reference", "of": paths[id(value)]}
     if isinstance(value, Tensor):
-        return detach(value) if value.requires_grad else value
+        value = detach(value) if value.requires_grad else value
+        if isinstance(value, nn.Parameter) or (data := plain_view(value)) is value:
+            return value
+        attributes = to_plain(dict(vars(value)), paths, depth + 1)
+        return {KIND: "tensor subclass", "of": [data, attributes], "class": name_of(type(value))}
     if isinstance(value, Enum):
         return {KIND: "member", "of": value.name, "class": name_of(type(value))}
     if isinstance(value, (np.ndarray, np.generic)):
@@ -119,6 +123,9 @@ def from_plain(plain: Any, device: torch.device = HOST, *, referenced: Callable[
         return getattr(class_named(plain["class"]), inner)
     if kind == "object":
         return with_attributes(class_named(plain["class"]), inner)
+    if kind == "tensor subclass":
+        vars(tensor := inner[0].as_subclass(class_named(plain["class"]))).update(inner[1])
+        return tensor
     if kind == "record":
         return record_of(plain.get("class"), inner)
     return inner.numpy() if kind == "ndarray" else inner.numpy()[()]

@@ -134,6 +134,12 @@ class DeclaredState:
             else:
                 home[self._present] = value.to(home)
 
+    def overwrite(self, name: str, changed: Tensor, model: Tensor) -> None:
+        """Write ``model[changed]`` into a model that each client keeps, also if the client is idle."""
+        self.store()
+        self._home[name][:, changed] = model[changed].to(self._home[name])
+        self.hold(stores=False)
+
     def forget(self, client: int) -> None:
         """Reset the non-finite state of a dropped client of this rank.
 

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.federation import Federation
-from lightning_fed.second_pass import restored_modes, untraced
+from lightning_fed.second_pass import isolated, restored_modes
 
 Measure = Callable[[LightningModule, Any], Tensor | float]
 
@@ -40,6 +40,7 @@ def each_client(
     """
     bank, results = federation.bank, []
     models = rows if rows is None or rows.dim() == 2 else rows.expand(len(bank.present), -1)
+    knows_state = federation.round and bank.own.is_training  # so `without_traces` gives each client a copy of it
     with restored_modes(module), bank.without_traces():
         module.eval()
         for client in clients:
@@ -51,7 +52,7 @@ def each_client(
                 theirs = buffers if buffers.dim() == 1 else buffers[bank.slot(client)]
                 bank.buffers.bind(theirs.to(bank.placement.compute))
             bank.rows.align()
-            with untraced(module):  # while its buffers are this client's
+            with isolated(module, attributes=not knows_state, freezes_metrics=True):  # while it has this client's
                 results.append(mean_over(load(client), len(federation.shards[client]), module, function))
             bank.bind_nothing()
     return (torch.stack(results) if results else torch.empty(0)).to(bank.rows_device)

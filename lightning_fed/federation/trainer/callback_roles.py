@@ -25,6 +25,7 @@ from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.steps.hooks_in_use import END, IN_A_STEP, START, EngineCallback, is_in_use
 from lightning_fed.federation.steps.rate_callbacks import RateCallback
 from lightning_fed.module_state.shared_values import names_in
+from lightning_fed.step_watchers.step_outputs import watch_outputs
 
 ONCE_PER_STEP = (ProgressBar, Checkpoint, EarlyStopping, ThroughputMonitor, WeightAveraging)
 # A hook that uses one of these serves all clients of its rank, or must be called equally often on all ranks.
@@ -118,6 +119,8 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         if not is_alone and hook.runs_per_client(kept_aside.are_in, federation.algorithm.hides_clients):
             hooks.callbacks.call_per_client(callback, name, fit.patches)
             continue
+        if name == END and hook.choice is None and hook.names and len(federation.exchange.clients) > 1:
+            watch_outputs(callback, fit.patches)
         may_wait = name == END or "save_checkpoint" not in hook.names
         if hooks.transfer.are_in_use and may_wait and ("parts" in hook.names or hook.reads_batch):
             hooks.callbacks.call_after_transfer(callback, name, fit.patches)

@@ -18,7 +18,7 @@ from typing_extensions import override
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.constraints import OptionConstraints
-from lightning_fed.federation.algorithm import Algorithm, Arrival, RoundFacts
+from lightning_fed.federation.algorithm import Arrival, RoundFacts
 from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.federation import Federation
@@ -222,7 +222,12 @@ class AsynchronousStrategy(ServerStrategy):
         return [bank.slot(client) for client in here if bank.has_row(client)]
 
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
-        Algorithm.overwrite(self, changed, model)  # refuses: clients are under way with other models
+        super().overwrite(changed, model)
+        self.federation.state.overwrite("start", changed, model)
+
+    def overwrite_buffers(self, changed: Tensor, buffers: Tensor) -> None:
+        super().overwrite_buffers(changed, buffers)
+        self.federation.state.overwrite("start_buffers", changed, buffers)
 
     def round_facts(self, round: int) -> RoundFacts:
         moments = self.timeline.moments(round)

@@ -45,4 +45,4 @@ class FedInitStrategy(ServerStrategy):
 
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
         super().overwrite(changed, model)
-        self.y_i[:, changed] = model[changed].to(self.y_i)
+        self.federation.state.overwrite("y_i", changed, model)

@@ -64,3 +64,6 @@ class ADPSGDStrategy(EventGossipStrategy):
             for slot in self.slots_of(event.clients):
                 rows[slot] += updates.get(slot, 0)  # a dropped client has none
                 self.x_hat[slot] = rows[slot]
+
+    def overwrite(self, changed: Tensor, model: Tensor) -> None:
+        self.federation.state.overwrite("x_hat", changed, model)

@@ -17,7 +17,6 @@ from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.exchange.compressed_channel import CompressedChannel
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.public_copies import PublicCopies
-from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.strategies.decoding import compare_decoding
 from lightning_fed.strategies.gossip.gossip import GossipStrategy
 from lightning_fed.strategies.gossip.tracking import TrackingStrategy
@@ -57,7 +56,6 @@ class CompressedGossipStrategy(GossipStrategy):
     """
 
     shared: ClassVar[Sequence[str]] = ("x_hat",)
-    overwrite = FederatedStrategy.overwrite  # refuses: public copies would not follow
 
     def __init__(
         self,

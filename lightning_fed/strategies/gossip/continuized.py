@@ -58,6 +58,9 @@ class ContinuizedStrategy(EventGossipStrategy):
         super().setup_algorithm(rows, exchange)
         self.v[:, :2] = rows.unsqueeze(1)
 
+    def overwrite(self, changed: Tensor, model: Tensor) -> None:
+        self.v[:, :2, changed] = model[changed].to(self.v)
+
     def new_timeline(self) -> Timeline:
         return PoissonEvents(self.num_clients, self.constants.edges, self.constants.rate, self.seed)
 

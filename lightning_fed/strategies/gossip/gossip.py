@@ -180,7 +180,7 @@ class GossipStrategy(FederatedStrategy):
                 self._mix_robustly(self.robust.for_buffers(), buffers, exchange, step)
 
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
-        """Do nothing: there are no model copies to update besides the client models."""
+        """Do nothing: public copies and trackers follow a write as they follow a local step."""
 
     # -------------------------------------------------------------------------------------------------------- set-up
 

@@ -51,6 +51,9 @@ class NetworkLassoStrategy(FederatedStrategy):
         for slot, degree in enumerate(map(self.neighbors.degree, exchange.clients)):
             self.z[slot, :degree], self.target[slot] = rows[slot], degree * rows[slot].to(self.target)
 
+    def overwrite(self, changed: Tensor, model: Tensor) -> None:
+        """Do nothing: the edges' copies follow a write as they follow a local step."""
+
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
         degrees = y.new_tensor([[self.neighbors.degree(client)] for client in local.clients])
         g += self.rho * (degrees * y - self.target[local.slots])

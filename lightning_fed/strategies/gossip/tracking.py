@@ -19,7 +19,6 @@ from lightning_fed.federation.algorithm import RoundFacts
 from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.exchange.error_feedback import all_finite
 from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.proximal import ProximalOperator
 from lightning_fed.strategies.gossip.gossip import GossipStrategy
 from lightning_fed.topology import Topology, TopologyName
@@ -97,7 +96,6 @@ class TrackingStrategy(GossipStrategy):
 
     shared: ClassVar[Sequence[str]] = ("trackers", "skipped")
     gathers_gradients = True
-    overwrite = FederatedStrategy.overwrite  # refuses: trackers are of the gradients at other models
 
     def __init__(
         self,

@@ -14,7 +14,7 @@ from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.strategies.personalized.gates import INITIAL_LOGIT, Blocks, Gate
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
-from lightning_fed.strategies.personalized.step_changes import substituted
+from lightning_fed.strategies.personalized.step_changes import parameters_by_name, substituted
 
 
 class PFedGateStrategy(PersonalizedStrategy):
@@ -57,7 +57,7 @@ class PFedGateStrategy(PersonalizedStrategy):
 
     def run_training_step(self, step: Callable[[], Any], batch: Any, context: dict[str, Tensor]) -> Any:
         module, gate = self.bank.module, self.minibatch_mean(self.auxiliary_model(batch))
-        with substituted(module, self.blocks.gated(dict(module.named_parameters()), gate)):
+        with substituted(module, self.blocks.gated(parameters_by_name(module), gate)):
             return step()
 
     def server_step(self, rows: Tensor) -> None:

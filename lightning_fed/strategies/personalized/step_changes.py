@@ -10,12 +10,20 @@ from torch import Tensor, nn
 
 from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT
 
+PRUNED = "_orig"  # what torch's pruning appends to a parameter's name
+
 
 def with_term(output: Any, term: Tensor) -> Any:
     """What a ``training_step`` has returned, with a term added to its loss; None if it has skipped the minibatch."""
     if isinstance(output, Mapping):
         return {**output, "loss": output["loss"] + term}
     return None if output is None else output + term
+
+
+def parameters_by_name(module: nn.Module) -> dict[str, Tensor]:
+    """Also by the names that they had before pruning."""
+    named = dict[str, Tensor](module.named_parameters())
+    return {name.removesuffix(PRUNED): each for name, each in named.items()} | named
 
 
 @contextmanager
@@ -30,6 +38,7 @@ def substituted(module: nn.Module, tensors: Mapping[str, Tensor]) -> Iterator[No
         for owner in (part._parameters, part._buffers)
         for key in owner
     ]
+    places += [(name.removesuffix(PRUNED), owner, key) for name, owner, key in places if name.endswith(PRUNED)]
     new = {id(owner[key]): tensors[name] for name, owner, key in places if name in tensors}
     swaps: list[tuple[Any, str, Any]] = [(owner, key, owner[key]) for _, owner, key in places if id(owner[key]) in new]
     for owner, key, original in swaps:

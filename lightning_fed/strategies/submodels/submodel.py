@@ -19,7 +19,7 @@ from torch.autograd.graph import disable_saved_tensors_hooks
 from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.layer_trace import nodes_of, upstream
-from lightning_fed.strategies.personalized.step_changes import substituted
+from lightning_fed.strategies.personalized.step_changes import parameters_by_name, substituted
 from lightning_fed.strategies.server.options import check_plain_mean
 from lightning_fed.strategies.server.server import ServerStrategy
 
@@ -124,7 +124,7 @@ class MaskedStrategy(SubModelStrategy):
     def masked_parameters(self, context: dict[str, Tensor]) -> dict[str, Tensor]:
         """What a client's step computes with, by name."""
         assert self.lightning_module is not None
-        parameters = dict(self.lightning_module.named_parameters())
+        parameters = parameters_by_name(self.lightning_module)
         return {name: parameters[name] * mask for name, mask in self.parameters_in(context["mask"]).items()}
 
     def run_training_step(self, step: Callable[[], Any], batch: Any, context: dict[str, Tensor]) -> Any:
