@@ -226,7 +226,7 @@ def draw_idioms(p):
         p.flags(swa=0.3)
     p.flags(pruning=0.08 * ("averaging" not in p and "swa" not in p))
     if p["strategy"] in CLUSTERED:  # they refuse the first write, which cannot be known in advance
-        for key in ("shrinks", "pruning", "swa"):
+        for key in ("shrinks", "draws", "snapshot", "pruning", "swa"):
             p.pop(key, None)
     if issubclass(StrategyRegistry[p["strategy"]]["strategy"], fed.PersonalizedStrategy):
         p.maybe("new_clients", 0.3, 1)

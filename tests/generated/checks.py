@@ -29,7 +29,7 @@ NOT_ALONE = (
     *OF_STRATEGY,
     *("unequal", "client_validation", "per_client", "clock", "participation", "server_optimizer", "server_scheduler"),
     *("robust", "attack", "compressor", "weight_rule", "cohort_rule", "federation_monitor", "isolation", "monitor"),
-    *("shuffle", "dropout", "random_hook", "augment", "sampler", "averaging", "precision", "overfit_batches"),
+    *("shuffle", "dropout", "random_hook", "draws", "augment", "sampler", "averaging", "precision", "overfit_batches"),
 )
 DELAYED = AsynchronousStrategy, OverlappedStrategy  # SWA may average only the untrained model of their first round
 # How often the search runs each check that needs another fit.
@@ -56,7 +56,7 @@ def checks_for(p, rng=None):
         "schedule": True,
         "reference": unsupported(p) is None,
         # As in plain Lightning, these change the weights after they were scored, and a checkpoint has no pruning masks.
-        "best": "best" in p and not {"shrinks", "pruning", "swa"} & {*p},
+        "best": "best" in p and not {"shrinks", "draws", "pruning", "swa"} & {*p},
         "resume": "pruning" not in p,
         "observers": True,
         # These compare closely, which only float64 allows.

@@ -94,6 +94,48 @@ class AnnealsEachEpoch:
         return super().regularized(loss, y) * self.scale
 
 
+class DrawsInHooks:
+    """Random numbers in validation and at both ends of an epoch."""
+
+    def on_train_epoch_start(self):
+        super().on_train_epoch_start()
+        if self._current_fx_name == "on_train_epoch_start":  # and not for on_train_start
+            self.net.head.bias.data += 0.01 * torch.rand(()) * self.net.head.bias.requires_grad
+
+    def on_train_epoch_end(self):
+        super().on_train_epoch_end()
+        self.net.head.bias.data -= 0.01 * torch.rand(()) * self.net.head.bias.requires_grad
+
+    def on_validation_epoch_end(self):
+        self.log("val_noise", torch.rand(()))
+
+
+class Snapshot:
+    """A copy of a layer that each epoch's end replaces. It requires gradients, but gets none."""
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.snapshot = copy.deepcopy(self.net.head)
+
+    def regularized(self, loss, y):
+        return super().regularized(loss, y) + mse_loss(self.net.head.weight, self.snapshot.weight.detach())
+
+    def on_train_epoch_end(self):
+        super().on_train_epoch_end()
+        self.snapshot = copy.deepcopy(self.net.head)
+
+
+class LazyLoss:
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.penalty = None
+
+    def regularized(self, loss, y):
+        if self.penalty is None:
+            self.penalty = nn.Softplus()
+        return self.penalty(super().regularized(loss, y))
+
+
 class TransferHook:
     def on_after_batch_transfer(self, batch, dataloader_idx):
         x, y = batch
@@ -125,6 +167,9 @@ IDIOMS = {
     "clamps": ClampsWeights,
     "shrinks": ShrinksEachEpoch,
     "anneals": AnnealsEachEpoch,
+    "draws": DrawsInHooks,
+    "snapshot": Snapshot,
+    "lazy_loss": LazyLoss,
     "transfer_hook": TransferHook,
     "collects": CollectsOutputs,
 }

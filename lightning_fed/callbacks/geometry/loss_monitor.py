@@ -228,7 +228,7 @@ def untouched(trainer: Trainer, module: LightningModule, mode: str) -> Iterator[
     with (
         restored_modes(module),
         as_consensus(trainer),
-        isolated(module, attributes=False),
+        isolated(module),
         torch.compiler.set_stance("force_eager"),  # a compiled step has no second derivative
     ):
         if mode == "eval":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from types import FunctionType, MethodType
 from typing import Any
@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from lightning_fed._lightning.patches import ACTIVE
-from lightning_fed.federation.clients.frozen_copies import adopt_copy, frozen_children
+from lightning_fed.federation.clients.frozen_copies import adopt_copy, adopt_snapshot, frozen_children
 from lightning_fed.federation.clients.leaf_watcher import LeafWatcher
 from lightning_fed.federation.clients.object_graph import ObjectGraph, is_searched
 from lightning_fed.federation.clients.places import Place
@@ -46,6 +46,7 @@ class ChangeDetector:
         self.in_rows, shared_ids = [*in_rows], {*map(id, shared)}
         self._parts = [part for part in module.modules() if id(part) not in shared_ids]
         self._frozen_children, row_ids = [*frozen_children(module)], {*map(id, self.in_rows)}
+        self._children = [(parent, *child) for parent in self._parts for child in parent.named_children()]
         self.leaves = LeafWatcher([each for each in module.parameters() if id(each) not in row_ids], width)
         self.common: dict[int, str] = {}
         self.scan()
@@ -63,7 +64,7 @@ class ChangeDetector:
         """Search the module, which must hold the values that all clients start with."""
         self._before_scan()
         vars(self).pop("graph", None)
-        self._modules = {*map(id, self._module.modules())}
+        self._modules = {id(part): part for part in self._module.modules()}
         self.common.clear()
         self.common.update(self.graph.paths)
         self.leaves.follow(self.graph.leaves)
@@ -83,7 +84,16 @@ class ChangeDetector:
         """Turn replacements of frozen submodules into writes to the originals."""
         for parent, name, original in self._frozen_children:
             if parent._modules.get(name) is not original:
-                adopt_copy(parent, name, original, self._modules)
+                adopt_copy(parent, name, original, self._modules.keys())
+
+    def adopt_snapshots(self, optimizers: Sequence[Any]) -> None:
+        """The same for trainable submodules that an epoch hook has replaced by copies which no optimizer trains."""
+        for parent, name, original in self._children:
+            if (new := parent._modules.get(name)) is not original and new is not None:
+                held = {id(each) for one in optimizers for group in one.param_groups for each in group["params"]}
+                is_trainable = any(each.requires_grad for each in new.parameters())
+                if is_trainable and held.isdisjoint(map(id, new.parameters())):
+                    adopt_snapshot(parent, name, original, {*map(id, self._parts)})
 
     def new_state(self, thorough: bool, had_turn: bool) -> Iterator[tuple[Place, Any, Any]]:
         """The places that become per client, each with the object that it held and a copy of its earlier value.
@@ -97,7 +107,7 @@ class ChangeDetector:
         written = self.leaves.changed(thorough) if self.leaves.watches else []
         if not written and (not (had_turn or self.leaves.watches) or self.graph.baseline.is_unchanged()):
             return
-        if had_turn and self.graph.has_other_submodules() and {*map(id, self._module.modules())} != self._modules:
+        if had_turn and self.graph.has_other_submodules() and self._has_replaced_layers():
             raise ValueError(
                 f"A training step of {type(self._module).__name__} replaced a submodule, so the clients of a rank "
                 "would share the new one. Create it in __init__, and copy weights into it with load_state_dict."
@@ -118,6 +128,12 @@ class ChangeDetector:
             if (had_turn or place.is_registered) and place.name not in self._known:
                 yield place, old, copied(old, baselines, self.common)
         self.refresh(thorough)
+
+    def _has_replaced_layers(self) -> bool:
+        """Not counting those without tensors that steps create, such as a loss on its first use."""
+        now = {id(part): part for part in self._module.modules()}
+        changed = [(now | self._modules)[key] for key in now.keys() ^ self._modules.keys()]
+        return any(part in self._parts or [*part.parameters(), *part.buffers()] for part in changed)
 
     def _is_state(self, place: Place, old: Any) -> bool:
         """Whether a place that holds other objects than before becomes per client."""

@@ -1,11 +1,12 @@
-"""Supports steps that reset a frozen submodule by assignment, as in ``self.teacher = deepcopy(self.student)``.
+"""Supports code that resets a frozen submodule by assignment, as in ``self.teacher = deepcopy(self.student)``.
 
 Per-client state is bound to the original tensors. The original submodule therefore stays, and takes the copy's values.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -25,7 +26,7 @@ def frozen_children(parent: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Modu
             yield from frozen_children(child)
 
 
-def adopt_copy(parent: nn.Module, name: str, original: nn.Module, known: set[int]) -> None:
+def adopt_copy(parent: nn.Module, name: str, original: nn.Module, known: Set[int]) -> None:
     """Undo a replacement but keep its tensors' values, if it differs in nothing else.
 
     Args:
@@ -43,6 +44,17 @@ def adopt_copy(parent: nn.Module, name: str, original: nn.Module, known: set[int
         for target, source in zip(_tensors(original).values(), _tensors(new).values()):
             target.copy_(source)
     parent._modules[name] = original
+
+
+def adopt_snapshot(parent: nn.Module, name: str, original: nn.Module, known: Set[int]) -> None:
+    """The same for a copy that would never be trained, although it requires gradients. The original gets frozen."""
+    with ExitStack() as undo:
+        for parameter in (*original.parameters(), *parent.get_submodule(name).parameters()):
+            undo.callback(parameter.requires_grad_, parameter.requires_grad)
+            parameter.requires_grad_(False)
+        adopt_copy(parent, name, original, known)
+    if parent._modules[name] is original:
+        original.requires_grad_(False)
 
 
 def _tensors(module: nn.Module) -> dict[str, Tensor]:

@@ -21,6 +21,7 @@ from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.checkpoint_folders import claim_folders, look_on_all_disks
+from lightning_fed.federation.trainer.hook_seeds import seed_hooks
 from lightning_fed.federation.trainer.schedules import adapt_schedules
 from lightning_fed.federation.trainer.validation_times import ValidationTimes
 
@@ -70,6 +71,7 @@ class Companion(EngineCallback):
             patches.wrap(trainer.fit_loop._data_source, "dataloader", request_whole)
             # The federation restores the data positions itself, and warns if it cannot.
             patches.ignore_warning("You're resuming from a checkpoint that ended before the epoch ended")
+            seed_hooks(trainer, self.federation, patches)
             adapt_callbacks(trainer, pl_module, self.federation, patches)
             self._preemption = Preemption(self.federation, trainer, patches)
 
