@@ -218,13 +218,16 @@ def draw_idioms(p):
         p.pop("warm_up_by_hand", None)
     if p.get("clip") == "value":  # which fails without gradients, also in plain Lightning
         p.pop("skips", None)
+    if "two_optimizers" in p and p["strategy"] in (*ONE_STEP, "dadao"):  # every optimizer must step, as the manual says
+        p.pop("skips", None)
     p.maybe("layer", 0.25, "layer_norm", "recurrent", "weight_norm", "spectral_norm")
     p.flags(param_groups=0.2, augment=0.15, stream=0.25 * ("data" in p))
     if "stream" not in p and "overfit_batches" not in p:
         p.maybe("sampler", 0.2, "generator", "weighted")
     if not {"averaging", "scheduler", "two_optimizers", "batchnorm"} & {*p}:
         p.flags(swa=0.3)
-    p.flags(pruning=0.08 * ("averaging" not in p and "swa" not in p))
+    if not {"averaging", "swa", "snapshot"} & {*p}:  # a pruned layer cannot be copied
+        p.maybe("pruning", 0.08, "masks", "lottery")
     if p["strategy"] in CLUSTERED:  # they refuse the first write, which cannot be known in advance
         for key in ("shrinks", "draws", "snapshot", "pruning", "swa"):
             p.pop(key, None)

@@ -212,8 +212,8 @@ class Trial:
     def observers(self):
         """Validation, monitors, loggers and checkpoints do not change a bit of the weights."""
         expected, p = self.run, without(self.p, *OBSERVERS)
-        if any("Fine-tuning counts as steps" in text for text in expected.warnings):
-            raise Skipped("the fit has warned that evaluation moves its schedule or its end")
+        if any(text.startswith(("Fine-tuning counts", "Fine-tuning also")) for text in expected.warnings):
+            raise Skipped("the fit has warned that evaluation moves its schedule, its end or the module's state")
         validates = "early_stopping" in p or p.get("scheduler") == "plateau"
         if not validates:
             p = without(p, *VALIDATION, *["evaluate"] * (p.get("evaluate") != "personal"))
@@ -260,6 +260,8 @@ class Trial:
         p = without(self.run and self.p, "strategy", *NOT_ALONE, *["sam"] * (self.p.get("sam") == "local_rule"))
         if p.get("layer") == "spectral_norm":  # which is iterated once more for each global model
             del p["layer"]
+        if "pruning" in p:  # on a CPU, Lightning's copy of the initial weights goes on training after the first reset
+            p["pruning"] = "masks"
         if "stream" in p and p.get("scheduler") in LENGTH_OF_FIT:  # plain Lightning does not count a stream
             del p["scheduler"]
         p |= {"identical": True, **({"data": "loaders"} if {"data", "stream"} & {*p} else {})}

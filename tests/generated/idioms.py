@@ -94,6 +94,13 @@ class AnnealsEachEpoch:
         return super().regularized(loss, y) * self.scale
 
 
+class FreezesLater:
+    def on_train_epoch_start(self):
+        super().on_train_epoch_start()
+        if self.current_epoch >= 1:
+            self.net.hidden.requires_grad_(False)
+
+
 class DrawsInHooks:
     """Random numbers in validation and at both ends of an epoch."""
 
@@ -167,6 +174,7 @@ IDIOMS = {
     "clamps": ClampsWeights,
     "shrinks": ShrinksEachEpoch,
     "anneals": AnnealsEachEpoch,
+    "freezes": FreezesLater,
     "draws": DrawsInHooks,
     "snapshot": Snapshot,
     "lazy_loss": LazyLoss,

@@ -111,7 +111,12 @@ PROGRAMS = {
     "an epoch hook replaces a snapshot": ("alone", {"strategy": "fedavg", "snapshot": True}),
     "resuming with a replaced snapshot": ("resume", {"strategy": "fedavg", "snapshot": True}),
     "a loss that a step creates": ("resume", {"strategy": "fedavg", "lazy_loss": True, "save": "step", "save_at": 2}),
-    "a monitor changes no attribute": ("observers", {"strategy": "fedavg", "sharpness_monitor": True, "baseline": True}),
+    "monitors change no attribute": ("observers", {"strategy": "fedavg", "sharpness_monitor": True, "baseline": True}),
+    "a counted stream is loaded twice on resume": (
+        "resume",
+        {"strategy": "fedavg", "stream": 1, "shuffle": 1, "limit_train_batches": 2}
+        | {"reload_dataloaders_every_n_epochs": 1},
+    ),
     "pruned sub-models": ("runs", {"strategy": "dynamic-reduction", "pruning": True}),
     "choosing a cohort changes no attribute": ("resume", {"strategy": "fedavg", "participation": True, "baseline": 1}),
     "choosing a cluster changes no attribute": ("ranks", {"strategy": "ifca", "baseline": True}),
@@ -152,3 +157,17 @@ def test_a_late_client_refuses_ida_before_the_first_step(in_tmp_path):
 def test_ida_is_not_refused_for_a_round_that_early_stopping_prevents(in_tmp_path):
     p = {"strategy": "fedbuff", "unequal": 72, "weight_rule": "IDA", "max_epochs": 30, "early_stopping": True}
     assert Trial(p, ["runs"], None).verdicts()["runs"].outcome != "refused"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("idiom", "warns"), [("teacher", True), ("collects", False), ("metrics", False)])
+def test_fine_tuning_warns_that_it_changes_the_modules_state(idiom, warns, in_tmp_path):
+    heard = Trial({"strategy": "fedavg-ft", idiom: True}, ["runs"], None).run.warnings
+    assert any("Fine-tuning also changes" in text for text in heard) == warns
+
+
+@pytest.mark.integration
+def test_a_limit_that_is_rounded_to_whole_rounds_says_so(in_tmp_path):
+    p = {"strategy": "fedavg", "local_steps": 2, "rounds_per_epoch": 3, "limit_train_batches": 3, "max_epochs": 1}
+    run = Trial(p, ["runs"], None).run
+    assert run.global_step == 2 and any("limited to 3 minibatches, but takes 2" in text for text in run.warnings)

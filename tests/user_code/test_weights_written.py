@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
@@ -332,3 +333,49 @@ def test_what_was_written_last_counts_when_a_run_goes_on(algorithm: Any, precisi
         trainer.fit(twice, *data)
     trainer_of(2).fit(resumed, *data, ckpt_path=tmp_path / "epoch=0.ckpt")
     assert torch.equal(vector(twice), vector(whole)) and torch.equal(vector(resumed), vector(whole))
+
+
+# --------------------------------------------------------------------------------------------- freezing and snapshots
+
+
+class FreezesLater(Plain):
+    def on_train_epoch_start(self) -> None:
+        if self.current_epoch == 1:
+            self.at_freezing = vector(self.net[0].requires_grad_(False))
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.AdamW(self.parameters(), lr=0.05)
+
+
+def test_econtrol_leaves_a_layer_alone_once_it_is_frozen() -> None:
+    module = fit(EControlStrategy(TopK(0.1), num_clients=N), seeded(FreezesLater), epochs=3)
+    assert torch.equal(vector(module.net[0]), module.at_freezing)
+
+
+class UnfreezesLater(Plain):
+    def __init__(self) -> None:
+        super().__init__()
+        self.net[0].requires_grad_(False)
+
+    def on_train_epoch_start(self) -> None:
+        self.net[0].requires_grad_(self.current_epoch >= 1)
+
+
+class KeepsSnapshot(Plain):
+    def __init__(self) -> None:
+        super().__init__()
+        self.on_train_epoch_end()
+
+    def on_train_epoch_end(self) -> None:
+        self.old = copy.deepcopy(self.net[0]).requires_grad_(False)
+
+    def training_step(self, batch: Any, batch_idx: int) -> Tensor:
+        return super().training_step(batch, batch_idx) + (self.net[0].weight - self.old.weight).square().sum()
+
+
+@pytest.mark.parametrize(("kind", "limit"), [(UnfreezesLater, {"epochs": 2}), (KeepsSnapshot, {"max_steps": 1})])
+def test_a_checkpoint_that_is_saved_after_the_fit_resumes_exactly(kind: Any, limit: Any, tmp_path: Path) -> None:
+    fit(FedAvgStrategy(num_clients=N), seeded(kind), **limit).trainer.save_checkpoint(path := tmp_path / "end.ckpt")
+    module, trainer = seeded(kind), silent_trainer(FedAvgStrategy(num_clients=N), max_epochs=3)
+    trainer.fit(module, *loaders(clients(N), shuffle=False), ckpt_path=path)
+    assert torch.equal(vector(module), vector(fit(FedAvgStrategy(num_clients=N), seeded(kind), 3)))

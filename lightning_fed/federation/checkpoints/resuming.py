@@ -201,7 +201,7 @@ class FederationCheckpoint:
                 "goes on after that round's early aggregation, and differs from an uninterrupted fit."
             )
             return
-        entries, weights = dict(last_step["entries"]), checkpoint["state_dict"]
+        entries, weights = dict(last_step["entries"]), checkpoint.get("current_model_state", checkpoint["state_dict"])
         weights.update({name: each for name, each in entries.pop("state_dict", {}).items() if name in weights})
         checkpoint.update(entries)
         self.header.update(last_step["header"])

@@ -63,6 +63,8 @@ from lightning_fed.federation.federation import Federation
 PREVIOUS = ".previous"
 ALGORITHM = "algorithm.pt"
 LAST_STEP = "last_step"  # in the header, and in the names of files; see ``stopped_fits.py``
+UNFROZEN = "unfrozen_parameters"  # of a checkpoint: those that were added to the rows during the run
+FLAGS = "layer_flags"  # likewise: the modes and requires_grad that steps have set
 Files = dict[str, dict[str, Any]]
 
 

@@ -29,6 +29,7 @@ from lightning_fed.federation.checkpoints.saving import (
     last_step_name,
 )
 from lightning_fed.federation.checkpoints.single_file import is_private
+from lightning_fed.federation.clients.leaf_watcher import MOST
 from lightning_fed.federation.federation import Federation
 
 OF_FINAL_HEADER = ("settings", "blocks", "hosts")  # depend on where the checkpoint is saved
@@ -39,7 +40,7 @@ class LastStep:
     """What a checkpoint that was saved at the end of a fit's last batch would have, where the final one differs.
 
     Attributes:
-        entries: of Lightning's checkpoint; ``state_dict`` has only the frozen weights that aggregation changes.
+        entries: of Lightning's checkpoint; ``state_dict`` has only frozen weights.
         header: entries of the federation header.
         files: entries of this rank's files, by name.
         was_aggregated: whether the round was aggregated afterwards; otherwise the clients' state is the final one.
@@ -96,14 +97,21 @@ def copy_last_step(
                 header = header_of(federation, {}, disk)
                 header = {key: value for key, value in header.items() if key not in OF_FINAL_HEADER}
                 files = contents_of(federation, running.saved(), {}, disk)
-            entries = trainer_state(trainer)
-            if will_aggregate and federation.algorithm._writes_frozen_weights:
-                frozen = ((name, each) for name, each in bank.module.named_parameters() if not each.requires_grad)
-                entries["state_dict"] = {name: each.detach().to("cpu", copy=True) for name, each in frozen}
+            entries = trainer_state(trainer) | {"state_dict": frozen_weights(federation)}
             last_step = LastStep(entries, *copy.deepcopy((header, files)), will_aggregate)
         if bound is not None:
             bank.bind_client(bound)
     return last_step
+
+
+def frozen_weights(federation: Federation) -> dict[str, Tensor]:
+    """Those outside the rows, which an epoch hook or the aggregation may change; not a large backbone."""
+    bank = federation.bank
+    in_rows = {*bank.parameters}
+    frozen = {name: each for name, each in bank.module.named_parameters() if each not in in_rows}
+    is_small = sum(map(Tensor.numel, frozen.values())) <= MOST * bank.rows.width
+    keeps = is_small or federation.algorithm._writes_frozen_weights
+    return {name: each.detach().to("cpu", copy=True) for name, each in frozen.items() if keeps}
 
 
 def trainer_state(trainer: Trainer) -> dict[str, Any]:

@@ -183,6 +183,10 @@ class OwnValues:
         """The clients whose values this rank holds."""
         return sorted(self._of)
 
+    def running_state(self) -> list[str]:
+        """The names of the per-client values, other than collections of results."""
+        return [name.removesuffix(CONTENTS) for name in self.places if name not in self._results]
+
     def forget(self, client: int) -> None:
         """Give a restarted client the initial values."""
         self._of.pop(client, None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from lightning_fed._lightning import Trainer
+from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed.federation.plan.local_work import LocalWork
 
 NO_LIMIT = float("1")  # its identity tells it from a value that user code assigns
@@ -52,6 +52,12 @@ class EpochLimit:
             )
         if overfits and work.local_steps is not None:  # local steps would go on through the whole shard
             work = replace(work, pass_limit=most)
+        per_round = work.batches_per_round(samples)
+        if isinstance(limit, int) and per_round < most < minibatches and (rest := most % per_round):
+            rank_zero_warn(
+                f"An epoch is limited to {most} minibatches, but takes {most - rest}: it consists of whole rounds of "
+                f"{per_round}, including gradient accumulation. Set the limit to a multiple of that."
+            )
         return work.in_epochs_of(most, rounds, samples)
 
     def give_back(self) -> None:

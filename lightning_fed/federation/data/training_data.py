@@ -133,8 +133,9 @@ class SourceSetup:
                     resumed.header["settings"].pop(name, None)
             else:
                 self.saved = resumed.header["sources"]
-        elif federation.sources is not None and (federation.round or federation.joint_index):
-            self.positions = federation.sources.positions(federation.round, federation.joint_index)
+        elif (sources := federation.sources) is not None and (federation.round or federation.joint_index):
+            # A resumed fit may load twice, and counting a stream's minibatches takes one of its passes.
+            self.positions = sources.followed or sources.positions(federation.round, federation.joint_index)
 
     def open(self, data: Any) -> tuple[ClientSources, list[Any]]:
         """The sources, and each client's sample indices (a range if there is no common dataset); a collective call."""
@@ -144,7 +145,9 @@ class SourceSetup:
                 sources = self._own(partial(client_loader, data, parts, self.federation.seed))
             else:
                 sources = self._shared(data)
-        if self.saved is not None:
+        if self.saved is None:
+            sources.followed = self.positions
+        else:
             sources.restore(self.positions)
             if missing := sorted(sources.feeds.keys() - self.positions.keys()):
                 warnings.warn(f"Clients {missing[:10]} restart their loaders: no position was saved.", stacklevel=2)

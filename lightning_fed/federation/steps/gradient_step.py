@@ -31,6 +31,7 @@ class GradientStep:
         self.federation = federation
         self.bank = federation.bank
         self._layers, self.gradients = self.bank.layers, self._zeros()
+        self._used: set[Tensor] = set()  # the parameters that have got a gradient since the last step
 
     def _zeros(self) -> Tensor:
         rows = self.bank.rows.matrix
@@ -60,6 +61,7 @@ class GradientStep:
             if parameter.grad is None:
                 flat.append(out_MP.new_zeros((len(out_MP), template.numel())))
             else:
+                self._used.add(parameter)
                 flat.append(parameter.grad.reshape(-1, template.numel())[members].to(out_MP))
         torch.cat(flat, dim=1, out=out_MP)
         scaler = self.bank.training.scaler
@@ -75,7 +77,7 @@ class GradientStep:
             lightning: steps the optimizer of the bound client with such a closure, the way Lightning does.
         """
         self.bank.put_away()  # the algorithm may change rows
-        directions = self._directions()
+        directions, used, self._used = self._directions(), self._used, set()
         if directions is None:
             restore_buffers(self.federation)
             if self.bank.training.scaler is None:
@@ -84,7 +86,7 @@ class GradientStep:
             directions = self.gradients.new_full((1, 1), torch.inf).expand_as(self.gradients)
         for client in self.bank.clients[:1] if self.federation.algorithm.one_model else self.bank.clients:
             self.bank.bind_client(client)
-            self._put(directions[self.bank.slot(client)])
+            self._put(directions[self.bank.slot(client)], used)
             self.bank.rows.align()
             with torch.enable_grad():
                 lightning(lambda: loss)
@@ -98,15 +100,15 @@ class GradientStep:
         directions = self.federation.algorithm.directions(self.gradients[:, :shared], self.federation.exchange)
         return None if directions is None else torch.cat([directions, self.gradients[:, shared:]], dim=1)
 
-    def _put(self, direction_P: Tensor) -> None:
-        """Make a copy of a direction the bound client's gradient: clipping changes it in place."""
+    def _put(self, direction_P: Tensor, used: set[Tensor]) -> None:
+        """Make a copy of a direction the bound client's gradient, except of frozen parameters; clipping changes it."""
         direction_P = torch.empty_like(self.bank.rows.bound).copy_(direction_P)
         scaler = self.bank.training.scaler
         if scaler is not None and scaler._scale is not None:
             direction_P.mul_(scaler._scale)  # which is going to be divided out again
         views = _unflatten_dense_tensors(direction_P, self.bank.rows.templates)
         for parameter, view in zip(self.bank.parameters, views):
-            parameter.grad = view.to(parameter.dtype)
+            parameter.grad = view.to(parameter.dtype) if parameter.requires_grad or parameter in used else None
 
 
 def runs(slots: Sequence[int]) -> Iterator[tuple[int, int]]:

@@ -23,7 +23,13 @@ from lightning_fed.federation.checkpoints.resaved_files import weights_checksum
 from lightning_fed.federation.checkpoints.restoring import restore_training
 from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
-from lightning_fed.federation.checkpoints.saving import CheckpointWriter, remove_checkpoint, remove_replaced
+from lightning_fed.federation.checkpoints.saving import (
+    FLAGS,
+    UNFROZEN,
+    CheckpointWriter,
+    remove_checkpoint,
+    remove_replaced,
+)
 from lightning_fed.federation.checkpoints.settings import require_equal
 from lightning_fed.federation.checkpoints.stopped_fits import (
     LastStep,
@@ -190,6 +196,10 @@ class Checkpointing:
         checkpoint[METRICS_KEY] = {
             name: value.detach().cpu() for name, value in module.trainer.callback_metrics.items()
         }
+        if unfrozen := self.federation.bank.unfrozen:
+            checkpoint[UNFROZEN] = [*unfrozen]
+        if flags := self.fit.joint_step.local.flags.state(module.trainer.validating):
+            checkpoint[FLAGS] = flags
         if self._is_cut:
             checkpoint[WAS_CUT] = True
 

@@ -11,7 +11,7 @@ from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_ze
 from lightning_fed.federation.callbacks.lightning_callbacks import adapt_callbacks
 from lightning_fed.federation.callbacks.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.checkpoints.preemption import Preemption
-from lightning_fed.federation.checkpoints.saving import KEY, LAST_STEP
+from lightning_fed.federation.checkpoints.saving import FLAGS, KEY, LAST_STEP, UNFROZEN
 from lightning_fed.federation.checks.runtime_checks import check_monitors
 from lightning_fed.federation.data.training_data import request_whole
 from lightning_fed.federation.data.visible_loader import show_minibatches
@@ -24,9 +24,6 @@ from lightning_fed.federation.trainer.checkpoint_folders import claim_folders, l
 from lightning_fed.federation.trainer.hook_seeds import seed_hooks
 from lightning_fed.federation.trainer.schedules import adapt_schedules
 from lightning_fed.federation.trainer.validation_times import ValidationTimes
-
-UNFROZEN = "unfrozen_parameters"  # of a checkpoint: those that were added to the rows during the run
-FLAGS = "layer_flags"  # likewise: the modes and requires_grad that steps have set
 
 
 class Companion(EngineCallback):
@@ -84,10 +81,6 @@ class Companion(EngineCallback):
             self.fit.patches.override(trainer._accelerator_connector, is_distributed=False)
 
     def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        if self.federation.has_bank and self.federation.bank.unfrozen:
-            checkpoint[UNFROZEN] = [*self.federation.bank.unfrozen]
-        if self.fit.has_joint_step and (flags := self.fit.joint_step.local.flags.state(trainer.validating)):
-            checkpoint[FLAGS] = flags
         for extension in self.federation.extensions:
             extension.on_save_checkpoint(checkpoint)
 

@@ -132,6 +132,11 @@ class PersonalizedStrategy(ServerStrategy):
         first = next((each for each in self.federation.phases if each.after_mix), None)
         if first is None or phase != first or self.round + 1 < self.federation.position.first_round:
             return
+        if self.fine_tunes_all and self.personalize_every != "end" and (names := self.bank.own.running_state()):
+            rank_zero_warn(
+                f"Fine-tuning also changes {names[:3]}, which a client's models share, so later rounds depend on how "
+                "often clients are fine-tuned. Set personalize_every='end', or keep such state in buffers."
+            )
         self.adapted_in, models = self.round, self.models_named(first.model)
         for client in exchange.share_of(self.cohort_in(phase)).tolist():
             start = self.global_model_for(client)

@@ -33,6 +33,7 @@ class ClientSources:
         description: what a checkpoint stores besides the positions.
         batches: minibatches per local epoch of every client.
         dataset: that the clients' shards index; None if there is no common one.
+        followed: the positions of the loaders that these have replaced, until the first joint step.
     """
 
     def __init__(
@@ -43,6 +44,7 @@ class ClientSources:
         self.feeds = {feed.clients.start: feed for feed in feeds}
         self.batches = [count for size in sizes for count in size["batches"]]
         self.dataset: Any = None
+        self.followed: dict[int, dict[str, Any]] = {}
         self._size_of = [size for size in sizes for _ in size["batches"]]
         for client, feed in self.feeds.items():
             size = self._size_of[client]
@@ -56,7 +58,7 @@ class ClientSources:
 
     def load(self, joint: JointBatch, sampler: ClientBatchSampler, *, reads_ahead: bool = False) -> None:
         """Read the minibatches of a joint step that is about to run; with ``reads_ahead``, keep the positions."""
-        self._loaded, self._before = (joint.round, joint.index), {}
+        self._loaded, self._before, self.followed = (joint.round, joint.index), {}, {}
         if self.kind == "own" and joint.index == 0:
             sampled = {*np.concatenate(sampler.cohorts_of(joint.round)).tolist()} if self._active else set()
             for client in self._active - sampled:
