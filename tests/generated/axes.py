@@ -226,7 +226,7 @@ def draw_idioms(p):
         p.maybe("sampler", 0.2, "generator", "weighted")
     if not {"averaging", "scheduler", "two_optimizers", "batchnorm"} & {*p}:
         p.flags(swa=0.3)
-    if not {"averaging", "swa", "snapshot"} & {*p}:  # a pruned layer cannot be copied
+    if not {"averaging", "swa", "snapshot"} & {*p} and p["strategy"] not in LORA:  # these fail in plain Lightning
         p.maybe("pruning", 0.08, "masks", "lottery")
     if p["strategy"] in CLUSTERED:  # they refuse the first write, which cannot be known in advance
         for key in ("shrinks", "draws", "snapshot", "pruning", "swa"):

@@ -46,6 +46,7 @@ AVERAGING = {
     "mean": lightning_callbacks.WeightAveraging,
 }
 GRADIENT_CALLBACKS = {"orthogonal": callbacks.OrthogonalGradient, "median": partial(callbacks.MedianGradient, 1.0)}
+PRUNING = partial(lightning_callbacks.ModelPruning, "l1_unstructured", parameter_names=["bias"], amount=0.2)
 MIN_DELTA = 0.1
 
 
@@ -100,12 +101,7 @@ def callbacks_of(p, folder):
         "early_stopping": lambda: lightning_callbacks.EarlyStopping("val_loss", MIN_DELTA, patience=1, strict=False),
         "averaging": lambda: AVERAGING[p["averaging"]](),
         "swa": lambda: lightning_callbacks.StochasticWeightAveraging(0.02, 2, annealing_epochs=1, device=None),
-        "pruning": lambda: lightning_callbacks.ModelPruning(
-            "l1_unstructured",
-            parameter_names=["bias"],
-            amount=0.2,
-            use_lottery_ticket_hypothesis=p["pruning"] != "masks",
-        ),
+        "pruning": lambda: PRUNING(use_lottery_ticket_hypothesis=p["pruning"] != "masks"),
         "collapse": lambda: callbacks.NeuralCollapseMonitor(every_n_epochs=2, plots=False),
         "federation_monitor": lambda: callbacks.FederationMonitor(plots=False),
         "lr_monitor": lightning_callbacks.LearningRateMonitor,

@@ -379,3 +379,12 @@ def test_a_checkpoint_that_is_saved_after_the_fit_resumes_exactly(kind: Any, lim
     module, trainer = seeded(kind), silent_trainer(FedAvgStrategy(num_clients=N), max_epochs=3)
     trainer.fit(module, *loaders(clients(N), shuffle=False), ckpt_path=path)
     assert torch.equal(vector(module), vector(fit(FedAvgStrategy(num_clients=N), seeded(kind), 3)))
+
+
+def test_the_epoch_hook_sees_the_global_model_if_max_steps_falls_between_two_rounds() -> None:
+    class Looks(Plain):
+        def on_train_epoch_end(self) -> None:
+            self.seen = vector(self)
+
+    module = fit(FedAvgStrategy(num_clients=N, local_steps=1, rounds_per_epoch=3), seeded(Looks), max_steps=2)
+    assert torch.equal(module.seen, vector(module))

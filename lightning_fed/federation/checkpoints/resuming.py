@@ -202,7 +202,7 @@ class FederationCheckpoint:
             )
             return
         entries, weights = dict(last_step["entries"]), checkpoint.get("current_model_state", checkpoint["state_dict"])
-        weights.update({name: each for name, each in entries.pop("state_dict", {}).items() if name in weights})
+        weights.update(entries.pop("state_dict", {}))
         checkpoint.update(entries)
         self.header.update(last_step["header"])
         self.reads_last_step = has_files

@@ -30,6 +30,7 @@ from lightning_fed.federation.checkpoints.saving import (
 )
 from lightning_fed.federation.checkpoints.single_file import is_private
 from lightning_fed.federation.clients.leaf_watcher import MOST
+from lightning_fed.federation.clients.values import equal
 from lightning_fed.federation.federation import Federation
 
 OF_FINAL_HEADER = ("settings", "blocks", "hosts")  # depend on where the checkpoint is saved
@@ -60,6 +61,8 @@ class LastStep:
     def add_to(self, checkpoint: dict[str, Any], disk: Disk) -> dict[str, dict[str, Any]]:
         """Put the entries into a checkpoint, and return the further files that this rank writes."""
         entries = {key: value for key, value in self.entries.items() if key == "epoch" or checkpoint.get(key)}
+        final, frozen = checkpoint.get("current_model_state", checkpoint["state_dict"]), self.entries["state_dict"]
+        entries["state_dict"] = {key: old for key, old in frozen.items() if not equal(old, final.get(key, old).cpu())}
         checkpoint[KEY][LAST_STEP] = {"entries": entries, "header": self.header, "was_aggregated": self.was_aggregated}
         names = [name for name in self.files if (disk.is_writer if name == ALGORITHM else disk.writes_clients)]
         return {last_step_name(name): self.files[name] for name in names}

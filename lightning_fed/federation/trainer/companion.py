@@ -164,6 +164,9 @@ class Companion(EngineCallback):
         ranks.publish_training_logs(self.fit.joint_step.local.logs)
         self.fit.running.end_epoch()
         self._end_round(trainer)
+        if federation.consensus.is_stale and not ranks.is_elastic:  # the epoch has ended before its last round
+            self.fit.between_steps.before_validation()
+            federation.consensus.refresh()
         begin_epoch(federation)
         federation.align_parameters()
         # Else Lightning leaves out the schedulers that look at a metric, if the run was resumed in this epoch.
