@@ -24,6 +24,10 @@ from lightning_fed._lightning.patches import Patch
 from lightning_fed.module_state.snapshot import Snapshot
 
 
+class MissingForward(ValueError):
+    """A step has not called the layers that an algorithm reads, which is no error if it has skipped its minibatch."""
+
+
 @contextmanager
 def isolated(module: LightningModule, *, attributes: bool = True, freezes_metrics: bool = False) -> Iterator[None]:
     """Run a block without logging, and undo its effects on buffers, metrics and the global random generators.

@@ -14,6 +14,7 @@ ANY_TOPOLOGY = ("dfedsam", "dfedsam-mgs", "gossip", "dfedavg", "dpsgd", "choco",
 LORA = ("fedit", "ffa-lora", "fedex-lora", "flexlora", "fedsa-lora")
 CLUSTERED = ("ifca", "fedem", "fedrc", "fedgmm")
 OWN_SECOND_PASS = ("dfedsam", "dfedsam-mgs", "mofedsam", "fedspeed", "fedgamma", "fedsmoo")
+SHORTER = ("shorter_fit", "after_fit")  # a shorter fit saves at its end, or its program does afterwards
 LENGTH_OF_FIT = ("cosine", "one_cycle")  # schedulers that read estimated_stepping_batches
 
 # Arguments of the Trainer and of the strategies' base classes that no program varies, by reason.
@@ -220,6 +221,8 @@ def draw_idioms(p):
         p.pop("skips", None)
     if "two_optimizers" in p and p["strategy"] in (*ONE_STEP, "dadao"):  # every optimizer must step, as the manual says
         p.pop("skips", None)
+    if p["strategy"] in LORA:  # whose adapters are in that layer
+        p.pop("freezes", None)
     p.maybe("layer", 0.25, "layer_norm", "recurrent", "weight_norm", "spectral_norm")
     p.flags(param_groups=0.2, augment=0.15, stream=0.25 * ("data" in p))
     if "stream" not in p and "overfit_batches" not in p:
@@ -234,3 +237,5 @@ def draw_idioms(p):
     if issubclass(StrategyRegistry[p["strategy"]]["strategy"], fed.PersonalizedStrategy):
         p.maybe("new_clients", 0.3, 1)
         p.maybe("personalize_every", 0.3, "validation", "end", 2)
+    if p.get("save") == "shorter_fit" and not {"averaging", "swa"} & {*p}:  # which replace the final weights
+        p.maybe("save", 0.7, "after_fit")

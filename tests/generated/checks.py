@@ -9,8 +9,8 @@ from lightning_fed import AsynchronousStrategy, OverlappedStrategy
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation import selection
 from tests.generated import schedule
-from tests.generated.axes import LENGTH_OF_FIT
-from tests.generated.fits import fit
+from tests.generated.axes import LENGTH_OF_FIT, SHORTER
+from tests.generated.fits import fit, save_after_fit, validate_after_fit
 from tests.generated.learner import Learner, flatten
 from tests.generated.options import OF_STRATEGY, strategy_class
 from tests.generated.problem import max_epochs, num_clients
@@ -42,6 +42,8 @@ SAMPLED = {
     "replicas": 0.12,
     "ahead": 0.15,
     "alone": 0.2,
+    "evaluated": 0.12,
+    "moved": 0.08,
 }
 
 
@@ -69,7 +71,10 @@ def checks_for(p, rng=None):
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
         "alone": True,
+        # The others change the model after its last validation.
+        "evaluated": not {"shrinks", "draws", "pruning", "swa", "overfit_batches"} & {*p},
     }
+    applies["moved"] = applies["resume"] and applies["ranks"] and p.get("save") not in SHORTER
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
 
@@ -116,7 +121,7 @@ class Trial:
 
     @cached_property
     def run(self):
-        return fit(self.p, saves="resume" in self.names and self.p.get("save") != "shorter_fit")
+        return fit(self.p, saves=bool({"resume", "moved"} & {*self.names}) and self.p.get("save") not in SHORTER)
 
     def verdicts(self, report=lambda error: None):
         verdicts = {}
@@ -186,9 +191,10 @@ class Trial:
     def resume(self):
         """A resumed fit has the same bits and validates at the same places."""
         p, whole, saved = self.p, self.run, self.run.saved
-        if p.get("save") == "shorter_fit":
+        if p.get("save") in SHORTER:
             limit = {"max_steps": p["max_steps"] - 2} if "max_steps" in p else {"max_epochs": max_epochs(p) - 1}
-            saved = fit(p | limit, saves=True).saved
+            how = {"then": save_after_fit} if p["save"] == "after_fit" else {"saves": True}
+            saved = fit(p | limit, **how).saved
             ends_epoch = saved is not None and saved.place[1] + 1 == whole.lengths[saved.place[0]]
             if p["strategy"] == "single-merge" and ends_epoch:
                 raise Skipped("the shorter fit has ended with its merge")
@@ -200,7 +206,7 @@ class Trial:
             raise Skipped("Lightning does not save a request to stop that waits for min_steps or min_epochs")
         try:
             resumed = fit(p, resume=saved.path)
-            if any("so this one step is inexact" in text for text in resumed.warnings) and "encoder" not in p:
+            if any("so this one step is inexact" in text for text in resumed.warnings):
                 raise Skipped("SAM has warned that it resumes within an accumulation window")
             compare_runs(resumed, whole, 0)
             schedule.check_resumed_validations(resumed, whole, saved)
@@ -208,6 +214,28 @@ class Trial:
             raise Crashed("refuses to resume", *refusal.args) from refusal
         except Wrong as error:
             raise Wrong(error.args[0], f"{error.args[1]}, resumed at {saved.place}") from None
+
+    def moved(self):
+        """A checkpoint of one rank resumes on two, with vectorized clients."""
+        saved, p = self.run.saved, self.without_side_effects
+        if saved is None or saved.global_step >= self.run.global_step or saved.was_stopping:
+            raise Skipped("no checkpoint from which the fit goes on")
+        try:
+            run = self.on_two_ranks(p | {"devices": 2, "clients_per_step": 2}, saved.path)
+        except Refused as refusal:
+            raise Skipped("two ranks refuse it") from refusal
+        if not any("so this one step is inexact" in text or "can omit the last" in text for text in run.warnings):
+            compare_weights(run, self.run.weights, 1e-6)
+
+    def evaluated(self):
+        """After the fit, ``validate`` repeats the last validation, also from a checkpoint."""
+        whole = self.run
+        if not whole.validations or whole.validations[-1].place != whole.last_place or "early_stopping" in self.p:
+            raise Skipped("the final model was not validated")
+        *_, last, again, loaded = fit(self.p, records=False, then=validate_after_fit).validations
+        tolerance = 0.02 if self.p.get("precision") == "bf16-mixed" else 1e-5
+        compare_metrics(again.metrics, last.metrics, tolerance, "validate()")
+        compare_metrics(loaded.metrics, last.metrics, tolerance, "validate(ckpt_path=...)")
 
     def observers(self):
         """Validation, monitors, loggers and checkpoints do not change a bit of the weights."""

@@ -91,7 +91,7 @@ class OneCheckpoint(ModelCheckpoint):
             record.saved = Saved(filepath, place_of(trainer), trainer.global_step, validations, trainer.should_stop)
 
 
-def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=None):
+def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=None, then=None):
     """Run a program in a new folder below the working directory.
 
     Args:
@@ -101,6 +101,7 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
         records: whether to record each local step, which prevents vectorizing.
         validates: whether to pass the validation data.
         folder: the folder to use instead, which ranks must share.
+        then: called with the Trainer, the data module and the record after the fit.
     """
     RECORD.set(record := Record())
     folder, trainer = folder or Path(tempfile.mkdtemp(dir=".")).resolve(), None
@@ -122,6 +123,8 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
                 trainer.fit(module, datamodule=data, ckpt_path=resume)
             else:
                 trainer.fit(module, data.train_dataloader(), data.val_dataloader() if validates else None, None, resume)
+            if then is not None:
+                then(trainer, data, record)
         except Exception as error:
             raise classified(error, trainer, record) from error
         finally:
@@ -133,6 +136,18 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
         record.bytes = strategy.exchange.total_bytes
         record.rounds_ahead = getattr(strategy.fit.joint_step, "rounds_ahead", 0)
     return record
+
+
+def save_after_fit(trainer, data, record):
+    trainer.save_checkpoint(path := Path(trainer.default_root_dir, "after.ckpt"))
+    record.saved = Saved(path, record.last_place, trainer.global_step, len(record.validations), trainer.should_stop)
+
+
+def validate_after_fit(trainer, data, record):
+    """With the module as it is, and then with a checkpoint."""
+    save_after_fit(trainer, data, record)
+    for path in (None, record.saved.path):
+        trainer.validate(trainer.lightning_module, data.val_dataloader(), ckpt_path=path, verbose=False)
 
 
 def weights_of(module):

@@ -54,7 +54,7 @@ class RareBranch:
 
 class SkipsMinibatches:
     def training_step(self, batch, batch_idx):
-        return None if batch[1][-1] == 0 else super().training_step(batch, batch_idx)
+        return None if batch[1][-1] == 3 and batch[1][0] % 2 else super().training_step(batch, batch_idx)
 
 
 class WarmUpByHand:

@@ -117,6 +117,18 @@ PROGRAMS = {
         {"strategy": "fedavg", "stream": 1, "shuffle": 1, "limit_train_batches": 2}
         | {"reload_dataloaders_every_n_epochs": 1},
     ),
+    "pruning ranks the consensus model": (
+        "observers",
+        {"strategy": "fedavg", "rounds_per_epoch": 2, "body": "convolution", "random_hook": True, "pruning": "masks"},
+    ),
+    "EarlyStopping's last round is saved after the fit": (
+        "resume",
+        {"strategy": "fedavg", "unequal": 48, "max_epochs": 2, "val_check_interval": 0.7, "early_stopping": True}
+        | {"save": "after_fit"},
+    ),
+    "skipped minibatches, and prototypes": ("runs", {"strategy": "fedproto", "skips": True}),
+    "skipped minibatches, and a mixture": ("runs", {"strategy": "fedgmm", "skips": True}),
+    "an epoch hook within a round of phases": ("runs", {"strategy": "ditto", "max_steps": 2, "shrinks": True}),
     "pruned sub-models": ("runs", {"strategy": "dynamic-reduction", "pruning": True}),
     "choosing a cohort changes no attribute": ("resume", {"strategy": "fedavg", "participation": True, "baseline": 1}),
     "choosing a cluster changes no attribute": ("ranks", {"strategy": "ifca", "baseline": True}),

@@ -129,27 +129,27 @@ class SecondRank:
     @staticmethod
     def serve(pipe):
         while True:
-            p, port, folder = pipe.recv()
+            p, port, folder, resume = pipe.recv()
             os.chdir(folder)
-            pipe.send(fit_as_rank(1, p, port, folder)[1])
+            pipe.send(fit_as_rank(1, p, port, folder, resume)[1])
 
-    def fit(self, p):
+    def fit(self, p, resume=None):
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
         folder = Path(tempfile.mkdtemp(dir=".")).resolve()
-        self.pipe.send((p, port, folder))
-        run, error = fit_as_rank(0, p, port, folder)
+        self.pipe.send((p, port, folder, resume))
+        run, error = fit_as_rank(0, p, port, folder, resume)
         errors = [each for each in (error, self.pipe.recv()) if each is not None]
         if errors:  # if one rank fails, the other only loses its connection
             raise min(errors, key=lambda each: "gloo" in str(each))
         return run
 
 
-def fit_as_rank(rank, p, port, folder):
+def fit_as_rank(rank, p, port, folder, resume):
     """The record and the error, one of which is None."""
     with as_rank(rank, port):
         try:
-            return fit(p, records=False, folder=folder), None
+            return fit(p, records=False, folder=folder, resume=resume), None
         except Outcome as outcome:
             traceback.print_exception(outcome)
             error = type(outcome)(*outcome.args)

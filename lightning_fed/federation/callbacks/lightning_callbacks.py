@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from torch import nn
+from torch.nn.utils.prune import BasePruningMethod
 
 from lightning_fed._lightning import (
     BaseFinetuning,
@@ -16,6 +17,7 @@ from lightning_fed._lightning import (
     GradientAccumulationScheduler,
     LearningRateFinder,
     LightningModule,
+    ModelPruning,
     StochasticWeightAveraging,
     ThroughputMonitor,
     Trainer,
@@ -65,6 +67,9 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
             )
         if isinstance(callback, WeightAveraging):
             ConsensusAverage(callback, federation, patches)
+        if isinstance(callback, ModelPruning) and federation.num_clients > 1:
+            patches.hide_from_copies(callback)
+            patches.wrap(callback, "apply_pruning", partial(prune_consensus, module))
         if isinstance(callback, ThroughputMonitor):
             patches.wrap(callback, "_update", partial(count_minibatches, federation))
         if isinstance(callback, EarlyStopping) and is_of_global_model(callback.monitor, federation):
@@ -94,6 +99,14 @@ def count_minibatches(
     """Let a ``ThroughputMonitor`` count every client's minibatch, not one per Trainer step."""
     for minibatch in [part.batch for part in federation.position.joint_batch.parts] if trainer.training else [batch]:
         update(trainer, module, minibatch, at)
+
+
+def prune_consensus(module: nn.Module, apply_pruning: Callable[[float], None], amount: float) -> None:
+    """Pruning ranks the masked weights of the last forward pass, which may have been a client's."""
+    for part in module.modules():
+        for hook in (each for each in part._forward_pre_hooks.values() if isinstance(each, BasePruningMethod)):
+            hook(part, None)
+    apply_pruning(amount)
 
 
 def has_batch_norm(module: nn.Module) -> bool:

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.federation import Federation
-from lightning_fed.second_pass import isolated, restored_modes
+from lightning_fed.second_pass import MissingForward, isolated, restored_modes
 
 Measure = Callable[[LightningModule, Any], Tensor | float]
 
@@ -61,9 +61,14 @@ def each_client(
 def mean_over(batches: Iterable[tuple[Any, int]], expected: int, module: LightningModule, function: Measure) -> Tensor:
     """The function's mean over the samples of some minibatches; a loader may yield more or fewer than expected."""
     total: Tensor | None = None
-    count = 0
+    count, skipped = 0, ValueError("A client's loader has no minibatch. Give every client data.")
     for batch, size in batches:
-        value = torch.as_tensor(function(module, batch)).detach() * (size / expected)
+        try:
+            value = torch.as_tensor(function(module, batch)).detach() * (size / expected)
+        except MissingForward as error:
+            skipped = error
+            continue
         total, count = value if total is None else total + value, count + size
-    assert total is not None
+    if total is None:
+        raise skipped
     return total * (expected / count)

@@ -28,7 +28,7 @@ from lightning_fed.federation.steps.optimizer_trials import parameters_of
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
 from lightning_fed.federation.steps.single_samples import unsynchronized_norms, with_running_statistics
 from lightning_fed.module_state.layer_flags import LayerFlags
-from lightning_fed.second_pass import isolated, without_metrics
+from lightning_fed.second_pass import MissingForward, isolated, without_metrics
 from lightning_fed.sharpness.batch_graph import first_pass_options
 
 
@@ -157,8 +157,20 @@ class LocalStep:
 
     def _run_by_algorithm(self, step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         context = self.module.__dict__.get("client_context") or {}
+        has_skipped: bool | None = None
+
+        def run() -> Any:
+            nonlocal has_skipped
+            has_skipped = (output := step(batch, *args, **kwargs)) is None
+            return output
+
         with nullcontext() if self.context_is_empty else self.precision.train_step_context():
-            return self.federation.algorithm.run_training_step(partial(step, batch, *args, **kwargs), batch, context)
+            try:
+                return self.federation.algorithm.run_training_step(run, batch, context)
+            except MissingForward:
+                if has_skipped or (has_skipped is None and run() is None):
+                    return None
+                raise
 
     def seed_of(self, part: ClientBatch) -> int:
         """From which a client's random numbers in this local step are drawn."""

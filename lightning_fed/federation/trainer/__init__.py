@@ -11,7 +11,7 @@ Where Lightning has no hook, the kernel patches these for one Trainer call:
 - the checkpoint connector and `ModelCheckpoint`, since ranks may not share a disk;
 - `log`, metrics, the logger connector, and hooks of the module and of callbacks, to run and collect per client;
 - optimizers, schedulers, `zero_grad` and `register_*hook`, so that what a step does reaches each client once;
-- `lr_find`, `WeightAveraging`, `EarlyStopping`, `ThroughputMonitor` and batch normalization, to adapt them;
+- `lr_find`, `WeightAveraging`, `EarlyStopping`, `ModelPruning`, `ThroughputMonitor` and BatchNorm, to adapt them;
 - `Metric.sync`, a barrier and `is_distributed`, so that one rank behaves as a single device and opens no socket;
 - `Tensor.data`, to detect writes, and `__getstate__` of patched objects, so that copies get the originals.
 

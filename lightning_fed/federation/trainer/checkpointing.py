@@ -83,6 +83,7 @@ class Checkpointing:
         self._is_cut = False  # likewise, but without a copy of that step
         self._has_suggested = False  # smaller files, in this fit
         self._dtype: object = None  # of the module at the end of the fit
+        self._adapted: dict[str, Any] = {}  # likewise, the states of callbacks to which the fit's patches add entries
 
     def keep_last_step(self, trainer: Trainer, settings: dict[str, Any], patches: Patches) -> None:
         """Copy the state before a stopped fit validates and ends its epoch (``stopped_fits.py``)."""
@@ -101,11 +102,12 @@ class Checkpointing:
             self._is_cut = may_be_cut and is_stopping(trainer)  # now also by this validation
 
         def after_fit() -> None:
-            self._dtype = trainer.lightning_module.dtype
+            self._dtype, callbacks = trainer.lightning_module.dtype, vars(trainer)["callbacks"]
+            self._adapted = {each.state_key: each.state_dict() for each in callbacks if "state_dict" in vars(each)}
             if self._last_step is not None:
                 self._last_step.final_weights = weights_checksum(trainer.lightning_module.state_dict())
 
-        self._last_step, self._is_cut, self._has_suggested = None, False, False
+        self._last_step, self._is_cut, self._has_suggested, self._adapted = None, False, False, {}
         patches.callback(after_fit)
         patches.wrap(loop, "on_advance_end", after_batch)
 
@@ -193,6 +195,8 @@ class Checkpointing:
 
     def _add_entries(self, checkpoint: dict[str, Any], module: LightningModule) -> None:
         checkpoint["callbacks"] = {**checkpoint.get("callbacks", {}), LEFT_OUT: {}}
+        for key in self._adapted.keys() & checkpoint["callbacks"].keys():
+            checkpoint["callbacks"][key] = self._adapted[key] | checkpoint["callbacks"][key]
         checkpoint[METRICS_KEY] = {
             name: value.detach().cpu() for name, value in module.trainer.callback_metrics.items()
         }

@@ -164,7 +164,7 @@ class Companion(EngineCallback):
         ranks.publish_training_logs(self.fit.joint_step.local.logs)
         self.fit.running.end_epoch()
         self._end_round(trainer)
-        if federation.consensus.is_stale and not ranks.is_elastic:  # the epoch has ended before its last round
+        if federation.consensus.is_stale:  # it has ended early, and no round was cut short
             self.fit.between_steps.before_validation()
             federation.consensus.refresh()
         begin_epoch(federation)

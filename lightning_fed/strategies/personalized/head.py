@@ -20,7 +20,7 @@ from lightning_fed._lightning import LightningModule, rank_zero_info
 from lightning_fed.class_labels import class_indices, labels_in, per_class
 from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.layer_trace import weight_layers
-from lightning_fed.second_pass import restored_modes, training_loss, unlogged
+from lightning_fed.second_pass import MissingForward, restored_modes, training_loss, unlogged
 from lightning_fed.strategies.layer_search import find_head, forward_positions, warn_of_default
 
 Patterns = str | list[str] | None
@@ -188,7 +188,7 @@ class Head:
             hooks.enter_context(layers[-1].register_forward_hook(after))
             yield tap
         if tap.logits is nothing:
-            raise ValueError(f"The step did not call the head {[*self._layers]}. Set head= to the classifier.")
+            raise MissingForward(f"The step did not call the head {[*self._layers]}. Set head= to the classifier.")
 
     def read(
         self,
