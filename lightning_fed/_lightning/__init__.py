@@ -257,6 +257,7 @@ PRIVATE_ATTRIBUTES = {
         " _should_accumulate"
     ),
     "loops.optimization.automatic.Closure": "_result",
+    "loops.optimization.automatic._AutomaticOptimization": "_training_step",
     "plugins.Precision": "_after_closure",
     "strategies.DDPStrategy": (
         "_checkpoint_io _configure_launcher _forward_redirection _launcher _layer_sync _lightning_optimizers "

@@ -26,6 +26,7 @@ class Position:
     joint_index: int = 0  # completed joint steps of the current round
     epoch_start: int = 0  # the first round of the current epoch
     first_round: int = 0  # a rank that has received the state of a later round skips those before it
+    previous_step: list[int] | None = None  # the round and index of the last completed joint step
     is_resized: bool = False  # the clients or their numbers of minibatches have changed during the run
 
     joint_batch: JointBatch = field(default_factory=lambda: JointBatch(0, 0, False, []))  # the newest one
@@ -46,7 +47,7 @@ class Position:
         self.joint_batch, self.joint_index = joint, joint.index
 
     def end_step(self, joint: JointBatch) -> None:
-        self.joint_index = joint.index + 1
+        self.joint_index, self.previous_step = joint.index + 1, [joint.round, joint.index]
 
     def end_round(self, turns: np.ndarray | int) -> None:
         self.turns += turns

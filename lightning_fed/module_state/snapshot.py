@@ -189,6 +189,15 @@ class Snapshot:
             self._versions.append((tensor, tensor._version, name, copies))
         self._tensors.append((tensor, data, Tensor.clone(data) if copies else None, tensor.requires_grad))
 
+    def add_memory_of(self, earlier: Snapshot) -> None:
+        """Save what restoring an earlier snapshot overwrites, which may have passed to another owner since."""
+        known = {data.data_ptr() for _, data, _, _ in self._tensors}
+        for _, data, values, _ in earlier._tensors:
+            if values is not None and data.data_ptr() not in known:
+                self.add_tensor(data)
+        for array, _, _ in earlier._arrays:
+            self.add(array)
+
     def learn(self) -> list[Tensor]:
         """Update the usage with what has changed since; returns the written tensors that cannot be restored."""
         usage = self._usage

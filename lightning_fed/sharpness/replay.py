@@ -106,6 +106,7 @@ class Replay:
         perturbed = self.copy_weights() if self._writes_weights else []
         for weight in self._dense if self._writes_weights else ():
             present.add_tensor(weight)
+        present.add_memory_of(recording.state)
 
         def set_weights(earlier: list[Tensor]) -> None:
             for weight, then, now, moved in zip(self._dense, earlier, self._unperturbed, perturbed):

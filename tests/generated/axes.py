@@ -219,7 +219,8 @@ def draw_idioms(p):
         p.pop("warm_up_by_hand", None)
     if p.get("clip") == "value":  # which fails without gradients, also in plain Lightning
         p.pop("skips", None)
-    if "two_optimizers" in p and p["strategy"] in (*ONE_STEP, "dadao"):  # every optimizer must step, as the manual says
+    counts_steps = p["strategy"] not in ("fedavg", "dfedsam", "modest") or "weight_rule" in p
+    if "two_optimizers" in p and counts_steps:  # then every optimizer must step, and a skip raises an error
         p.pop("skips", None)
     if p["strategy"] in LORA:  # whose adapters are in that layer
         p.pop("freezes", None)

@@ -67,7 +67,7 @@ def checks_for(p, rng=None):
         "ranks": not {"precision", "limit_val_batches"} & {*p},
         # Each replica has its own batch statistics, random numbers and branches.
         "replicas": not {"precision", "limit_val_batches", "batchnorm", "dropout", "random_hook"} & {*p}
-        and not {"baseline", "branch", "skips", "augment", "sampler", "stream"} & {*p}
+        and not {"baseline", "lazy_loss", "branch", "skips", "augment", "sampler", "stream"} & {*p}
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
         "alone": True,

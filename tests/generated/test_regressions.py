@@ -129,6 +129,24 @@ PROGRAMS = {
     "skipped minibatches, and prototypes": ("runs", {"strategy": "fedproto", "skips": True}),
     "skipped minibatches, and a mixture": ("runs", {"strategy": "fedgmm", "skips": True}),
     "an epoch hook within a round of phases": ("runs", {"strategy": "ditto", "max_steps": 2, "shrinks": True}),
+    "clients of a fit that froze a layer": ("evaluated", {"strategy": "fedavg", "evaluate": "both", "freezes": True}),
+    "spectral norms within the first round": (
+        "resume",
+        {"strategy": "fedcompass", "save": "step", "layer": "spectral_norm"},
+    ),
+    "an idle rank gets a hook's rate": ("ranks", {"strategy": "fedavg", "unequal": 35, "warm_up_by_hand": 1}),
+    "clients step from the same rate": ("ranks", {"strategy": "dsgt", "warm_up_by_hand": True}),
+    "a skip on two ranks, with hooks": ("ranks", {"strategy": "fedavg", "skips": True, "scales_gradients": True}),
+    "HeteroFL's search keeps spectral norms": ("resume", {"strategy": "heterofl", "layer": "spectral_norm"}),
+    "MoDeST simulates anew after unfreezing": (
+        "runs",
+        {"strategy": "modest", "rounds_per_epoch": 2, "seed": 2, "clock": True, "aggregators": True}
+        | {"encoder": "unfrozen_later"},
+    ),
+    "SAM rewinds no other client's teacher": (
+        "alone",
+        {"strategy": "fedavg", "accumulate_grad_batches": 2, "sam": "callback", "teacher": True},
+    ),
     "pruned sub-models": ("runs", {"strategy": "dynamic-reduction", "pruning": True}),
     "choosing a cohort changes no attribute": ("resume", {"strategy": "fedavg", "participation": True, "baseline": 1}),
     "choosing a cluster changes no attribute": ("ranks", {"strategy": "ifca", "baseline": True}),

@@ -388,3 +388,26 @@ def test_the_epoch_hook_sees_the_global_model_if_max_steps_falls_between_two_rou
 
     module = fit(FedAvgStrategy(num_clients=N, local_steps=1, rounds_per_epoch=3), seeded(Looks), max_steps=2)
     assert torch.equal(module.seen, vector(module))
+
+
+class Noisy(Plain):
+    def validation_step(self, batch: Any, batch_idx: int) -> None:
+        self.log("noise", torch.rand(()))
+
+    def on_validation_end(self) -> None:
+        NOISE[self.global_step] = float(self.trainer.callback_metrics["noise"])
+
+
+NOISE: dict[int, float] = {}
+
+
+def test_validation_after_resuming_draws_the_same_numbers(tmp_path: Path) -> None:
+    def validated(**resume: Any) -> dict[int, float]:
+        NOISE.clear()
+        saves = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2, save_top_k=-1)
+        strategy = FedAvgStrategy(num_clients=N, local_steps=2)
+        trainer = silent_trainer(strategy, max_epochs=2, callbacks=[saves], enable_checkpointing=True)
+        trainer.fit(seeded(Noisy), *loaders(clients(N)), **resume)
+        return {step: NOISE[step] for step in (2, 4)}
+
+    assert validated() == validated(ckpt_path=tmp_path / "step=2.ckpt")

@@ -41,10 +41,9 @@ class Stream(IntEnum):
     TRANSFER = 41
     BATCH_START = 42
     OWN_GENERATOR = 43
-    VALIDATION = 44
-    EPOCH_START = 45
-    EPOCH_END = 46
-    RELOAD = 47
+    EPOCH_START = 44
+    EPOCH_END = 45
+    RELOAD = 46
 
 
 def derive_seed(stream: Stream, *key: int) -> int:

@@ -20,7 +20,7 @@ POWER_ITERATIONS = 30
 def was_settled(federation: Federation, vectors: Sequence[Tensor]) -> bool:
     """Whether a model is the one whose norms were settled last, as a server's is on resuming or within a round."""
     pairs = zip(federation.bank.consensus[:2], vectors[:2])
-    may_be = federation.round > 0 and bool(power_iterations(federation.bank.module))
+    may_be = bool(federation.round or federation.joint_index) and bool(power_iterations(federation.bank.module))
     return may_be and all(torch.equal(old, new.to(old)) for old, new in pairs)
 
 

@@ -1,4 +1,4 @@
-"""Applies each client's ``lr_scale``."""
+"""Applies each client's ``lr_scale``, and gives idle ranks the common rates."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from torch.optim import Optimizer
 
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.plan.step_counts import active_clients
 
 
 class ScaledRates:
@@ -58,3 +60,16 @@ def scale_rates(federation: Federation, optimizers: list[Optimizer], patches: Pa
             )
         if not any(isinstance(getattr(hook, "__self__", None), ScaledRates) for hook in hooks.values()):
             ScaledRates(federation, optimizer, patches)
+
+
+def share_rates(federation: Federation, joint: JointBatch) -> None:
+    """After a round's last step, give idle ranks the rates that the others' hooks have set; a collective call."""
+    site = federation.ranks.site  # a rate may depend on data, so it leaves no site
+    if site.world_size == 1 or active_clients(federation.sampler, joint.round)[-1:].all():
+        return
+    federation.bank.put_away()
+    groups = [group for optimizer in federation.bank.training.optimizers for group in optimizer.param_groups]
+    groups = [group for group in groups if type(group.get("lr")) in (int, float)]
+    answers = site.gather_plain([group["lr"] for group in groups] if joint.parts else None)
+    for group, rate in zip(groups, next(filter(None, answers), ()) if not joint.parts else ()):
+        group["lr"] = rate

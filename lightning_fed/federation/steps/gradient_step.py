@@ -84,7 +84,9 @@ class GradientStep:
                 return
             # The loss scaler skips a step along infinity, and lowers its scale.
             directions = self.gradients.new_full((1, 1), torch.inf).expand_as(self.gradients)
+        self.bank.training.entries.begin_step()
         for client in self.bank.clients[:1] if self.federation.algorithm.one_model else self.bank.clients:
+            self.bank.training.entries.begin_turn()
             self.bank.bind_client(client)
             self._put(directions[self.bank.slot(client)], used)
             self.bank.rows.align()

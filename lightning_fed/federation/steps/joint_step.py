@@ -17,6 +17,7 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.rounds.ends import finish_joint_step
+from lightning_fed.federation.steps.client_rates import share_rates
 from lightning_fed.federation.steps.direct_calls import Outcome, backpropagate, loss_and_extra
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
@@ -57,6 +58,16 @@ class JointStep:
 
     def install(self, begin: Callable[[int], JointBatch], patches: Patches) -> None:
         self.hooks.install(begin, patches)
+        patches.wrap(self._trainer.fit_loop.epoch_loop.automatic_optimization, "_training_step", self._may_skip)
+
+    def _may_skip(self, step: Callable[[Any], ClosureResult], kwargs: Any) -> ClosureResult:
+        """Lightning forbids returning None on several ranks, which only those of one client would wait for."""
+        try:
+            return step(kwargs)
+        except RuntimeError as error:
+            if self.local.passes.has_replicas or not str(error).startswith("Skipping the `training_step`"):
+                raise
+        return ClosureResult(closure_loss=None)
 
     def follow_callbacks(self) -> None:
         """Choose how steps run for the Trainer's present callbacks, to which a hook may have added one."""
@@ -263,6 +274,8 @@ class JointStep:
     def _finish(self, joint: JointBatch) -> None:
         self.local.part = None
         self.local.schedulers.end_step()
+        if joint.is_last_of_round and self.hooks.may_set_rates:
+            share_rates(self.federation, joint)
         for watched in self.hooks.callbacks.watched.values():
             watched.decide()
         self.federation.consensus.invalidate()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import numpy as np
 from torch import Tensor
@@ -76,7 +76,8 @@ class ClientSetup:
             strategy._agree_on_model(module, fitting)
         for extension in federation.extensions:
             extension.wrap_module(module, stack)
-        self._setup_clients(strategy, module, fitting)
+        with self._as_saved(module, fitting):
+            self._setup_clients(strategy, module, fitting)
         if fitting:
             self._setup_training(strategy, module)
         else:
@@ -100,6 +101,17 @@ class ClientSetup:
         finally:
             for parameter, is_trained in zip(late.values(), are_trained):
                 parameter.requires_grad_(is_trained)
+
+    @contextmanager
+    def _as_saved(self, module: LightningModule, fitting: bool) -> Iterator[None]:
+        """Inside, the parameters in the rows of a checkpoint to evaluate are trainable; a fit may freeze some."""
+        resume = None if fitting else self._checkpointing.resume
+        names = {name for name, _ in resume.header.get("layers", {}).get("rows", ())} if resume else set()
+        frozen = [each for name, each in module.named_parameters() if name in names and not each.requires_grad]
+        with ExitStack() as undo:
+            for parameter in frozen:
+                undo.callback(parameter.requires_grad_(True).requires_grad_, False)
+            yield
 
     def _setup_clients(self, strategy: StrategyHooks, module: LightningModule, fitting: bool) -> None:
         """Create the clients, keep those of an earlier fit that this one continues, or read them from a checkpoint."""

@@ -15,32 +15,26 @@ def seed_hooks(trainer: Trainer, federation: Federation, patches: Patches) -> No
     """What precedes the fit's first step goes on from the user's seed."""
     loop, device = trainer.fit_loop, trainer.strategy.root_device
 
-    def seed(stream: Stream, *position: int) -> None:
-        seed_generators(derive_seed(stream, federation.seed, *position), device)
-
     def validate(run: Callable[[], Any]) -> Any:
-        if not trainer.sanity_checking:
-            seed(Stream.VALIDATION, trainer.current_epoch, trainer.global_step)
+        if (previous := federation.position.previous_step) and not trainer.sanity_checking:
+            seed_generators(derive_seed(Stream.ROUND, federation.seed, *previous), device)  # as that step has ended
         return run()
 
-    def start_epoch(run: Callable[[], None]) -> None:
-        if trainer.current_epoch:
-            seed(Stream.EPOCH_START, trainer.current_epoch)
-        run()
+    def seeded(run: Callable[[], Any], stream: Stream, number: int) -> Any:
+        """Code before and after it, such as ``on_train_start`` of a resumed fit, keeps its random numbers."""
+        with isolate_rng(include_cuda=device.type == "cuda"):
+            seed_generators(derive_seed(stream, federation.seed, number), device)
+            return run()
 
-    def end_epoch(run: Callable[[], None]) -> None:
-        seed(Stream.EPOCH_END, trainer.current_epoch)
-        run()
+    def start_epoch(run: Callable[[], None]) -> Any:
+        return seeded(run, Stream.EPOCH_START, trainer.current_epoch) if trainer.current_epoch else run()
 
     def load(request: Callable[[], Any]) -> Any:
         period = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
-        if not (period and (number := trainer.current_epoch // period)):
-            return request()
-        with isolate_rng(include_cuda=device.type == "cuda"):  # a resumed fit loads before on_train_start
-            seed(Stream.RELOAD, number)
-            return request()
+        number = trainer.current_epoch // period if period else 0
+        return seeded(request, Stream.RELOAD, number) if number else request()
 
     patches.wrap(loop.epoch_loop.val_loop, "run", validate)
     patches.wrap(loop, "on_advance_start", start_epoch)
-    patches.wrap(loop, "on_advance_end", end_epoch)
+    patches.wrap(loop, "on_advance_end", lambda run: seeded(run, Stream.EPOCH_END, trainer.current_epoch))
     patches.wrap(loop._data_source, "dataloader", load)

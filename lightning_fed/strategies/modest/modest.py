@@ -246,8 +246,8 @@ class MoDeSTStrategy(FederatedStrategy):
         if self._is_live:
             self._trained_here = {at: clients for at, clients in self._trained_here.items() if at + 1 >= self.round}
             return
+        starts = self.plan(self.round).starts  # first, since a new simulation still needs its earlier rounds
         self.simulation.forget_before(self.round)  # which keeps the round before this one: its numbers count from 1
-        starts = self.plan(self.round).starts
         matrices = [rows, buffers] if self.float_buffers == "mix" else [rows]
         for source in {model for model in starts.values() if model.is_trained}:  # a restart from somebody's own model
             one = np.eye(1, self.num_clients, source.client)[0]

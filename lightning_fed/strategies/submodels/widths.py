@@ -11,10 +11,9 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import override
 
-from lightning_fed._lightning import isolate_rng
 from lightning_fed.checks import check_flags
 from lightning_fed.federation.exchange.exchange import Exchange
-from lightning_fed.second_pass import on_gpu
+from lightning_fed.second_pass import isolated
 from lightning_fed.strategies.personalized.head import Head, Kind, Patterns
 from lightning_fed.strategies.submodels.partial_narrowing import narrowings
 from lightning_fed.strategies.submodels.sizes import fractions_of
@@ -85,7 +84,7 @@ class WidthStrategy(MaskedStrategy):
     @torch.enable_grad()
     def _find_channels(self) -> None:
         module, self._searched = self._connected_module, self._trainable()
-        with isolate_rng(include_cuda=on_gpu(module)):
+        with isolated(module, attributes=False):  # reading a weight may iterate its spectral norm
             forward = partial(self.head.read, module, next(self._minibatches_of(self.exchange.clients[0]))[0])
             self._narrowings = narrowings(module, forward, {*self.widths} - {1}, self.head.names, self.allow_inexact)
         self._scaled = {name for each in self._narrowings.values() for name in each.narrowed if self.scaler}
