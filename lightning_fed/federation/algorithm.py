@@ -129,9 +129,7 @@ class Algorithm(ABC):
     new_clients: int = 0
     finetune_lr: float | None = None
     has_consensus: bool = True
-    _writes_frozen_weights: ClassVar[bool] = (
-        False  # when it aggregates, so that a stopped fit must save the earlier ones
-    )
+    _writes_frozen_weights: ClassVar[bool] = False  # when it aggregates, so a stopped fit saves the earlier ones
     _is_personalized: ClassVar[bool] = False  # its result is a model for each client
     gathers_gradients: bool = False
     one_model: bool = False

@@ -411,3 +411,19 @@ def test_validation_after_resuming_draws_the_same_numbers(tmp_path: Path) -> Non
         return {step: NOISE[step] for step in (2, 4)}
 
     assert validated() == validated(ckpt_path=tmp_path / "step=2.ckpt")
+
+
+def test_a_replaced_layer_is_frozen_with_a_warning_only_if_no_optimizer_gets_it(tmp_path: Path) -> None:
+    class Replaces(Plain):
+        def on_train_epoch_end(self) -> None:
+            self.net[0] = copy.deepcopy(self.net[0]).requires_grad_(True)
+
+    class Retrains(Replaces):
+        def on_train_epoch_start(self) -> None:
+            self.trainer.optimizers = [torch.optim.SGD([p for p in self.parameters() if p.requires_grad], lr=0.1)]
+
+    with pytest.warns(UserWarning, match="no optimizer holds, so it is frozen"):
+        fit(FedAvgStrategy(num_clients=N), Replaces())
+    saves = {"callbacks": [ModelCheckpoint(tmp_path, save_on_train_epoch_end=True)], "enable_checkpointing": True}
+    with pytest.raises(ValueError, match="were created during the fit"):
+        fit(FedAvgStrategy(num_clients=N), Retrains(), **saves)

@@ -13,6 +13,8 @@ from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.step_counts import certain_rounds
 from lightning_fed.federation.strategy import FederatedStrategy
 
+MAX_CHECKED_ROUNDS = 10_000
+
 
 def count_sites(layout: Layout, clients: np.ndarray) -> int:
     """How many sites have at least one of these clients."""
@@ -31,7 +33,8 @@ class CohortCheck(Extension):
         if self._has_checked or federation.participation.looks or federation.num_clients == federation.layout.num_hosts:
             return
         self._has_checked, first = True, federation.round
-        for round in range(first, max(certain_rounds(trainer, federation.sampler), first + 1)):
+        end = certain_rounds(trainer, federation.sampler)
+        for round in range(first, min(max(end, first + 1), first + MAX_CHECKED_ROUNDS)):
             cohort = federation.participation.cohort(round, federation.num_trained, federation.seed)
             if (count := count_sites(federation.layout, np.asarray(cohort))) in (1, 2):
                 raise ValueError(

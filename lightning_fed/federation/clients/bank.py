@@ -369,7 +369,6 @@ class ClientBank:
 
     def is_written(self) -> bool:
         """Whether the consensus model has changed since its last checksum."""
-        self.own.detector.adopt_snapshots(getattr(getattr(self.module, "_trainer", None), "optimizers", ()))
         self._absorb_into_consensus()
         self.sync()
         return bool(self._checksum.has_changed())

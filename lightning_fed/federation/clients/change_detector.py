@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import cached_property, partial
 from types import FunctionType, MethodType
 from typing import Any
@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from lightning_fed._lightning.patches import ACTIVE
-from lightning_fed.federation.clients.frozen_copies import adopt_copy, adopt_snapshot, frozen_children
+from lightning_fed.federation.clients.frozen_copies import adopt_copy, adopt_snapshot, frozen_children, is_never_trained
 from lightning_fed.federation.clients.leaf_watcher import LeafWatcher
 from lightning_fed.federation.clients.object_graph import ObjectGraph, is_searched
 from lightning_fed.federation.clients.places import Place
@@ -86,14 +86,12 @@ class ChangeDetector:
             if parent._modules.get(name) is not original:
                 adopt_copy(parent, name, original, self._modules.keys())
 
-    def adopt_snapshots(self, optimizers: Sequence[Any]) -> None:
-        """The same for trainable submodules that an epoch hook has replaced by copies which no optimizer trains."""
+    def adopt_snapshots(self, *, for_good: bool) -> None:
+        """The same for trainable copies from an epoch hook; unless ``for_good``, the original only takes the values."""
         for parent, name, original in self._children:
-            if (new := parent._modules.get(name)) is not original and new is not None:
-                held = {id(each) for one in optimizers for group in one.param_groups for each in group["params"]}
-                is_trainable = any(each.requires_grad for each in new.parameters())
-                if is_trainable and held.isdisjoint(map(id, new.parameters())):
-                    adopt_snapshot(parent, name, original, {*map(id, self._parts)})
+            new = parent._modules.get(name)
+            if new is not original and new is not None and is_never_trained(new, self._module):
+                adopt_snapshot(parent, name, original, {*map(id, self._parts)}, for_good)
 
     def new_state(self, thorough: bool, had_turn: bool) -> Iterator[tuple[Place, Any, Any]]:
         """The places that become per client, each with the object that it held and a copy of its earlier value.

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.values import equal
 
 INTERNAL = vars(nn.Module()).keys() - {"training"}
@@ -46,15 +47,28 @@ def adopt_copy(parent: nn.Module, name: str, original: nn.Module, known: Set[int
     parent._modules[name] = original
 
 
-def adopt_snapshot(parent: nn.Module, name: str, original: nn.Module, known: Set[int]) -> None:
-    """The same for a copy that would never be trained, although it requires gradients. The original gets frozen."""
+def is_never_trained(part: nn.Module, module: Any) -> bool:
+    """Whether a submodule requires gradients, but is in no optimizer of the module's Trainer."""
+    held = {each for one in module.trainer.optimizers for group in one.param_groups for each in group["params"]}
+    return any(each.requires_grad for each in part.parameters()) and held.isdisjoint(part.parameters())
+
+
+def adopt_snapshot(parent: nn.Module, name: str, original: nn.Module, known: Set[int], for_good: bool) -> None:
+    """Like :func:`adopt_copy` for such a submodule. The original returns, frozen, only ``for_good``."""
+    new = parent.get_submodule(name)
     with ExitStack() as undo:
-        for parameter in (*original.parameters(), *parent.get_submodule(name).parameters()):
+        for parameter in (*original.parameters(), *new.parameters()):
             undo.callback(parameter.requires_grad_, parameter.requires_grad)
             parameter.requires_grad_(False)
         adopt_copy(parent, name, original, known)
-    if parent._modules[name] is original:
+    if not for_good:
+        parent._modules[name] = new
+    elif parent._modules[name] is original:
         original.requires_grad_(False)
+        rank_zero_warn(
+            f"A hook has replaced the submodule {name!r} by one that no optimizer holds, so it is frozen. If that is "
+            "intended, call requires_grad_(False) on it. To train it, copy the weights with load_state_dict instead."
+        )
 
 
 def _tensors(module: nn.Module) -> dict[str, Tensor]:

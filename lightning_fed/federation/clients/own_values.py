@@ -311,7 +311,7 @@ class OwnValues:
             means: of frozen parameters and :meth:`weight_copies`.
             numbers: the :meth:`numbers` of all ranks.
         """
-        self._shown, self._numbers = {}, numbers
+        self._shown, self._overwritten, self._numbers = {}, {}, numbers
         combined, copies = {*self._combined()}, WeightCopies(self._module, self.detector.common)
         for name, place in self.places.items():
             values = self._all_of(name) or [self._begin[name]]

@@ -7,8 +7,6 @@ import numpy as np
 from lightning_fed._lightning import EarlyStopping, Timer, Trainer
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 
-MAX_CHECKED_ROUNDS = 1000
-
 
 def steps_per_phase(sampler: ClientBatchSampler, turns: np.ndarray) -> np.ndarray:
     """Each client's optimizer steps in each phase of a round, from its turns; both ``[phases, N]``."""
@@ -28,4 +26,4 @@ def certain_rounds(trainer: Trainer, sampler: ClientBatchSampler) -> int:
     """How many rounds an early check may take for certain; none if the fit can end before ``max_epochs``."""
     may_stop = any(isinstance(each, (EarlyStopping, Timer)) for each in vars(trainer)["callbacks"])
     epochs = 0 if may_stop or trainer.max_steps >= 0 else max(trainer.max_epochs or 0, 0)
-    return min(epochs * sampler.rounds_per_epoch, MAX_CHECKED_ROUNDS)
+    return epochs * sampler.rounds_per_epoch

@@ -125,6 +125,8 @@ class Consensus:
     def written(self) -> list[Tensor]:
         """A whole copy on the host, if hooks have written what clients get only before their next step."""
         bank = self.federation.bank
+        if self.is_shown:
+            bank.own.detector.adopt_snapshots(for_good=False)  # a later hook may give them to an optimizer
         return [vector.to("cpu", copy=True) for vector in bank.consensus] if self.is_shown and bank.is_written() else []
 
     def distance(self) -> float:

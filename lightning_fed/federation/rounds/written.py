@@ -28,6 +28,7 @@ def take_over_written(federation: Federation, begin: Callable[[], None]) -> None
     if not federation.consensus.is_shown:
         return
     federation.consensus.hide()
+    bank.own.detector.adopt_snapshots(for_good=True)
     bank.absorb()
     is_written = federation.ranks.gather_plain(bank.is_written())
     if not any(is_written):

@@ -31,6 +31,7 @@ from lightning_fed.strategies.weights.fedau import FedAU
 from lightning_fed.strategies.weights.ida import IDA
 
 COHORTS_BY_ARRIVAL = {"uniform_cohorts": "leave out {it}"}
+MAX_CHECKED_ROUNDS = 1000
 
 
 class AsynchronousStrategy(ServerStrategy):
@@ -174,7 +175,7 @@ class AsynchronousStrategy(ServerStrategy):
         """Whether every client arrives in this round; in the first, also in those that are sure to follow."""
         cohorts = list[Any]([self.cohort])
         if self.round == 0:
-            rounds = certain_rounds(self._connected_module.trainer, self.sampler)
+            rounds = min(certain_rounds(self._connected_module.trainer, self.sampler), MAX_CHECKED_ROUNDS)
             cohorts += self.participation.forecast(rounds, self.num_clients, self.seed) or []
         return all(len(cohort) == self.num_clients for cohort in cohorts)
 
