@@ -53,6 +53,12 @@ def test_the_truth_lies_between_them(name: str) -> None:
         last = upper
 
 
+def test_a_parametrized_layer_gets_no_wrong_bound() -> None:
+    layers = nn.Sequential(nn.utils.parametrizations.weight_norm(nn.Linear(2, 2)))
+    with pytest.raises(TypeError, match="pruned or parametrized"):
+        interval_bound(layers, torch.zeros(1, 2), 0.1)
+
+
 def test_a_layer_without_a_rule_is_named() -> None:
     with pytest.raises(TypeError, match="interval arithmetic is not implemented for GroupNorm"):
         interval_bound(nn.Sequential(nn.GroupNorm(1, 4)), torch.zeros(1, 4), 0.1)

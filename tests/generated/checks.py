@@ -290,8 +290,8 @@ class Trial:
             del p["layer"]
         if "pruning" in p:  # on a CPU, Lightning's copy of the initial weights goes on training after the first reset
             p["pruning"] = "masks"
-        if "stream" in p and p.get("scheduler") in LENGTH_OF_FIT:  # plain Lightning does not count a stream
-            del p["scheduler"]
+        if "stream" in p:  # plain Lightning does not count a stream, and takes a limit for its length
+            p = without(p, "limit_train_batches", *["scheduler"] * (p.get("scheduler") in LENGTH_OF_FIT))
         p |= {"identical": True, **({"data": "loaders"} if {"data", "stream"} & {*p} else {})}
         is_live = "val_check_interval" in p or self.p["strategy"] != "fedavg"  # a server shows the last round's model
         try:

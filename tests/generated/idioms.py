@@ -21,6 +21,13 @@ class MomentumTeacher:
             slow.data.lerp_(fast.data, 0.3)
 
 
+class ResetsTeacher(MomentumTeacher):
+    def on_train_epoch_start(self):
+        super().on_train_epoch_start()
+        if self._current_fx_name == "on_train_epoch_start":  # and not for on_train_start
+            self.teacher.weight.data.copy_(self.net.head.weight)
+
+
 class CountedRamp:
     def __init__(self, *args):
         super().__init__(*args)
@@ -113,7 +120,7 @@ class DrawsInHooks:
         super().on_train_epoch_end()
         self.net.head.bias.data -= 0.01 * torch.rand(()) * self.net.head.bias.requires_grad
 
-    def on_validation_epoch_end(self):
+    def on_validation_epoch_start(self):
         self.log("val_noise", torch.rand(()))
 
 
@@ -164,6 +171,7 @@ class CollectsOutputs:
 
 
 IDIOMS = {
+    "resets_teacher": ResetsTeacher,
     "teacher": MomentumTeacher,
     "ramp": CountedRamp,
     "baseline": LossBaseline,

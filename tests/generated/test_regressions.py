@@ -147,6 +147,15 @@ PROGRAMS = {
         "alone",
         {"strategy": "fedavg", "accumulate_grad_batches": 2, "sam": "callback", "teacher": True},
     ),
+    "max_steps after a fit that ended with its epoch": (
+        "resume",
+        {"strategy": "fedavg", "max_steps": 5, "max_epochs": 2, "save": "after_fit"},
+    ),
+    "a hook resets the teacher after resuming": ("resume", {"strategy": "fedavg", "resets_teacher": True}),
+    "a rate that is set after a short window": (
+        "ranks",
+        {"strategy": "fedavg", "unequal": 3, "accumulate_grad_batches": 2, "warm_up_by_hand": True},
+    ),
     "pruned sub-models": ("runs", {"strategy": "dynamic-reduction", "pruning": True}),
     "choosing a cohort changes no attribute": ("resume", {"strategy": "fedavg", "participation": True, "baseline": 1}),
     "choosing a cluster changes no attribute": ("ranks", {"strategy": "ifca", "baseline": True}),

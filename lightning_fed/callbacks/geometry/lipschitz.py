@@ -91,6 +91,8 @@ def leaves(layers: nn.Module) -> Iterator[nn.Module]:
     if isinstance(layers, nn.Sequential):
         for layer in layers:
             yield from leaves(layer)
+    elif isinstance(layers, LINEAR) and {*dict(layers.named_parameters())} - {"weight", "bias"}:
+        raise TypeError(f"interval arithmetic is not implemented for a pruned or parametrized {type(layers).__name__}")
     elif isinstance(layers, LINEAR + SAME + RISING + FADING):
         yield layers
     else:

@@ -37,6 +37,8 @@ def finish_epoch(values: RunningValues) -> None:
     assert isinstance(begun, _ProcessedTracker)
     if begun.ready > begun.started:
         forget_begin(fit_loop)
+    elif begun.ready == begun.completed and epoch_loop.restarted_on_last and epoch_loop.batch_progress.is_last_batch:
+        begin_whole_epoch(fit_loop)  # saved after the fit; under max_steps Lightning would skip the next epoch
     if not (epoch_loop.restarted_on_train_batch_end and epoch_loop.batch_progress.is_last_batch):
         return
     count_epoch_as_begun(fit_loop)

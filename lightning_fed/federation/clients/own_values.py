@@ -474,11 +474,12 @@ class OwnValues:
         return {name: self._begin[name].cpu() for name, place in self.places.items() if place.is_frozen}
 
     def load_initial_tensors(self, tensors: dict[str, Tensor]) -> None:
-        """Inverse of :meth:`initial_tensors`."""
+        """Inverse of :meth:`initial_tensors`. Hooks go on seeing the mean that the module has loaded."""
         if tensors.keys() - self.places.keys():
             self._add_named(tensors)
-        for name in tensors.keys() & self.places.keys():
-            self._begin[name] = tensors[name].to(self._begin[name], copy=True)
+        for name in (name for name, place in self.places.items() if place.is_frozen):
+            mean = self._of_all.setdefault(name, self._begin[name])
+            self._begin[name] = tensors.get(name, mean).to(mean, copy=True)
 
     def _add_named(self, names: Iterable[str]) -> None:
         """Make the places with these names per client, as far as they exist."""

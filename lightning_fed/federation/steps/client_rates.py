@@ -6,12 +6,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import numpy as np
 from torch.optim import Optimizer
 
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.step_counts import active_clients
+
+Rates = list[tuple[dict[str, Any], float]]
 
 
 class ScaledRates:
@@ -62,14 +66,24 @@ def scale_rates(federation: Federation, optimizers: list[Optimizer], patches: Pa
             ScaledRates(federation, optimizer, patches)
 
 
+def rates_of(bank: ClientBank) -> Rates:
+    """Each parameter group whose learning rate is a number, with that rate."""
+    groups = (group for optimizer in bank.training.optimizers for group in optimizer.param_groups)
+    return [(group, group["lr"]) for group in groups if type(group.get("lr")) in (int, float)]
+
+
+def set_rates(rates: Rates) -> None:
+    for group, rate in rates:
+        group["lr"] = rate
+
+
 def share_rates(federation: Federation, joint: JointBatch) -> None:
     """After a round's last step, give idle ranks the rates that the others' hooks have set; a collective call."""
     site = federation.ranks.site  # a rate may depend on data, so it leaves no site
-    if site.world_size == 1 or active_clients(federation.sampler, joint.round)[-1:].all():
+    if site.world_size == 1 or (is_active := active_clients(federation.sampler, joint.round)[-1:]).all():
         return
     federation.bank.put_away()
-    groups = [group for optimizer in federation.bank.training.optimizers for group in optimizer.param_groups]
-    groups = [group for group in groups if type(group.get("lr")) in (int, float)]
-    answers = site.gather_plain([group["lr"] for group in groups] if joint.parts else None)
-    for group, rate in zip(groups, next(filter(None, answers), ()) if not joint.parts else ()):
-        group["lr"] = rate
+    rates, has_stepped = rates_of(federation.bank), len(federation.exchange.share_of(np.flatnonzero(is_active)))
+    answers = site.gather_plain([rate for _, rate in rates] if has_stepped else None)
+    if not has_stepped:
+        set_rates([(group, theirs) for (group, _), theirs in zip(rates, next(filter(None, answers), ()))])

@@ -274,6 +274,7 @@ class JointStep:
     def _finish(self, joint: JointBatch) -> None:
         self.local.part = None
         self.local.schedulers.end_step()
+        self.hooks.end_step()
         if joint.is_last_of_round and self.hooks.may_set_rates:
             share_rates(self.federation, joint)
         for watched in self.hooks.callbacks.watched.values():

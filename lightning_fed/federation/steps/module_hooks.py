@@ -17,6 +17,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.steps.callback_hooks import CallbackHooks
+from lightning_fed.federation.steps.client_rates import Rates, rates_of, set_rates
 from lightning_fed.federation.steps.hooks_in_use import END, START, is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.transfer_hooks import TransferHooks
@@ -40,6 +41,7 @@ class ModuleHooks:
         self.transfer, self.callbacks = TransferHooks(local), CallbackHooks(local)
         self._pending: set[int] = set()  # clients whose `on_train_batch_start` runs just before their step
         self._arguments: tuple[Any, ...] = ()
+        self._next_rates: Rates = []
         self.is_stepping = False
 
     @property
@@ -163,11 +165,23 @@ class ModuleHooks:
         return self._step_client if "optimizer_step" in self._own else lightning
 
     def _step_client(self, closure: Callable[[], Any]) -> None:
-        self.is_stepping = True
+        before, self.is_stepping = rates_of(self.local.bank), True
         try:
             self._own["optimizer_step"](*self._arguments, closure)
         finally:
             self.is_stepping = False
+        self._next_rates = [] if self._ends_window() else rates_of(self.local.bank)
+        set_rates(before if self._next_rates else [])
+
+    def end_step(self) -> None:
+        """A rate that a client sets after its short last window must not reach the others' steps of that window."""
+        if self._next_rates and self._ends_window():
+            set_rates(self._next_rates)
+            self._next_rates = []
+
+    def _ends_window(self) -> bool:
+        joint, accumulate = self.local.joint, self.module.trainer.accumulate_grad_batches
+        return joint is None or joint.is_last_of_round or (joint.index + 1) % accumulate == 0
 
 
 def unless_joint(before_transfer: Callable[..., Any], batch: Any, dataloader_idx: int = 0) -> Any:
