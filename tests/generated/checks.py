@@ -32,6 +32,8 @@ NOT_ALONE = (
     *("shuffle", "dropout", "random_hook", "draws", "augment", "sampler", "averaging", "precision", "overfit_batches"),
 )
 DELAYED = AsynchronousStrategy, OverlappedStrategy  # SWA may average only the untrained model of their first round
+# EControl has whole accumulation windows, and takes zero for a missing gradient.
+UNLIKE_ECONTROL = {"accumulate_grad_batches", "branch", "skips", "limit_train_batches"}
 # How often the search runs each check that needs another fit.
 SAMPLED = {
     "resume": 0.6,
@@ -198,6 +200,9 @@ class Trial:
             ends_epoch = saved is not None and saved.place[1] + 1 == whole.lengths[saved.place[0]]
             if p["strategy"] == "single-merge" and ends_epoch:
                 raise Skipped("the shorter fit has ended with its merge")
+            is_steered = "early_stopping" in p or p.get("scheduler") == "plateau"
+            if is_steered and saved is not None and saved.place[1] + 1 > whole.lengths.get(saved.place[0], math.inf):
+                raise Skipped("the score after the shorter fit's final fine-tuning has steered it")
             if p["strategy"] == "ccvr" and ends_epoch:
                 raise Skipped("the shorter fit has sent the statistics of its final calibration")
         if saved is None or saved.global_step >= whole.global_step:
@@ -288,6 +293,8 @@ class Trial:
         p = without(self.run and self.p, "strategy", *NOT_ALONE, *["sam"] * (self.p.get("sam") == "local_rule"))
         if p.get("layer") == "spectral_norm":  # which is iterated once more for each global model
             del p["layer"]
+        if {*VALIDATION, "max_steps"} & {*p}:  # without a validation before it, Lightning ranks outdated weights
+            p.pop("pruning", None)
         if "pruning" in p:  # on a CPU, Lightning's copy of the initial weights goes on training after the first reset
             p["pruning"] = "masks"
         if "stream" in p:  # plain Lightning does not count a stream, and takes a limit for its length
@@ -298,7 +305,10 @@ class Trial:
             plain = fit(p | {"clients": 1, "data": "unpartitioned"}, records=False)
         except Outcome as outcome:
             raise Skipped("plain Lightning fails", *outcome.args[:1]) from outcome
-        run = fit(p | {"strategy": "gossip" if is_live else "fedavg", "optimizer_state": "keep"}, records=False)
+        federation = {"strategy": "gossip" if is_live else "fedavg", "optimizer_state": "keep"}
+        if self.p["strategy"] == "econtrol" and not UNLIKE_ECONTROL & {*p}:
+            federation = {"strategy": "econtrol", "compressor": "identity", "error_feedback": "ef"}
+        run = fit(p | federation, records=False)
         plain.bytes = run.bytes
         self.same_as(plain, run, 1e-8)
 

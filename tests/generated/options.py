@@ -35,6 +35,7 @@ OF_TRAINER = (
 SERVER_OPTIMIZERS = {"momentum": partial(torch.optim.SGD, lr=1.0, momentum=0.9), "adam": partial(fed.FedAdam, lr=0.01)}
 COMPRESSORS = {
     "topk": partial(compression.TopK, 0.2),
+    "identity": compression.Identity,
     "sign": compression.ScaledSign,
     "randk": partial(compression.RandK, 0.3),
     "quantize": compression.Quantize,

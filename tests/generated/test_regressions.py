@@ -156,6 +156,18 @@ PROGRAMS = {
         "ranks",
         {"strategy": "fedavg", "unequal": 3, "accumulate_grad_batches": 2, "warm_up_by_hand": True},
     ),
+    "EControl's hooks follow the step": ("alone", {"strategy": "econtrol", "clamps": True, "teacher": True}),
+    "also under manual optimization": (
+        "alone",
+        {"strategy": "econtrol", "clamps": True, "two_optimizers": "together", "scheduler": "cosine"},
+    ),
+    "and write into the one model once": ("ranks", {"strategy": "econtrol", "clamps": True}),
+    "augmentation while a cohort is chosen": (
+        "resume",
+        {"strategy": "fedavg", "unequal": 60, "shuffle": True, "participation": True, "body": "embedding"}
+        | {"lazy_hook": True, "layer": "layer_norm", "augment": True},
+    ),
+    "unfreezing after pruning": ("runs", {"strategy": "fedrep", "encoder": "unfrozen_later", "pruning": "lottery"}),
     "pruned sub-models": ("runs", {"strategy": "dynamic-reduction", "pruning": True}),
     "choosing a cohort changes no attribute": ("resume", {"strategy": "fedavg", "participation": True, "baseline": 1}),
     "choosing a cluster changes no attribute": ("ranks", {"strategy": "ifca", "baseline": True}),

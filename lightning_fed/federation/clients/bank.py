@@ -141,8 +141,8 @@ class ClientBank:
         for name, shape in shapes.items():
             self.own.remove(name)
             self._kinds[0].take_back(name, shape, values[name][:1])
-        wanted = {*map(id, (*self.parameters, *unfrozen.values()))}
-        self._allocate({name: each for name, each in self.module.named_parameters() if id(each) in wanted}, rows_for)
+        names = {each: name for name, each in (*self.named_parameters(), *unfrozen.items())}  # as before any pruning
+        self._allocate({names[each]: each for each in self.module.parameters() if each in names}, rows_for)
         columns = Columns(*zip(layers, (self.shared_layers, self.layers, self.buffer_layers)))
         for rows, old in zip(self.matrices, before):
             matrix = rows.matrix[: 1 if rows.one_for_all else None]

@@ -44,6 +44,8 @@ class Stream(IntEnum):
     EPOCH_START = 44
     EPOCH_END = 45
     RELOAD = 46
+    CLIENT_PASS = 47
+    BATCH_END = 48
 
 
 def derive_seed(stream: Stream, *key: int) -> int:

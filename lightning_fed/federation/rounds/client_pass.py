@@ -13,6 +13,7 @@ from torch import Tensor
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.second_pass import MissingForward, isolated, restored_modes
 
 Measure = Callable[[LightningModule, Any], Tensor | float]
@@ -38,7 +39,7 @@ def each_client(
         load: yields a client's minibatches, on the module's device, and their sizes.
         buffers: float buffers ``[B]`` or ``[C, B]`` in the place of the clients' own.
     """
-    bank, results = federation.bank, []
+    bank, results, key = federation.bank, [], (federation.seed, federation.round)
     models = rows if rows is None or rows.dim() == 2 else rows.expand(len(bank.present), -1)
     knows_state = federation.round and bank.own.is_training  # so `without_traces` gives each client a copy of it
     with restored_modes(module), bank.without_traces():
@@ -53,6 +54,7 @@ def each_client(
                 bank.buffers.bind(theirs.to(bank.placement.compute))
             bank.rows.align()
             with isolated(module, attributes=not knows_state, freezes_metrics=True):  # while it has this client's
+                seed_generators(derive_seed(Stream.CLIENT_PASS, *key, client), module.device)  # for augmentation
                 results.append(mean_over(load(client), len(federation.shards[client]), module, function))
             bank.bind_nothing()
     return (torch.stack(results) if results else torch.empty(0)).to(bank.rows_device)

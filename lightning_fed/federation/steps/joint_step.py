@@ -272,6 +272,7 @@ class JointStep:
         self._is_first_step = False
 
     def _finish(self, joint: JointBatch) -> None:
+        self.hooks.end_after_exchange()
         self.local.part = None
         self.local.schedulers.end_step()
         self.hooks.end_step()

@@ -42,6 +42,7 @@ class ModuleHooks:
         self._pending: set[int] = set()  # clients whose `on_train_batch_start` runs just before their step
         self._arguments: tuple[Any, ...] = ()
         self._next_rates: Rates = []
+        self._waiting: list[tuple[Any, ClientBatch]] = []  # the outputs of steps whose gradients are being exchanged
         self.is_stepping = False
 
     @property
@@ -124,15 +125,39 @@ class ModuleHooks:
             )
 
     def end(self, outputs: Any, part: ClientBatch) -> None:
-        """A client has taken its step; before it communicates."""
-        if self.local.sees_ends:
-            with self.named(END), self._counted():
-                as_mapping = {"loss": outputs.detach()} if isinstance(outputs, Tensor) else {}
-                self.callbacks.call(END, part, outputs if isinstance(outputs, Mapping) else as_mapping)
-                if END in self._own:
-                    self._own[END](outputs, part.batch, self.local.batch_idx)
+        """A client has taken its step, before it communicates; or its optimizer awaits the exchange of gradients."""
+        if self.local.sees_ends and self.local.gradient_step is not None and part.steps_optimizer:
+            self._waiting.append((outputs, part))
+        elif self.local.sees_ends:
+            self._call_end(outputs, part)
         if self.local.sees_ends or self.local.hooks_in_use:
             self.local.flags.end_turn()
+
+    def _call_end(self, outputs: Any, part: ClientBatch) -> None:
+        with self.named(END), self._counted():
+            as_mapping = {"loss": outputs.detach()} if isinstance(outputs, Tensor) else {}
+            self.callbacks.call(END, part, outputs if isinstance(outputs, Mapping) else as_mapping)
+            if END in self._own:
+                self._own[END](outputs, part.batch, self.local.batch_idx)
+
+    def end_after_exchange(self) -> None:
+        """The optimizers have stepped. If clients share one model, each hook finds it as that step has left it."""
+        local, bank, (waiting, self._waiting) = self.local, self.local.bank, (self._waiting, [])
+        if not waiting:
+            return
+        local.settle()
+        bank.put_away()
+        stepped = bank.rows.matrix[0].clone() if bank.one_model and len(waiting) > 1 else None
+        for outputs, part in waiting:
+            if stepped is not None:
+                bank.put_away()
+                bank.rows.overwrite(stepped)
+                bank.sync()
+            with local.turn(part):
+                seed_generators(derive_seed(Stream.BATCH_END, local.passes.seed), local.device)
+                local.flags.after_forward()
+                self._call_end(outputs, part)
+                local.flags.end_turn()
 
     @contextmanager
     def named(self, hook: str) -> Iterator[None]:
