@@ -56,6 +56,8 @@ parser.add_argument("--strategy", type=Strategy)
 config = parser.parse_args(["--strategy=DFedSAMStrategy", "--strategy.topology=Ring"]).strategy
 assert config.class_path == "lightning_fed.DFedSAMStrategy"
 assert config.init_args.topology.class_path == "lightning_fed.topology.Ring"
+lightning_fed.DFedSAMStrategy(method="tracking")  # creates a class of the same name
+assert parser.parse_args(["--strategy=DFedSAMStrategy"]).strategy.class_path == config.class_path
 assert {*lightning_fed.__all__} <= {*dir(lightning_fed)}
 """
 

@@ -222,7 +222,7 @@ def draw_idioms(p):
     counts_steps = p["strategy"] not in ("fedavg", "dfedsam", "modest") or "weight_rule" in p
     if "two_optimizers" in p and counts_steps:  # then every optimizer must step, and a skip raises an error
         p.pop("skips", None)
-    if p["strategy"] in LORA:  # whose adapters are in that layer
+    if p["strategy"] in LORA or p.get("two_optimizers") == "in_turn":  # an optimizer would be left without parameters
         p.pop("freezes", None)
     p.maybe("layer", 0.25, "layer_norm", "recurrent", "weight_norm", "spectral_norm")
     p.flags(param_groups=0.2, augment=0.15, stream=0.25 * ("data" in p))

@@ -168,6 +168,10 @@ PROGRAMS = {
         | {"lazy_hook": True, "layer": "layer_norm", "augment": True},
     ),
     "unfreezing after pruning": ("runs", {"strategy": "fedrep", "encoder": "unfrozen_later", "pruning": "lottery"}),
+    "a rank that is idle in one phase": (
+        "ranks",
+        {"strategy": "hyperfl", "clients": 3, "local_steps": 2, "warm_up_by_hand": True, "new_clients": 1},
+    ),
     "pruned sub-models": ("runs", {"strategy": "dynamic-reduction", "pruning": True}),
     "choosing a cohort changes no attribute": ("resume", {"strategy": "fedavg", "participation": True, "baseline": 1}),
     "choosing a cluster changes no attribute": ("ranks", {"strategy": "ifca", "baseline": True}),

@@ -95,12 +95,17 @@ def rebased(cls: type, old: type, new: type) -> type:
     base = new
     if not issubclass(new, old):  # `old` stays in the method resolution order, so its overrides must be undone
         restored = {name: getattr(new, name) for name in vars(old) if not name.startswith("_") and hasattr(new, name)}
-        base = type(new.__name__, (old, new), restored)
+        base = local_class(new.__name__, (old, new), restored)
 
     def __reduce_ex__(self: Any, protocol: int) -> tuple[Any, ...]:  # spawned ranks cannot import this class by name
         return (blank_instance, (cls, old, new), self.__getstate__())
 
-    return type(cls.__name__, (cls, base), {"__reduce_ex__": __reduce_ex__, "__module__": __name__})
+    return local_class(cls.__name__, (cls, base), {"__reduce_ex__": __reduce_ex__})
+
+
+def local_class(name: str, bases: tuple[type, ...], members: dict[str, Any]) -> type:
+    """A class that the command line does not offer beside the original of that name."""
+    return type(name, bases, {**members, "__module__": __name__, "__qualname__": f"rebased.<locals>.{name}"})
 
 
 def blank_instance(cls: type, old: type, new: type) -> Any:

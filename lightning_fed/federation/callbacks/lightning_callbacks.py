@@ -26,8 +26,6 @@ from lightning_fed._lightning import (
 )
 from lightning_fed._lightning.early_stopping import check_once_per_round
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.federation.callbacks.learning_rate_finder import find_learning_rate
-from lightning_fed.federation.callbacks.weight_averaging import ConsensusAverage
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.consensus import has_model_per_round
@@ -49,6 +47,8 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
                     f"{name} (Tuner.lr_find) trains on the pooled data, without privacy or fault tolerance. Tune with "
                     "a Trainer without these options, then set the learning rate."
                 )
+            from lightning_fed.federation.callbacks.learning_rate_finder import find_learning_rate
+
             patches.set(callback, "lr_find", partial(find_learning_rate, callback))
         if isinstance(callback, BatchSizeFinder):
             raise ValueError(
@@ -66,6 +66,8 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
                 "support. Use EMAWeightAveraging, or a network without BatchNorm."
             )
         if isinstance(callback, WeightAveraging):
+            from lightning_fed.federation.callbacks.weight_averaging import ConsensusAverage
+
             ConsensusAverage(callback, federation, patches)
         if isinstance(callback, ModelPruning) and federation.num_clients > 1:
             patches.hide_from_copies(callback)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
@@ -15,7 +15,9 @@ from lightning_fed.federation.clients.values import marks_of
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.steps.hooks_in_use import END, START, shows_batches
 from lightning_fed.federation.steps.local_step import LocalStep
-from lightning_fed.federation.steps.rate_callbacks import RateCallback
+
+if TYPE_CHECKING:
+    from lightning_fed.federation.steps.rate_callbacks import RateCallback
 
 Hook = tuple[Callback, Callable[..., Any]]
 

@@ -13,7 +13,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
-from lightning_fed.federation.plan.step_counts import active_clients
+from lightning_fed.federation.plan.step_counts import steps_per_phase
 
 Rates = list[tuple[dict[str, Any], float]]
 
@@ -78,9 +78,16 @@ def set_rates(rates: Rates) -> None:
 
 
 def share_rates(federation: Federation, joint: JointBatch) -> None:
-    """After a round's last step, give idle ranks the rates that the others' hooks have set; a collective call."""
+    """After a phase's last step, give idle ranks the rates that the others' hooks have set; a collective call."""
     site = federation.ranks.site  # a rate may depend on data, so it leaves no site
-    if site.world_size == 1 or (is_active := active_clients(federation.sampler, joint.round)[-1:]).all():
+    if site.world_size == 1 or not (joint.is_last_of_round or len(federation.algorithm.phases) > 1):
+        return
+    sampler = federation.sampler
+    turns = sampler.turns_in(joint.round)[: joint.phase + 1]
+    if not joint.is_last_of_round and joint.index + 1 != sum(map(sampler.joint_steps_for, turns)):
+        return
+    steps = steps_per_phase(sampler, turns[-1:])[0]
+    if (is_active := steps == steps.max()).all():
         return
     federation.bank.put_away()
     rates, has_stepped = rates_of(federation.bank), len(federation.exchange.share_of(np.flatnonzero(is_active)))

@@ -276,7 +276,7 @@ class JointStep:
         self.local.part = None
         self.local.schedulers.end_step()
         self.hooks.end_step()
-        if joint.is_last_of_round and self.hooks.may_set_rates:
+        if self.hooks.may_set_rates:
             share_rates(self.federation, joint)
         for watched in self.hooks.callbacks.watched.values():
             watched.decide()

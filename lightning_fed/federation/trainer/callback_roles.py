@@ -23,9 +23,7 @@ from lightning_fed.federation.checks.running_sums import shared_counter
 from lightning_fed.federation.clients.callback_numbers import named_callbacks
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.steps.hooks_in_use import END, IN_A_STEP, START, EngineCallback, is_in_use
-from lightning_fed.federation.steps.rate_callbacks import RateCallback
 from lightning_fed.module_state.shared_values import names_in
-from lightning_fed.step_watchers.step_outputs import watch_outputs
 
 ONCE_PER_STEP = (ProgressBar, Checkpoint, EarlyStopping, ThroughputMonitor, WeightAveraging)
 # A hook that uses one of these serves all clients of its rank, or must be called equally often on all ranks.
@@ -120,6 +118,8 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
             hooks.callbacks.call_per_client(callback, name, fit.patches)
             continue
         if name == END and hook.choice is None and hook.names and len(federation.exchange.clients) > 1:
+            from lightning_fed.step_watchers.step_outputs import watch_outputs
+
             watch_outputs(callback, fit.patches)
         may_wait = name == END or "save_checkpoint" not in hook.names
         if hooks.transfer.are_in_use and may_wait and ("parts" in hook.names or hook.reads_batch):
@@ -145,6 +145,8 @@ def watch_rates(fit: Fit, module: LightningModule) -> None:
         has_turns = not {*used}.isdisjoint(IN_A_STEP) or any(owner is callback for owner, _ in per_client)
         if isinstance(callback, EngineCallback) or not has_turns:
             continue
+        from lightning_fed.federation.steps.rate_callbacks import RateCallback
+
         watched = RateCallback(name, callback, fit.joint_step.local, shared_counter(callback, per_client))
         hooks.watched[id(callback)] = watched
         fit.patches.hide_from_copies(callback)
