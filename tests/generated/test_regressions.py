@@ -3,6 +3,7 @@
 import pytest
 
 from tests.generated.checks import Trial
+from tests.generated.fits import fit
 
 PROGRAMS = {
     "asynchronous clients that keep their models, on two ranks": ("ranks", {"strategy": "fedbuff", "evaluate": "both"}),
@@ -162,6 +163,7 @@ PROGRAMS = {
         {"strategy": "econtrol", "clamps": True, "two_optimizers": "together", "scheduler": "cosine"},
     ),
     "and write into the one model once": ("ranks", {"strategy": "econtrol", "clamps": True}),
+    "also within a window": ("ranks", {"strategy": "econtrol", "accumulate_grad_batches": 2, "clamps": True}),
     "augmentation while a cohort is chosen": (
         "resume",
         {"strategy": "fedavg", "unequal": 60, "shuffle": True, "participation": True, "body": "embedding"}
@@ -226,3 +228,11 @@ def test_a_limit_that_is_rounded_to_whole_rounds_says_so(in_tmp_path):
     p = {"strategy": "fedavg", "local_steps": 2, "rounds_per_epoch": 3, "limit_train_batches": 3, "max_epochs": 1}
     run = Trial(p, ["runs"], None).run
     assert run.global_step == 2 and any("limited to 3 minibatches, but takes 2" in text for text in run.warnings)
+
+
+@pytest.mark.integration
+def test_labels_of_a_stream_without_a_length_are_counted(in_tmp_path):
+    def check(trainer, data, record):
+        assert trainer.strategy.label_counts.sum(dim=1).tolist() == [20] * 4
+
+    fit({"strategy": "ggeur", "local_steps": 2, "stream": True, "data": "loaders"}, then=check)

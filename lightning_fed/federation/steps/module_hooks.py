@@ -126,7 +126,8 @@ class ModuleHooks:
 
     def end(self, outputs: Any, part: ClientBatch) -> None:
         """A client has taken its step, before it communicates; or its optimizer awaits the exchange of gradients."""
-        if self.local.sees_ends and self.local.gradient_step is not None and part.steps_optimizer:
+        waits = self.local.gradient_step is not None and (part.steps_optimizer or self.local.bank.one_model)
+        if self.local.sees_ends and waits:
             self._waiting.append((outputs, part))
         elif self.local.sees_ends:
             self._call_end(outputs, part)
@@ -141,7 +142,7 @@ class ModuleHooks:
                 self._own[END](outputs, part.batch, self.local.batch_idx)
 
     def end_after_exchange(self) -> None:
-        """The optimizers have stepped. If clients share one model, each hook finds it as that step has left it."""
+        """The joint step is over. If clients share one model, each hook finds it as that step has left it."""
         local, bank, (waiting, self._waiting) = self.local, self.local.bank, (self._waiting, [])
         if not waiting:
             return

@@ -5,6 +5,7 @@ Shapes: C = clients on this rank that have rows, K = classes, d = features, P = 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
@@ -71,9 +72,11 @@ class ClassAwareStrategy(ServerStrategy):
 
     def count_labels(self, clients: np.ndarray) -> None:
         """Fill in the label counts of those of some clients (sorted, of any rank) that have none yet."""
+        seen = Counter[int | None]()
 
         def shares(module: LightningModule, batch: Any) -> Tensor:
             labels = self.head.labels(batch)
+            seen[self.bank.bound] += len(labels)
             if labels.min() < 0 or labels.max() >= self.num_classes:
                 raise ValueError(
                     f"The head has {self.num_classes} outputs, but labels range from {int(labels.min())} to "
@@ -82,11 +85,13 @@ class ClassAwareStrategy(ServerStrategy):
             return one_hot(labels, self.num_classes).double().mean(dim=0)
 
         # A resumed site may have other samples. Each count is rounded, which bounds the error of their sum.
-        totals = zip(self.label_counts.sum(dim=1).tolist(), self.bank.present)
-        is_counted = [total and abs(total - len(self.shards[k])) <= self.num_classes / 2 for total, k in totals]
+        # A stream without a length has a shard of one, so its samples are counted here.
+        totals = zip(self.label_counts.sum(dim=1).tolist(), (len(self.shards[k]) for k in self.bank.present))
+        is_counted = [total and (size == 1 or abs(total - size) <= self.num_classes / 2) for total, size in totals]
         new = [client for client in self.exchange.share_of(clients).tolist() if not is_counted[self.bank.slot(client)]]
         for client, share in zip(new, self.each_client(shares, clients=new) if new else ()):
-            self.label_counts[self.bank.slot(client)] = (share * len(self.shards[client])).round()
+            size = len(self.shards[client]) if len(self.shards[client]) > 1 else seen[client]
+            self.label_counts[self.bank.slot(client)] = (share * size).round()
 
     # ---------------------------------------------------------------------------------------- what the engine calls
 
