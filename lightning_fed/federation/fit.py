@@ -21,6 +21,7 @@ from lightning_fed.federation.data.full_batch import client_copy
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.module.growing_rows import GrowingRows
 from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.required import Required
 from lightning_fed.federation.rounds.ends import start_phase, start_round
 from lightning_fed.federation.rounds.evaluation import Evaluation
@@ -103,8 +104,10 @@ class Fit:
             batch.replace(client_copy, one_by_one=False)
         if device.type != "cpu" and not hooks.transfer.are_in_use:  # else each client's turn moves its minibatch
             batch.replace(lambda data: move_data_to_device(data, device), one_by_one=False)
-        federation.position.joint_batch = batch
-        return self._show(batch)
+        federation.position.joint_batch, shown = batch, self._show(batch)
+        if hooks.callbacks.is_seen or federation.sources is not None:  # hooks draw alike on any ranks, and if resumed
+            seed_generators(derive_seed(Stream.DATA, federation.seed, batch.round, batch.index), device)
+        return shown
 
     def _load(self, batch: JointBatch) -> None:
         if (sources := self.federation.sources) is not None:

@@ -6,6 +6,8 @@ from lightning.pytorch.strategies import StrategyRegistry
 
 import lightning_fed as fed
 from lightning_fed.strategies import SHORT_NAMES
+from tests.generated.callbacks import FACTORS, OWN_CALLBACKS
+from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
 
 HEADLINE = ("fedavg", "dfedsam", "econtrol", "modest")
@@ -63,6 +65,7 @@ def draw(seed, number):
         part(p)
     draw_plugins(p)
     draw_idioms(p)
+    draw_hooks(p)
     return dict(p)
 
 
@@ -240,3 +243,20 @@ def draw_idioms(p):
         p.maybe("personalize_every", 0.3, "validation", "end", 2)
     if p.get("save") == "shorter_fit" and not {"averaging", "swa"} & {*p}:  # which replace the final weights
         p.maybe("save", 0.7, "after_fit")
+
+
+def draw_hooks(p):
+    """More of Lightning's interface, and other optimizers and loaders, in a third of the programs."""
+    if p.rng.random() < 2 / 3:
+        return
+    p.flags(**dict.fromkeys((key for key in HOOKS if key != "factor"), 0.1))
+    p.flags(**dict.fromkeys(OWN_CALLBACKS, 0.08), second_validation_set=0.12 * ("client_validation" not in p))
+    p.maybe("factor", 0.2, *FACTORS)
+    p.maybe("optimizer", 0.2, "rmsprop", "adagrad", "nesterov", "radam")
+    if p.get("scheduler") in ("warm_up", "epochs") and "two_optimizers" not in p:
+        p.maybe("frequency", 0.4, 2)
+    if {"scheduler", "swa", "warm_up_by_hand"} & {*p}:
+        p.pop("rate_by_epoch", None)
+        p.pop("rate_by_step", None)
+    if {"two_optimizers", "freezes", "pruning", "tied", "scheduler", "swa"} & {*p} or p["strategy"] in LORA:
+        p.pop("finetuning", None)

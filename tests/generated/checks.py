@@ -291,6 +291,8 @@ class Trial:
     def alone(self):
         """Clients with identical data train as plain Lightning does on that data."""
         p = without(self.run and self.p, "strategy", *NOT_ALONE, *["sam"] * (self.p.get("sam") == "local_rule"))
+        if p.get("factor") == "random":
+            del p["factor"]
         if p.get("layer") == "spectral_norm":  # which is iterated once more for each global model
             del p["layer"]
         if {*VALIDATION, "max_steps"} & {*p}:  # without a validation before it, Lightning ranks outdated weights

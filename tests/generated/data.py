@@ -50,6 +50,8 @@ class Data(LightningDataModule):
     def val_dataloader(self):
         x, y = problem.validation_samples(self.p)
         if not self.validates_clients:
-            return DataLoader(TensorDataset(x, y), batch_size=BATCH)
+            loader = DataLoader(TensorDataset(x, y), batch_size=BATCH)
+            other = DataLoader(TensorDataset(x[:5], y[:5]), batch_size=2)
+            return [loader, other] if "second_validation_set" in self.p else loader
         parts = np.array_split(np.arange(len(x)), problem.num_clients(self.p))
         return ClientLoaders([DataLoader(TensorDataset(x[part], y[part]), batch_size=BATCH) for part in parts])

@@ -10,6 +10,7 @@ from torchmetrics.classification import MulticlassAccuracy, MulticlassF1Score
 
 from tests.generated import problem
 from tests.generated.axes import LORA
+from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
 from tests.generated.problem import CLASSES, PER_STEP
 
@@ -94,14 +95,14 @@ class Classifier(LightningModule):
             elif "val_loss" in self.trainer.callback_metrics:
                 scheduler.step(self.trainer.callback_metrics["val_loss"])
 
-    def validation_step(self, batch, batch_idx):
+    def validation_step(self, batch, batch_idx, dataloader_idx=0):
         x, y = batch
         logits = self(x)
-        self.log("val_loss", cross_entropy(logits, y))
-        if "metrics" in self.p:
+        self.log("val_other" if dataloader_idx else "val_loss", cross_entropy(logits, y), add_dataloader_idx=False)
+        if "metrics" in self.p and not dataloader_idx:
             self.val_acc.update(logits, y)
             self.val_f1.update(logits, y)
-            self.log_dict({"val_acc": self.val_acc, "val_f1": self.val_f1})
+            self.log_dict({"val_acc": self.val_acc, "val_f1": self.val_f1}, add_dataloader_idx=False)
 
     def configure_optimizers(self):
         p, optimizers = self.p, problem.optimizers(self.p, self.net)
@@ -112,6 +113,7 @@ class Classifier(LightningModule):
         if not self.automatic_optimization:
             return optimizers, schedulers
         config = {"scheduler": schedulers[0], "interval": "step" if p["scheduler"] in PER_STEP else "epoch"}
+        config["frequency"] = p.get("frequency", 1)
         return optimizers, [config | ({"monitor": "val_loss"} if p["scheduler"] == "plateau" else {})]
 
 
@@ -127,7 +129,7 @@ class NoisyClassifier(Classifier):
 
 def module_of(p, records):
     kind = NoisyClassifier if "random_hook" in p else Classifier
-    if mixins := [mixin for key, mixin in IDIOMS.items() if key in p]:
+    if mixins := [mixin for key, mixin in (IDIOMS | HOOKS).items() if key in p]:
         kind = type(kind.__name__, (*mixins, kind), {})
     # Lightning converts to float64 only after it has loaded a checkpoint and set up WeightAveraging.
     return kind(p, records).to(problem.dtype_of(p))

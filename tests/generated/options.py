@@ -15,6 +15,7 @@ from lightning_fed.aggregation.robust import CoordinateMedian
 from lightning_fed.attacks import SignFlip
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.steps.rules import SharpnessAwareRule
+from tests.generated.callbacks import FACTORS, OWN_CALLBACKS
 from tests.generated.problem import max_epochs, num_clients
 
 # Keys whose values are passed unchanged. The checks set the last three of the strategy, and `devices`.
@@ -112,6 +113,7 @@ def callbacks_of(p, folder):
         "isolation": lambda: callbacks.IsolationCheck(2),
         "best": lambda: lightning_callbacks.ModelCheckpoint(folder / "best", monitor="val_loss"),
     }
+    makers |= OWN_CALLBACKS | {"factor": lambda: FACTORS[p["factor"]]()}
     sam = {"sam": callbacks.SharpnessAware(0.05)} if p.get("sam") == "callback" else {}
     return sam | {key: make() for key, make in makers.items() if key in p}
 

@@ -132,7 +132,12 @@ OPTIMIZERS = {
     "adam": partial(torch.optim.Adam, lr=0.01),
     "adamw": partial(torch.optim.AdamW, lr=0.01, weight_decay=0.05),
     "counting": partial(CountingSGD, lr=0.1),
+    "rmsprop": partial(torch.optim.RMSprop, lr=0.003, eps=1e-3, momentum=0.5, centered=True),
+    "adagrad": partial(torch.optim.Adagrad, lr=0.05, initial_accumulator_value=0.1, lr_decay=0.1),
+    "nesterov": partial(torch.optim.SGD, lr=0.05, momentum=0.9, nesterov=True),
+    "radam": partial(torch.optim.RAdam, lr=0.05),
 }
+NO_MOMENTUM = ("counting", "adagrad")
 
 
 def optimized_parameters(p, net):
@@ -159,7 +164,7 @@ def scheduler(p, optimizer, total_steps):
     return {
         "cosine": lambda: lr_scheduler.CosineAnnealingLR(optimizer, total_steps()),
         "one_cycle": lambda: lr_scheduler.OneCycleLR(
-            optimizer, optimizer.defaults["lr"], total_steps(), cycle_momentum=p.get("optimizer") != "counting"
+            optimizer, optimizer.defaults["lr"], total_steps(), cycle_momentum=p.get("optimizer") not in NO_MOMENTUM
         ),
         "warm_up": lambda: lr_scheduler.LinearLR(optimizer, 0.2, total_iters=12),
         "epochs": lambda: lr_scheduler.StepLR(optimizer, 1, 0.6),

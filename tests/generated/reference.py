@@ -10,6 +10,7 @@ from collections import defaultdict
 
 from tests.generated import problem
 from tests.generated.algorithms import ALGORITHMS
+from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
 from tests.generated.learner import Learner, assign
 from tests.generated.problem import BATCH, PER_STEP
@@ -22,7 +23,8 @@ def unsupported(p):
         return "another algorithm"
     if {"weight_rule", "cohort_rule", "gradient_callback"} & {*p}:
         return "another rule for weights, cohorts or gradients"
-    if {*IDIOMS, "param_groups", "augment", "stream", "sampler", "swa", "pruning"} & {*p}:
+    of_callbacks = "swa", "pruning", "projects", "mixes", "finetuning"
+    if {*IDIOMS, *HOOKS, *of_callbacks, "frequency", "param_groups", "augment", "stream", "sampler"} & {*p}:
         return "an idiom of the module, the loaders or the callbacks"
     if p.get("layer") == "spectral_norm":
         return "power iteration"

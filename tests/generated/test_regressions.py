@@ -178,6 +178,15 @@ PROGRAMS = {
     "choosing a cohort changes no attribute": ("resume", {"strategy": "fedavg", "participation": True, "baseline": 1}),
     "choosing a cluster changes no attribute": ("ranks", {"strategy": "ifca", "baseline": True}),
     "a write reaches clients that are under way": ("resume", {"strategy": "fedbuff", "shrinks": True}),
+    "a lazily created loss beside metrics": ("resume", {"strategy": "fedavg", "metrics": True, "lazy_loss": True}),
+    "an auxiliary module in a stopped fit": (
+        "resume",
+        {"strategy": "hyperfl", "max_steps": 5, "save": "after_fit", "shrinks": True},
+    ),
+    "a step that is loaded ahead": ("ranks", {"strategy": "modest", "unequal": 56, "draws": True, "augment": True}),
+    "a callback draws on two ranks": ("ranks", {"strategy": "fedavg", "factor": "random", "augment": True}),
+    "a callback draws after resuming": ("resume", {"strategy": "fedavg", "factor": "random", "save": "step"}),
+    "SWA with FedIns's pool": ("resume", {"strategy": "fedins", "layer": "weight_norm", "swa": True}),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

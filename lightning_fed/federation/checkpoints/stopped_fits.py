@@ -16,6 +16,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from lightning_fed._lightning import Trainer, apply_to_collection
+from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checkpoints.disks import Disk
 from lightning_fed.federation.checkpoints.resaved_files import weights_checksum
 from lightning_fed.federation.checkpoints.running_values import RunningValues
@@ -56,7 +57,7 @@ class LastStep:
 
     def is_outdated(self, module: nn.Module) -> bool:
         """Whether weights were changed after the fit. They are newer than this step, unlike what its hooks wrote."""
-        return self.final_weights is not None and self.final_weights != weights_checksum(module.state_dict())
+        return self.final_weights is not None and self.final_weights != module_checksum(module)
 
     def add_to(self, checkpoint: dict[str, Any], disk: Disk) -> dict[str, dict[str, Any]]:
         """Put the entries into a checkpoint, and return the further files that this rank writes."""
@@ -67,6 +68,11 @@ class LastStep:
         checkpoint[KEY][LAST_STEP] = {"entries": entries, "header": self.header, "was_aggregated": self.was_aggregated}
         names = [name for name in self.files if (disk.is_writer if name == ALGORITHM else disk.writes_clients)]
         return {last_step_name(name): self.files[name] for name in names}
+
+
+def module_checksum(module: nn.Module) -> int:
+    """Of the user's weights, without an algorithm's auxiliary module, which is attached only while a Trainer runs."""
+    return weights_checksum({key: each for key, each in module.state_dict().items() if key.split(".")[0] != AUXILIARY})
 
 
 def is_stopping(trainer: Trainer) -> bool:

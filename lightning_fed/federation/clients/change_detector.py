@@ -130,8 +130,9 @@ class ChangeDetector:
     def _has_replaced_layers(self) -> bool:
         """Not counting those without tensors that steps create, such as a loss on its first use."""
         now = {id(part): part for part in self._module.modules()}
-        changed = [(now | self._modules)[key] for key in now.keys() ^ self._modules.keys()]
-        return any(part in self._parts or [*part.parameters(), *part.buffers()] for part in changed)
+        added = [now[key] for key in now.keys() - self._modules.keys()]
+        is_removed = any(id(part) in self._modules and id(part) not in now for part in self._parts)
+        return is_removed or any([*part.parameters(), *part.buffers()] for part in added)
 
     def _is_state(self, place: Place, old: Any) -> bool:
         """Whether a place that holds other objects than before becomes per client."""

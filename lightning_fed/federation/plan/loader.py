@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -21,7 +22,7 @@ from torch.utils.data import (
     default_collate,
 )
 
-from lightning_fed._lightning import rank_zero_info
+from lightning_fed._lightning import isolate_rng, rank_zero_info
 from lightning_fed.data.federated_dataset import owner_of, unwrapped
 from lightning_fed.federation.plan.data_generators import DataGenerators, seeded
 from lightning_fed.federation.plan.joint_batch import JointBatch
@@ -89,8 +90,10 @@ class JointDataset(Dataset[JointBatch]):
             ]
             return plan
         plan.separate()
-        for part, batch in zip(plan.parts, list(self.__batches(plan))):
-            part.batch = batch
+        # Lightning may load a step ahead, and what hooks draw must not depend on this rank's clients.
+        with isolate_rng(include_cuda=False) if self.__tensors is None else nullcontext():
+            for part, batch in zip(plan.parts, list(self.__batches(plan))):
+                part.batch = batch
         return plan
 
     def __batches(self, plan: JointBatch) -> Iterator[Any]:

@@ -29,6 +29,7 @@ class CallbackHooks:
         per_client: the hooks that run in each client's turn, by name.
         watched: by the id of a callback, what runs its hooks to see whether they set the learning rate.
         is_calling: a per-client hook is running.
+        is_seen: some callback has a batch hook.
     """
 
     def __init__(self, local: LocalStep) -> None:
@@ -37,7 +38,7 @@ class CallbackHooks:
         self.watched: dict[int, RateCallback] = {}
         self.is_calling = False
         self._after_transfer: list[Callable[..., Any]] = []
-        self._is_seen = True  # some callback has a batch hook
+        self.is_seen = True
         self._shown: Any = ()
         self._marks: list[Any] = []
 
@@ -94,8 +95,8 @@ class CallbackHooks:
     def show(self, joint: JointBatch) -> Any:
         """The batch that Lightning gets: the first client's minibatch, or on an idle rank the last that there was."""
         if joint.index == 0:
-            self._is_seen = shows_batches(self._module)
-        if self._is_seen:
+            self.is_seen = shows_batches(self._module)
+        if self.is_seen:
             joint.separate()
             self._shown = next((part.batch for part in joint.parts if part.batch is not None), self._shown)
             self._marks = first_marks(joint)
@@ -103,7 +104,7 @@ class CallbackHooks:
 
     def check_unchanged(self, joint: JointBatch) -> None:
         """Raise a ValueError if a hook has changed the minibatch that it was shown, but not the next client's."""
-        if len(self._marks) < 2 or not self._is_seen:
+        if len(self._marks) < 2 or not self.is_seen:
             return
         if [before != now for before, now in zip(self._marks, first_marks(joint))] == [True, False]:
             raise ValueError(

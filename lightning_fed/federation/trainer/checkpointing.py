@@ -19,7 +19,6 @@ from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
 from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.requeue import agree_with_requeues
-from lightning_fed.federation.checkpoints.resaved_files import weights_checksum
 from lightning_fed.federation.checkpoints.restoring import restore_training
 from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
@@ -36,6 +35,7 @@ from lightning_fed.federation.checkpoints.stopped_fits import (
     copy_last_step,
     goes_on_after,
     is_stopping,
+    module_checksum,
     stops_within_epoch,
 )
 from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
@@ -105,7 +105,7 @@ class Checkpointing:
             self._dtype, callbacks = trainer.lightning_module.dtype, vars(trainer)["callbacks"]
             self._adapted = {each.state_key: each.state_dict() for each in callbacks if "state_dict" in vars(each)}
             if self._last_step is not None:
-                self._last_step.final_weights = weights_checksum(trainer.lightning_module.state_dict())
+                self._last_step.final_weights = module_checksum(trainer.lightning_module)
 
         self._last_step, self._is_cut, self._has_suggested, self._adapted = None, False, False, {}
         patches.callback(after_fit)

@@ -13,8 +13,9 @@ import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
+from torch.optim.swa_utils import AveragedModel
 
-from lightning_fed._lightning import WeightAveraging
+from lightning_fed._lightning import StochasticWeightAveraging, WeightAveraging
 from lightning_fed.checks import check_counts, check_names
 from lightning_fed.compat.storage import upgrade_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import followed, path_of, read_mapped
@@ -23,6 +24,7 @@ from lightning_fed.strategies.personalized.instance_hooks import InstanceHooks
 from lightning_fed.strategies.personalized.instance_pool import InstancePool, entry_of
 
 POOL = "fedins_pool"  # its name inside the head, where optimizers that train the head find it
+AVERAGING = WeightAveraging, StochasticWeightAveraging
 AnyModule = TypeVar("AnyModule", bound=nn.Module)
 
 
@@ -54,10 +56,10 @@ class PoolSettings:
 
 
 def averaged_copies(module: nn.Module) -> list[nn.Module]:
-    """Those that ``WeightAveraging`` callbacks have made, whose tensors they pair with the module's by position."""
+    """Those that weight averaging callbacks have made, whose tensors they pair with the module's by position."""
     callbacks = getattr(getattr(module, "_trainer", None), "callbacks", ())
-    averages = [each._average_model for each in callbacks if isinstance(each, WeightAveraging)]
-    return [average.module for average in averages if average is not None]
+    averages = [each._average_model for each in callbacks if isinstance(each, AVERAGING)]
+    return [each.module if isinstance(each, AveragedModel) else each for each in averages if each is not None]
 
 
 def channels_of(layer: nn.Module) -> tuple[int, int] | None:

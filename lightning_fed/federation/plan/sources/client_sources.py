@@ -77,8 +77,6 @@ class ClientSources:
         joint.stacked = None
         for part in joint.parts:
             part.batch, part.weight = shares[part.client]
-        # What hooks draw must not depend on what this rank has read.
-        seed_generators(derive_seed(Stream.DATA, sampler.seed, joint.round, joint.index), CPU)
 
     def _ahead_of(self, feed: Feed, step: int, counts: np.ndarray) -> Feed:
         """A copy of the feed for this phase, whose clients take ``counts`` steps; a resumed fit repeats its reads."""

@@ -1,0 +1,53 @@
+"""Callbacks that users write."""
+
+import torch
+from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import BaseFinetuning
+
+
+class RandomScale(Callback):
+    """Draws one value for a Trainer step, as multi-scale training does."""
+
+    def on_train_batch_start(self, trainer, module, batch, batch_idx):
+        module.factor = 0.5 + torch.rand((), dtype=torch.float64).item()
+
+
+class RampUp(Callback):
+    """Counts steps in its own saved state."""
+
+    steps = 0
+
+    def on_train_batch_start(self, trainer, module, batch, batch_idx):
+        self.steps += 1
+        module.factor = min(1.0, self.steps / 5)
+
+    def state_dict(self):
+        return {"steps": self.steps}
+
+    def load_state_dict(self, state):
+        self.steps = state["steps"]
+
+
+class ProjectsWeights(Callback):
+    runs_per_client = True
+
+    def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+        module.net.head.bias.data.clamp_(-0.25, 0.25)
+
+
+class MixesSamples(Callback):
+    def on_train_batch_start(self, trainer, module, batch, batch_idx):
+        batch[1].copy_(batch[1].flip(0))
+
+
+class UnfreezesHidden(BaseFinetuning):
+    def freeze_before_training(self, module):
+        self.freeze(module.net.hidden)
+
+    def finetune_function(self, module, epoch, optimizer):
+        if epoch == 1:
+            self.unfreeze_and_add_param_group(module.net.hidden, optimizer)
+
+
+FACTORS = {"random": RandomScale, "ramp": RampUp}
+OWN_CALLBACKS = {"projects": ProjectsWeights, "mixes": MixesSamples, "finetuning": UnfreezesHidden}
