@@ -1,8 +1,9 @@
-"""Learning rates that are set without a scheduler, whose length can only be read from their course."""
+"""Learning rate schedules whose length can only be read from their course."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import pairwise, takewhile
 from typing import Any
 
 import numpy as np
@@ -30,17 +31,25 @@ def watch_rate_formula(trainer: Trainer, pooled_steps: Callable[[int], tuple[int
     def check(on_run_end: Callable[[], None]) -> None:
         is_whole, steps = trainer.current_epoch == trainer.max_epochs, loop._batches_that_stepped
         least, most = pooled_steps(trainer.current_epoch) if is_whole and len(rates) > 1 else (0, 0)
-        if least > 1.3 * steps and is_unfinished(rates, max(1.3 * steps, 0.6 * least), 1.3 * most):
+        if least > 1.3 * steps and (
+            rising_steps(rates) > max(steps / 2, 4) or is_unfinished(rates, max(1.3 * steps, 0.6 * least), 1.3 * most)
+        ):
             rank_zero_warn(
-                f"The learning rate was still in its warm-up or early decay after this fit's {steps} Trainer steps, in "
-                f"which clients step together; epochs * len(loader) is about {most}. Compute it from "
-                "trainer.global_step and trainer.estimated_stepping_batches."
+                f"The learning rate was in its warm-up or early decay for most of this fit's {steps} Trainer steps, in "
+                f"which clients step together; epochs * len(loader) is about {most}. Size its schedule with "
+                "trainer.estimated_stepping_batches."
             )
         on_run_end()
 
     if trainer.optimizers and trainer.optimizers[0].param_groups:
         patches.wrap(loop, "on_advance_end", record)
         patches.wrap(trainer.fit_loop, "on_run_end", check)
+
+
+def rising_steps(rates: dict[int, float]) -> int:
+    """For how many steps the rate has risen without a pause, from its second value on."""
+    pairs = pairwise([*rates.items()][1:])
+    return len([*takewhile(lambda pair: pair[1][0] == pair[0][0] + 1 and pair[1][1] > pair[0][1], pairs)])
 
 
 def is_unfinished(rates: dict[int, float], first: float, last: float) -> bool:

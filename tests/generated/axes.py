@@ -258,5 +258,7 @@ def draw_hooks(p):
     if {"scheduler", "swa", "warm_up_by_hand"} & {*p}:
         p.pop("rate_by_epoch", None)
         p.pop("rate_by_step", None)
+    if {"averaging", "swa"} & {*p}:  # which copy the module before its setup, also in plain Lightning
+        p.pop("layer_in_setup", None)
     if {"two_optimizers", "freezes", "pruning", "tied", "scheduler", "swa"} & {*p} or p["strategy"] in LORA:
         p.pop("finetuning", None)

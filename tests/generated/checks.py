@@ -70,6 +70,7 @@ def checks_for(p, rng=None):
         # Each replica has its own batch statistics, random numbers and branches.
         "replicas": not {"precision", "limit_val_batches", "batchnorm", "dropout", "random_hook"} & {*p}
         and not {"baseline", "lazy_loss", "branch", "skips", "augment", "sampler", "stream"} & {*p}
+        and not {"penalty", "recomputes", "queue", "mixes"} & {*p}  # nor are these means over samples
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
         "alone": True,
@@ -229,8 +230,9 @@ class Trial:
             run = self.on_two_ranks(p | {"devices": 2, "clients_per_step": 2}, saved.path)
         except Refused as refusal:
             raise Skipped("two ranks refuse it") from refusal
-        if not any("so this one step is inexact" in text or "can omit the last" in text for text in run.warnings):
-            compare_weights(run, self.run.weights, 1e-6)
+        if any("so this one step is inexact" in text or "can omit the last" in text for text in run.warnings):
+            raise Skipped("the resumed fit has warned that it differs")
+        compare_weights(run, self.run.weights, 1e-6)
 
     def evaluated(self):
         """After the fit, ``validate`` repeats the last validation, also from a checkpoint."""

@@ -92,10 +92,6 @@ class SavesItsOwnState:
         super().on_train_epoch_end()
         self.temperature = 0.7 ** (self.current_epoch + 1)
 
-    def on_train_start(self):
-        super().on_train_start()
-        self.temperature = 0.7**self.current_epoch
-
     def on_save_checkpoint(self, saved):
         saved["temperature"] = self.temperature
 

@@ -187,6 +187,8 @@ PROGRAMS = {
     "a callback draws on two ranks": ("ranks", {"strategy": "fedavg", "factor": "random", "augment": True}),
     "a callback draws after resuming": ("resume", {"strategy": "fedavg", "factor": "random", "save": "step"}),
     "SWA with FedIns's pool": ("resume", {"strategy": "fedins", "layer": "weight_norm", "swa": True}),
+    "pFedGate with weight normalization": ("resume", {"strategy": "pfedgate", "layer": "weight_norm"}),
+    "evaluating clients after a snapshot": ("evaluated", {"strategy": "fedavg", "evaluate": "both", "snapshot": True}),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},
@@ -220,9 +222,9 @@ def test_a_late_client_refuses_ida_before_the_first_step(in_tmp_path):
 
 
 @pytest.mark.integration
-def test_ida_is_not_refused_for_a_round_that_early_stopping_prevents(in_tmp_path):
-    p = {"strategy": "fedbuff", "unequal": 72, "weight_rule": "IDA", "max_epochs": 30, "early_stopping": True}
-    assert Trial(p, ["runs"], None).verdicts()["runs"].outcome != "refused"
+def test_ida_is_not_refused_for_a_round_that_max_steps_prevents(in_tmp_path):
+    p = {"strategy": "fedbuff", "unequal": 72, "weight_rule": "IDA", "max_epochs": 30, "max_steps": 4}
+    assert Trial(p, ["runs"], None).verdicts()["runs"].outcome == "right"
 
 
 @pytest.mark.integration

@@ -341,10 +341,21 @@ def test_a_callback_that_a_hook_adds_sees_each_later_step(clients_per_step):
     assert epochs == [2] * 8
 
 
-def test_a_layer_that_a_hook_creates_is_refused():
-    add = LambdaCallback(on_train_epoch_end=lambda _, module: module.add_module("late", nn.Linear(1, 1)))
+def test_a_layer_that_a_hook_creates_is_refused_if_it_would_be_trained():
+    def add(trainer, module):
+        module.late = nn.Linear(1, 1)
+        trainer.optimizers[0].add_param_group({"params": [*module.late.parameters()]})
+
     with pytest.raises(ValueError, match=r"'late\.weight', 'late\.bias'\] were created during the fit"):
-        fit(Net, FedAvgStrategy(num_clients=2), callbacks=[add])
+        fit(Net, FedAvgStrategy(num_clients=2), callbacks=[LambdaCallback(on_train_epoch_end=add)])
+
+
+def test_a_layer_that_a_hook_creates_for_no_optimizer_is_frozen():
+    add = LambdaCallback(on_train_epoch_end=lambda _, module: module.add_module("late", nn.Linear(1, 1)))
+    with pytest.warns(UserWarning, match=r"'late\.weight', 'late\.bias'\], which no optimizer holds"):
+        module = fit(Net, FedAvgStrategy(num_clients=2), callbacks=[add])
+    del module.late
+    assert_same(module, fit(Net, FedAvgStrategy(num_clients=2)), 0)
 
 
 @pytest.mark.parametrize("is_seeded", [False, True])

@@ -37,3 +37,15 @@ def test_it_yields_every_training_sample_and_does_not_change_the_fit(name, reloa
         read(trainer, None)
     assert passes == 4 * [list(range(count))]
     assert weights(trainer) == weights(run())
+
+
+@pytest.mark.parametrize("hook", ["on_train_start", "on_train_epoch_start"])
+def test_a_loader_that_a_hook_puts_into_the_trainer_is_ignored_with_a_warning(hook):
+    def replace(trainer, module):
+        trainer.fit_loop._combined_loader.flattened = [DataLoader(trainer.train_dataloader.dataset, 2)]
+
+    def trained(*callbacks):
+        return weights(fit(FedAvgStrategy(num_clients=3), DataLoader(table(), 2), callbacks=[*callbacks], max_epochs=3))
+
+    with pytest.warns(UserWarning, match="replaced the loader inside the Trainer"):
+        assert trained(LambdaCallback(**{hook: replace})) == trained()

@@ -8,6 +8,7 @@ import pytorch_optimizer
 import torch
 from federations import silent_trainer
 from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import LambdaCallback
 from module_zoo import FEATURES, Net
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import MeanMetric
@@ -117,6 +118,47 @@ def test_a_rate_formula_for_the_steps_of_all_clients(name):
 @pytest.mark.parametrize("factor", [lambda step: 0.95**step, lambda step: (1 + step) ** -0.5])
 def test_a_rate_formula_without_a_length(factor):
     assert count_warnings("warm-up or early decay", Formula(factor, 1)) == 0
+
+
+class WarmingUp(Net):
+    def __init__(self, length):
+        super().__init__()
+        self.length = length
+
+    def configure_optimizers(self):
+        optimizer, length = torch.optim.SGD(self.parameters(), 0.01), self.length(self.trainer)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1, (step + 1) / length))
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+def test_a_warm_up_that_takes_most_of_the_fit():
+    words = "warm-up or early decay"
+    assert count_warnings(words, WarmingUp(lambda _: CLIENTS * STEPS // 4)) == 1
+    assert count_warnings(words, WarmingUp(lambda _: CLIENTS * STEPS // 4), schedule_by="client_steps") == 0
+    assert count_warnings(words, WarmingUp(lambda _: STEPS // 4)) == 0
+    assert count_warnings(words, WarmingUp(lambda trainer: trainer.estimated_stepping_batches)) == 0
+
+
+class Ramp(Net):
+    def __init__(self, length):
+        super().__init__()
+        self.length = length
+
+    def training_step(self, batch, batch_idx):
+        return super().training_step(batch, batch_idx) * min(1, self.global_step / self.length(self.trainer))
+
+
+@pytest.mark.parametrize("clients_per_step", [1, CLIENTS])
+def test_a_step_that_reads_global_step_without_the_length_of_the_fit(clients_per_step):
+    words, options = "training_step reads global_step", {"clients_per_step": clients_per_step}
+    assert count_warnings(words, Ramp(lambda _: 30), **options) == 1
+    assert count_warnings(words, Ramp(lambda trainer: trainer.estimated_stepping_batches), **options) == 0
+
+
+@pytest.mark.parametrize(("hook", "expected"), [("on_train_batch_start", 1), ("on_train_epoch_end", 0)])
+def test_a_callback_that_reads_global_step(hook, expected):
+    callback = LambdaCallback(**{hook: lambda trainer, *_: trainer.global_step})
+    assert count_warnings("reads global_step", Net(), [callback]) == expected
 
 
 class Viewing(Net):

@@ -23,6 +23,7 @@ from lightning_fed.step_watchers.metric_reads import MetricReads
 from lightning_fed.step_watchers.optimizer_edits import watch_optimizer_edits
 from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
 from lightning_fed.step_watchers.sample_order import watch_sample_order
+from lightning_fed.step_watchers.step_reads import watch_step_reads
 from lightning_fed.step_watchers.two_step_optimizers import watch_two_step_optimizer
 
 
@@ -40,9 +41,8 @@ def warn_of_discarded_state(federation: Federation, trainer: Trainer) -> None:
             )
 
 
-def watch_steps(federation: Federation, trainer: Trainer, patches: Patches, on_run_start: Callable[[], None]) -> None:
+def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> None:
     """After the start hooks of a fit, install the checks that watch its steps."""
-    on_run_start()
     watch_weight_views(trainer, patches)
     watch_two_step_optimizer(trainer, patches)
     if federation.num_clients > 1:
@@ -55,8 +55,20 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches, on_r
             watch_gradient_reads(hooks.local, patches)
         if federation.policy.optimizer_state == "keep" and not federation.algorithm.one_model:
             watch_optimizer_edits(trainer, patches)
-        if not step_schedulers(trainer):
-            watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
+
+
+def watch_schedules(federation: Federation, trainer: Trainer, is_sized: Callable[[], bool], patches: Patches) -> None:
+    """Warn about schedules that count the steps of all clients; ``is_sized`` if the program knows the fit's length."""
+    sampler, epochs = federation.sampler, trainer.max_epochs or -1
+    was_sized = is_sized()
+    if federation.num_clients == 1 or epochs < 0 or warn_of_schedule_length(federation, trainer):
+        return
+    if not step_schedulers(trainer) or not (was_sized or federation.policy.schedule_by == "client_steps"):
+        watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
+    steps = epochs * sampler.rounds_per_epoch * sampler.work.optimizer_steps_per_round(max(sampler.sizes))
+    least, most = pooled_steps(federation, epochs)
+    if trainer.max_steps < 0 and least > 1.3 * steps and not trainer.lightning_module._compiler_ctx:
+        watch_step_reads(trainer, steps, most, is_sized, patches)
 
 
 def training_sets(trainer: Trainer) -> Iterator[Any]:
@@ -79,11 +91,11 @@ def pooled_steps(federation: Federation, epochs: int) -> tuple[int, int]:
     return min(most, epochs * (sum(sizes) // work.client_batch_size // work.accumulate)), most
 
 
-def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> None:
-    """Warn about a per-step schedule whose length counts other steps than those that advance it."""
-    schedulers, epochs = step_schedulers(trainer), trainer.max_epochs or -1
-    if federation.num_clients == 1 or epochs < 0 or not schedulers:
-        return
+def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> bool:
+    """Warn about a per-step schedule whose length counts other steps than those that advance it, and tell if so."""
+    schedulers, epochs, has_warned = step_schedulers(trainer), trainer.max_epochs or -1, False
+    if not schedulers:
+        return False
     per_step = [config.scheduler for config in trainer.lr_scheduler_configs if config.interval == "step"]
     steps, (least, most) = trainer.estimated_stepping_batches, pooled_steps(federation, epochs)
     for scheduler in schedulers:
@@ -101,11 +113,13 @@ def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> None:
         ):
             if is_open_ended(scheduler, most):
                 continue
+            has_warned = True
             rank_zero_warn(
                 f"The length of {name} does not match the {steps} Trainer steps of this fit, in which clients step "
                 f"together; epochs * len(loader) is about {most}. Size it with trainer.estimated_stepping_batches, or "
                 "pass schedule_by='client_steps' to the strategy to advance it with every client's step."
             )
+    return has_warned
 
 
 def numbers_of(scheduler: Any) -> Iterator[float]:

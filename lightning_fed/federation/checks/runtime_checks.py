@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer
+from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer, rank_zero_warn
 from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.steps.optimizer_trials import parameters_of
 
 
 def new_parameters(federation: Federation, module: LightningModule) -> list[str]:
@@ -16,12 +17,23 @@ def new_parameters(federation: Federation, module: LightningModule) -> list[str]
 
 
 def check_no_new_parameters(federation: Federation, module: LightningModule, frozen: Container[str]) -> None:
-    """Raise a ValueError for trainable parameters other than those of the rows and the initially frozen ones."""
-    if created := [name for name in new_parameters(federation, module) if name not in frozen]:
+    """Freeze parameters that hooks have added, such as a copy for evaluation.
+
+    Raises:
+        ValueError: if an optimizer holds them, or they take the place of trained ones.
+    """
+    created = {name: module.get_parameter(name) for name in new_parameters(federation, module) if name not in frozen}
+    if not created:
+        return
+    held = {each for optimizer in module.trainer.optimizers for each in parameters_of(optimizer)}
+    advice = "Create them before the fit with requires_grad=False, and unfreeze them when they should train."
+    if not held.isdisjoint(created.values()) or not {*federation.bank.parameters} <= {*module.parameters()}:
         raise ValueError(
-            f"The parameters {created[:5]} were created during the fit, so all clients would share them. Create them "
-            "before the fit with requires_grad=False, and unfreeze them when they should train."
+            f"The parameters {[*created][:5]} were created during the fit, so all clients would share them. {advice}"
         )
+    for parameter in created.values():
+        parameter.requires_grad_(False)
+    rank_zero_warn(f"A hook has created {[*created][:5]}, which no optimizer holds, so they are frozen. {advice}")
 
 
 def check_accumulation(federation: Federation, trainer: Trainer) -> None:

@@ -23,10 +23,10 @@ def copied_state_dict(bank: ClientBank) -> dict[str, Any]:
     return {name: value if name in shared else copied(value) for name, value in bank.module.state_dict().items()}
 
 
-def is_exported_unchanged(bank: ClientBank, module: nn.Module) -> bool:
+def is_exported_unchanged(bank: ClientBank, module: nn.Module, *, may_have_more: bool = False) -> bool:
     """Whether the module still holds what ``ClientBank.export`` left in it, in the same tensors."""
-    known = {*map(id, bank.parameters)}
-    has_same_tensors = all(id(parameter) in known for parameter in module.parameters() if parameter.requires_grad)
+    inner, outer = (bank.parameters, module.parameters()) if may_have_more else (module.parameters(), bank.parameters)
+    has_same_tensors = {each for each in inner if each.requires_grad} <= {*outer}
     return has_same_tensors and all(torch.equal(*pair) for pair in present_and_exported(bank))
 
 

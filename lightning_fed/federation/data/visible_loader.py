@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -16,10 +16,24 @@ from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 def show_minibatches(trainer: Trainer) -> None:
     """Replace the loader that the Trainer shows by one with the same attributes; Lightning iterates the original."""
     combined: Any = trainer.fit_loop._combined_loader
-    loader = combined.flattened[0]
+    loader = vars(combined).setdefault("_joint_loader", combined.flattened[0])
     if isinstance(loader, PlanLoader) or (type(loader) is DataLoader and isinstance(loader.dataset, JointDataset)):
         combined._iterables = object.__new__(VisibleSources if isinstance(loader, PlanLoader) else VisibleLoader)
         combined._iterables.__dict__ = vars(loader)
+
+
+def keep_loader(trainer: Trainer, run_epoch: Callable[..., None], *args: Any) -> None:
+    """Undo what hooks have put in the place of the loader of joint steps, since it would bypass the clients' plan."""
+    show_minibatches(trainer)  # a hook may have reloaded it
+    combined: Any = trainer.fit_loop._combined_loader
+    if combined.flattened[0] is not combined._joint_loader:
+        combined.flattened = [combined._joint_loader]
+        show_minibatches(trainer)
+        rank_zero_warn(
+            "A hook has replaced the loader inside the Trainer, which is ignored: clients go on with the original. "
+            "Return the new loader from train_dataloader instead."
+        )
+    run_epoch(*args)
 
 
 class VisibleLoader(DataLoader[Any]):

@@ -189,7 +189,9 @@ class ClientSetup:
         self._start_alike(module, fitting, self._continues(module))
 
     def _is_unchanged(self, module: LightningModule) -> bool:
-        return is_exported_unchanged(self.federation.bank, module)
+        """Clients can also be evaluated with a layer that a hook has added since their last step."""
+        evaluates_clients = module.trainer.state.fn != "fit" and self.federation.policy.evaluate != "consensus"
+        return is_exported_unchanged(self.federation.bank, module, may_have_more=evaluates_clients)
 
     def _common_tensors(self, module: LightningModule) -> dict[str, Tensor]:
         return common_tensors(module)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
@@ -14,7 +15,7 @@ from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.checkpoints.saving import FLAGS, KEY, LAST_STEP, UNFROZEN
 from lightning_fed.federation.checks.runtime_checks import check_monitors
 from lightning_fed.federation.data.training_data import request_whole
-from lightning_fed.federation.data.visible_loader import show_minibatches
+from lightning_fed.federation.data.visible_loader import keep_loader, show_minibatches
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
@@ -111,6 +112,7 @@ class Companion(EngineCallback):
         self.fit.joint_step.local.flags.load(self._flags)
         self.federation.align_parameters()
         show_minibatches(trainer)
+        patches.wrap(trainer.fit_loop.epoch_loop, "run", partial(keep_loader, trainer))
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs, patches)
         protect_batch_norm(self.federation, pl_module, patches)
         patches.enter_context(guard_early_probes(self.federation, pl_module, self._is_in_step))

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
-from lightning_fed.federation.checks.optimization_warnings import watch_steps
+from lightning_fed.federation.checks.optimization_warnings import watch_schedules, watch_steps
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.step_counts import steps_per_phase
@@ -21,8 +21,11 @@ def adapt_schedules(trainer: Trainer, fit: Fit) -> None:
     base: Any = type(trainer)
     federation, loop = fit.federation, trainer.fit_loop.epoch_loop
     count = cache(lambda sampler, epochs: count_steps(federation, epochs))  # a reloaded loader has a new sampler
+    is_sized = False
 
     def estimate(self: Trainer) -> int | float:
+        nonlocal is_sized
+        is_sized = True
         steps: int | float = base.estimated_stepping_batches.fget(self)  # this also loads the training data
         if not len(federation.turns) and self.num_training_batches == float("inf"):
             self.fit_loop._combined_loader = None  # in `setup` it prefetched nothing, so the fit must load it again
@@ -31,8 +34,16 @@ def adapt_schedules(trainer: Trainer, fit: Fit) -> None:
         steps = count(federation.sampler, max(self.max_epochs, 1))
         return steps if self.max_steps < 0 else min(steps, self.max_steps)
 
+    def start(on_run_start: Callable[[], None]) -> None:
+        nonlocal is_sized
+        on_run_start()
+        by_user = is_sized
+        watch_schedules(federation, trainer, lambda: is_sized, fit.patches)
+        is_sized = by_user
+        watch_steps(federation, trainer, fit.patches)
+
     fit.patches.override(trainer, estimated_stepping_batches=property(estimate))
-    fit.patches.wrap(trainer.fit_loop, "on_run_start", partial(watch_steps, federation, trainer, fit.patches))
+    fit.patches.wrap(trainer.fit_loop, "on_run_start", start)
     if federation.policy.schedule_by == "client_steps":
         fit.patches.wrap(loop, "update_lr_schedulers", partial(update_per_client, trainer, fit))
 

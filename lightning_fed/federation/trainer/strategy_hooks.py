@@ -22,7 +22,7 @@ from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
 from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
 from lightning_fed.federation.checks.error_hints import add_hints
-from lightning_fed.federation.checks.optimization_warnings import warn_of_discarded_state, warn_of_schedule_length
+from lightning_fed.federation.checks.optimization_warnings import warn_of_discarded_state
 from lightning_fed.federation.checks.running_sums import warn_of_summed_buffers
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
 from lightning_fed.federation.launch.environment import expect_return
@@ -64,7 +64,6 @@ class StrategyHooks(FederationFacts):
         self._checkpointing.end_resuming(module.trainer)
         finish_epoch(self.fit.running)
         warn_of_summed_buffers(self.federation, module)
-        warn_of_schedule_length(self.federation, module.trainer)
         if self._is_optimizer_state_auto:
             warn_of_discarded_state(self.federation, module.trainer)
 

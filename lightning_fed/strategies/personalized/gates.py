@@ -70,8 +70,10 @@ class Blocks:
                 size = math.ceil(total / self.splits) or 1
                 self.sizes += [min(size, total - start) for start in range(0, total or 1, size)]
                 self._places[name] = slice(first, len(self.sizes)), parameter.shape
-                is_linear = isinstance(module.get_submodule(name.rpartition(".")[0]), nn.Linear)
-                optional[is_linear] += range(first + 1, len(self.sizes))
+                path, _, key = name.rpartition(".")
+                layer = module.get_submodule(path)
+                if not is_direction(layer, key):
+                    optional[isinstance(layer, nn.Linear)] += range(first + 1, len(self.sizes))
         self._groups = [group for group in optional.values() if group and self.density < 1]
 
     def kept(self, gate: Tensor) -> Tensor:
@@ -99,6 +101,11 @@ class Blocks:
         """Replace the parameters with that model, in place."""
         for name, weight in self.gated(parameters, gate).items():
             parameters[name].copy_(weight)
+
+
+def is_direction(layer: nn.Module, key: str) -> bool:
+    """Whether weight normalization divides this parameter by its norm, so that dropping a row would give NaN."""
+    return key == "original1" or (key.endswith("_v") and hasattr(layer, f"{key[:-1]}g"))
 
 
 def select(scores: Tensor, sizes: Sequence[int], groups: Sequence[Sequence[int]], share: float) -> Tensor:
