@@ -51,11 +51,12 @@ def pairs_of(together: Result, alone: Result) -> list[Pair]:
 
 
 def distance(pair: Pair) -> float:
-    """The largest difference among the sampled entries, relative to the largest of them."""
+    """The largest difference among the sampled entries, relative to the largest that differs or else their median."""
     together, alone = (np.nan_to_num(record.sample, posinf=0, neginf=0) for record in pair)
     if together.shape != alone.shape:
         return float("inf")
-    return float(np.abs(together - alone).max() / max(np.abs(together).max(), np.abs(alone).max(), 1e-30))
+    sizes = np.maximum(np.abs(together), np.abs(alone))  # a large constant, such as a mask, must not hide a difference
+    return float(np.abs(together - alone).max() / sizes[together != alone].max(initial=max(np.median(sizes), 1e-30)))
 
 
 def differences(pairs: Iterable[Pair], tolerance: float) -> list[Pair]:

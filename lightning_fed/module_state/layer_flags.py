@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from torch import nn
@@ -16,6 +16,7 @@ class LayerFlags:
         self._places |= {name: (each, "requires_grad") for name, each in module.named_parameters()}
         self._at_step: list[bool] = []
         self._after_forward: list[bool] = []
+        self._in_steps: dict[str, tuple[bool, set[int]]] = {}  # the new value, and the clients that have set it
         self._postponed: dict[str, bool] = {}
         self._of_steps: dict[str, bool] = {}  # those that steps have changed
 
@@ -27,7 +28,22 @@ class LayerFlags:
             setattr(*place, flag)
 
     def begin_step(self) -> None:
-        self._at_step, self._after_forward = self.read(), []
+        self._at_step, self._after_forward, self._in_steps = self.read(), [], {}
+
+    def run_alone(self, client: int, step: Callable[[], Any]) -> Any:
+        """Run a client's ``training_step`` without what other clients' have changed in this joint step."""
+        hidden = {name: flag for name, (flag, clients) in self._in_steps.items() if client not in clients}
+        for name, flag in hidden.items():
+            setattr(*self._places[name], not flag)
+        before = self.read()
+        output = step()
+        if (after := self.read()) != before:
+            for name, first, old, new in zip(self._places, self._at_step, before, after):
+                if first == old != new:
+                    self._in_steps.setdefault(name, (new, set()))[1].add(client)
+        for name, flag in hidden.items():
+            setattr(*self._places[name], flag)
+        return output
 
     def after_forward(self) -> None:
         self._after_forward = self.read()

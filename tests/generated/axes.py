@@ -7,8 +7,10 @@ from lightning.pytorch.strategies import StrategyRegistry
 import lightning_fed as fed
 from lightning_fed.strategies import SHORT_NAMES
 from tests.generated.callbacks import FACTORS, OWN_CALLBACKS
+from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
+from tests.generated.rewrites import REWRITES
 
 HEADLINE = ("fedavg", "dfedsam", "econtrol", "modest")
 ONE_STEP = ("econtrol", "dpsgd", "dsgt", "dproxsgt", "cdproxsgt", "beer")
@@ -66,6 +68,8 @@ def draw(seed, number):
     draw_plugins(p)
     draw_idioms(p)
     draw_hooks(p)
+    p["rewrite"] = p.rng.choice(REWRITES)
+    draw_evaluation(p)
     return dict(p)
 
 
@@ -250,7 +254,7 @@ def draw_hooks(p):
     if p.rng.random() < 2 / 3:
         return
     p.flags(**dict.fromkeys((key for key in HOOKS if key != "factor"), 0.1))
-    p.flags(**dict.fromkeys(OWN_CALLBACKS, 0.08), second_validation_set=0.12 * ("client_validation" not in p))
+    p.flags(**dict.fromkeys(OWN_CALLBACKS, 0.08))
     p.maybe("factor", 0.2, *FACTORS)
     p.maybe("optimizer", 0.2, "rmsprop", "adagrad", "nesterov", "radam")
     if p.get("scheduler") in ("warm_up", "epochs") and "two_optimizers" not in p:
@@ -262,3 +266,9 @@ def draw_hooks(p):
         p.pop("layer_in_setup", None)
     if {"two_optimizers", "freezes", "pruning", "tied", "scheduler", "swa"} & {*p} or p["strategy"] in LORA:
         p.pop("finetuning", None)
+
+
+def draw_evaluation(p):
+    """Other ways to validate, in a quarter of the programs."""
+    if p.rng.random() < 0.25:
+        p.flags(**dict.fromkeys(EVALUATION, 0.25), second_validation_set=0.4 * ("client_validation" not in p))

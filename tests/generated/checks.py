@@ -34,6 +34,12 @@ NOT_ALONE = (
 DELAYED = AsynchronousStrategy, OverlappedStrategy  # SWA may average only the untrained model of their first round
 # EControl has whole accumulation windows, and takes zero for a missing gradient.
 UNLIKE_ECONTROL = {"accumulate_grad_batches", "branch", "skips", "limit_train_batches"}
+PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
+# The keys with which a rewrite changes the result, as it does in plain Lightning.
+CHANGED_BY = {
+    "workers": {"augment", "stream", "sampler"},
+    "second_fit": {"max_steps", "early_stopping", "swa", "averaging", "pruning", "scheduler", "warm_up_by_hand"},
+}
 # How often the search runs each check that needs another fit.
 SAMPLED = {
     "resume": 0.6,
@@ -46,6 +52,7 @@ SAMPLED = {
     "alone": 0.2,
     "evaluated": 0.12,
     "moved": 0.08,
+    "rewritten": 0.2,
 }
 
 
@@ -65,12 +72,11 @@ def checks_for(p, rng=None):
         "observers": True,
         # These compare closely, which only float64 allows.
         **dict.fromkeys(["vectorized", "traced"], "precision" not in p),
-        # As under DDP, limit_val_batches counts the batches of each rank.
-        "ranks": not {"precision", "limit_val_batches"} & {*p},
+        "ranks": not {"precision", *PER_RANK} & {*p},
         # Each replica has its own batch statistics, random numbers and branches.
-        "replicas": not {"precision", "limit_val_batches", "batchnorm", "dropout", "random_hook"} & {*p}
+        "replicas": not {"precision", *PER_RANK, "batchnorm", "dropout", "random_hook"} & {*p}
         and not {"baseline", "lazy_loss", "branch", "skips", "augment", "sampler", "stream"} & {*p}
-        and not {"penalty", "recomputes", "queue", "mixes"} & {*p}  # nor are these means over samples
+        and not {"penalty", "recomputes", "queue", "mixes", "many_logs"} & {*p}  # nor are these means over samples
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
         "alone": True,
@@ -78,6 +84,7 @@ def checks_for(p, rng=None):
         "evaluated": not {"shrinks", "draws", "pruning", "swa", "overfit_batches"} & {*p},
     }
     applies["moved"] = applies["resume"] and applies["ranks"] and p.get("save") not in SHORTER
+    applies["rewritten"] = "rewrite" in p and not {*p} & CHANGED_BY.get(p["rewrite"], set())
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
 
@@ -193,7 +200,7 @@ class Trial:
 
     def resume(self):
         """A resumed fit has the same bits and validates at the same places."""
-        p, whole, saved = self.p, self.run, self.run.saved
+        p, whole, saved, has_fine_tuned = self.p, self.run, self.run.saved, False
         if p.get("save") in SHORTER:
             limit = {"max_steps": p["max_steps"] - 2} if "max_steps" in p else {"max_epochs": max_epochs(p) - 1}
             how = {"then": save_after_fit} if p["save"] == "after_fit" else {"saves": True}
@@ -201,8 +208,8 @@ class Trial:
             ends_epoch = saved is not None and saved.place[1] + 1 == whole.lengths[saved.place[0]]
             if p["strategy"] == "single-merge" and ends_epoch:
                 raise Skipped("the shorter fit has ended with its merge")
-            is_steered = "early_stopping" in p or p.get("scheduler") == "plateau"
-            if is_steered and saved is not None and saved.place[1] + 1 > whole.lengths.get(saved.place[0], math.inf):
+            has_fine_tuned = saved is not None and saved.place[1] + 1 > whole.lengths.get(saved.place[0], math.inf)
+            if has_fine_tuned and ("early_stopping" in p or p.get("scheduler") == "plateau"):
                 raise Skipped("the score after the shorter fit's final fine-tuning has steered it")
             if p["strategy"] == "ccvr" and ends_epoch:
                 raise Skipped("the shorter fit has sent the statistics of its final calibration")
@@ -214,6 +221,8 @@ class Trial:
             resumed = fit(p, resume=saved.path)
             if any("so this one step is inexact" in text for text in resumed.warnings):
                 raise Skipped("SAM has warned that it resumes within an accumulation window")
+            if has_fine_tuned and any(text.startswith("Fine-tuning also") for text in resumed.warnings):
+                raise Skipped("it has warned that the shorter fit's final fine-tuning has changed the module's state")
             compare_runs(resumed, whole, 0)
             schedule.check_resumed_validations(resumed, whole, saved)
         except Refused as refusal:
@@ -314,9 +323,20 @@ class Trial:
         federation = {"strategy": "gossip" if is_live else "fedavg", "optimizer_state": "keep"}
         if self.p["strategy"] == "econtrol" and not UNLIKE_ECONTROL & {*p}:
             federation = {"strategy": "econtrol", "compressor": "identity", "error_feedback": "ef"}
+        if self.p.get("evaluate") in ("both", "clients"):
+            federation["evaluate"] = self.p["evaluate"]
         run = fit(p | federation, records=False)
         plain.bytes = run.bytes
         self.same_as(plain, run, 1e-8)
+
+    def rewritten(self):
+        """Another way to write the program gives the same weights."""
+        expected = self.run
+        try:
+            run = fit(self.p | {"rewritten": self.p.get("rewrite")}, records=False)
+        except Refused as refusal:
+            raise Skipped("the rewritten program is refused", *refusal.args) from refusal
+        compare_weights(run, expected.weights, 1e-8 if "precision" not in self.p else 0.01)
 
     def traced(self):
         return self.vectorized(compile_clients="trace")

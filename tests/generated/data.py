@@ -32,6 +32,8 @@ class Data(LightningDataModule):
 
     def loader(self, samples):
         p, options = self.p, {"batch_size": self.batch_size, "drop_last": "drop_last" in self.p}
+        if p.get("rewritten") == "workers":
+            options["num_workers"] = 1
         if "stream" in p:
             return DataLoader(Stream(samples, "shuffle" in p), **options)
         if p.get("sampler") == "weighted":

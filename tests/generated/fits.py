@@ -4,6 +4,7 @@ import tempfile
 import traceback
 import warnings
 from collections import namedtuple
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -120,9 +121,19 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
             validates_clients = "client_validation" in p or record.evaluate == "personal"
             data = Data(p, BATCH // p.get("ranks_per_client", 1), validates_clients)
             if "datamodule" in p and validates:
-                trainer.fit(module, datamodule=data, ckpt_path=resume)
+                train = partial(trainer.fit, module, datamodule=data, ckpt_path=resume)
             else:
-                trainer.fit(module, data.train_dataloader(), data.val_dataloader() if validates else None, None, resume)
+                loaders = data.train_dataloader(), data.val_dataloader() if validates else None
+                train = partial(trainer.fit, module, *loaders, ckpt_path=resume)
+            if p.get("rewritten") == "validates_first":
+                trainer.validate(module, data.val_dataloader(), verbose=False)
+                record.validations.clear()
+                seed_everything(0, verbose=False)
+            if p.get("rewritten") == "second_fit":
+                trainer.fit_loop.max_epochs = 1
+                train()
+                trainer.fit_loop.max_epochs = options["max_epochs"]
+            train()
             if then is not None:
                 then(trainer, data, record)
         except Exception as error:

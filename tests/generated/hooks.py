@@ -142,6 +142,7 @@ class LogsInManyWays:
         return super().validation_step(batch, batch_idx, dataloader_idx)
 
     def on_validation_epoch_end(self):
+        super().on_validation_epoch_end()
         self.log("val_norm", self.net.hidden.weight.norm())
 
 

@@ -121,6 +121,7 @@ class DrawsInHooks:
         self.net.head.bias.data -= 0.01 * torch.rand(()) * self.net.head.bias.requires_grad
 
     def on_validation_epoch_start(self):
+        super().on_validation_epoch_start()
         self.log("val_noise", torch.rand(()))
 
 

@@ -10,9 +10,11 @@ from torchmetrics.classification import MulticlassAccuracy, MulticlassF1Score
 
 from tests.generated import problem
 from tests.generated.axes import LORA
+from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
 from tests.generated.problem import CLASSES, PER_STEP
+from tests.generated.rewrites import MIXINS
 
 # The fit's record. It is kept outside the module, where it would be a client's state.
 RECORD = ContextVar("record")
@@ -129,7 +131,8 @@ class NoisyClassifier(Classifier):
 
 def module_of(p, records):
     kind = NoisyClassifier if "random_hook" in p else Classifier
-    if mixins := [mixin for key, mixin in (IDIOMS | HOOKS).items() if key in p]:
+    mixins = [mixin for key, mixin in MIXINS.items() if key == p.get("rewritten")]
+    if mixins := mixins + [mixin for key, mixin in (IDIOMS | HOOKS | EVALUATION).items() if key in p]:
         kind = type(kind.__name__, (*mixins, kind), {})
     # Lightning converts to float64 only after it has loaded a checkpoint and set up WeightAveraging.
     return kind(p, records).to(problem.dtype_of(p))

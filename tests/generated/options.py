@@ -17,6 +17,7 @@ from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.steps.rules import SharpnessAwareRule
 from tests.generated.callbacks import FACTORS, OWN_CALLBACKS
 from tests.generated.problem import max_epochs, num_clients
+from tests.generated.rewrites import CALLBACKS
 
 # Keys whose values are passed unchanged. The checks set the last three of the strategy, and `devices`.
 OF_STRATEGY = (
@@ -114,6 +115,8 @@ def callbacks_of(p, folder):
         "best": lambda: lightning_callbacks.ModelCheckpoint(folder / "best", monitor="val_loss"),
     }
     makers |= OWN_CALLBACKS | {"factor": lambda: FACTORS[p["factor"]]()}
+    if p.get("rewritten") in CALLBACKS:
+        makers["rewritten"] = CALLBACKS[p["rewritten"]]
     sam = {"sam": callbacks.SharpnessAware(0.05)} if p.get("sam") == "callback" else {}
     return sam | {key: make() for key, make in makers.items() if key in p}
 

@@ -25,8 +25,11 @@ def copied_state_dict(bank: ClientBank) -> dict[str, Any]:
 
 def is_exported_unchanged(bank: ClientBank, module: nn.Module, *, may_have_more: bool = False) -> bool:
     """Whether the module still holds what ``ClientBank.export`` left in it, in the same tensors."""
-    inner, outer = (bank.parameters, module.parameters()) if may_have_more else (module.parameters(), bank.parameters)
-    has_same_tensors = {each for each in inner if each.requires_grad} <= {*outer}
+    if may_have_more:
+        held = {each for one in bank.training.optimizers for group in one.param_groups for each in group["params"]}
+        has_same_tensors = held.intersection(bank.parameters) <= {*module.parameters()}
+    else:
+        has_same_tensors = {each for each in module.parameters() if each.requires_grad} <= {*bank.parameters}
     return has_same_tensors and all(torch.equal(*pair) for pair in present_and_exported(bank))
 
 

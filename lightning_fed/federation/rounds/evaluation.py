@@ -177,7 +177,7 @@ class Evaluation:
 
     def end(self) -> None:
         """After the epoch's hooks. Lightning adds what is logged last to all loaders' results, so that is undone."""
-        self._metrics.reset_pooled()
+        self._metrics.reset_logged()
         for number, results in enumerate(self._results):
             for name in list(results):
                 suffixes = {suffix_of(name)} - {""} or self._loaders_of.get(name)
@@ -189,6 +189,7 @@ class Evaluation:
         self._global_values.end_client()
         # Else some ranks may have had no batch of it.
         if self.federation.policy.evaluate == "consensus" or self.federation.ranks.site.world_size == 1:
+            self._metrics.reset_later(self.logs)  # Lightning gets only their values
             self.logs.settle_metrics(methodcaller("compute"), weight)
         self._steps.end_loader()
 

@@ -41,7 +41,11 @@ class MetricStates:
         for update in updates:
             update()
         if self.pools:
-            self._logged |= {entry.metric_attribute for entry in logs.entries.values()}
+            self.reset_later(logs)
+
+    def reset_later(self, logs: ClientLogs) -> None:
+        """Let :meth:`reset_logged` include the metrics in these logs."""
+        self._logged |= {entry.metric_attribute for entry in logs.entries.values()}
 
     @contextmanager
     def swapped(self, client: int) -> Iterator[None]:
@@ -73,7 +77,7 @@ class MetricStates:
             vars(metric).update(state)
 
     @torch.inference_mode(False)  # else a later fit could not update the new states in place
-    def reset_pooled(self) -> None:
+    def reset_logged(self) -> None:
         """Reset the logged metrics, as Lightning does at the end of an evaluation."""
         for name, metric in self._all.items():
             if name in self._logged:

@@ -196,7 +196,10 @@ class LocalStep:
 
     def _aligned_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self.bank.rows.align()  # an algorithm or DP-SGD may have read the row
-        output = step(*args, **kwargs)
+        if self.part is None or not self.federation.position.previous_step:  # the first step sets up the module
+            output = step(*args, **kwargs)
+        else:
+            output = self.flags.run_alone(self.part.client, partial(step, *args, **kwargs))
         self.follow_changes()
         if self.hooks_in_use or self.sees_ends:
             self.flags.after_forward()

@@ -134,16 +134,18 @@ class ClientSetup:
             self._checkpointing.resume = self._data.resumed = resume if fitting else None
         elif self.fit.has_clients_of(module) and self._is_unchanged(module):
             federation.bank.to(strategy.root_device)
+            if fitting:  # what hooks write before the first step must reach the clients
+                federation.bank.bind_consensus()
         elif fitting:
             self._buffer_shapes = self._data.resumed = None
             strategy._begin(module)
         elif federation.policy.evaluate == "consensus":
             federation.is_set_aside = True
-        elif federation.policy.evaluate == "personal" and not (has_fitted or federation.policy.cross_evaluate):
+        elif not (has_fitted or federation.policy.cross_evaluate):
             federation.is_set_aside = True
             rank_zero_warn(
                 "There are no trained client models, so the module's weights are evaluated for every client. For "
-                "personal models, pass the `ckpt_path` of a federated run, saved without save_weights_only."
+                "their own models, pass the `ckpt_path` of a federated run, saved without save_weights_only."
             )
         else:
             has_forked = self._checkpointing.was_fitted_in_workers

@@ -132,11 +132,8 @@ class PersonalizedStrategy(ServerStrategy):
         first = next((each for each in self.federation.phases if each.after_mix), None)
         if first is None or phase != first or self.round + 1 < self.federation.position.first_round:
             return
-        if self.fine_tunes_all and self.personalize_every != "end" and (names := self.bank.own.running_state()):
-            rank_zero_warn(
-                f"Fine-tuning also changes {names[:3]}, which a client's models share, so later rounds depend on how "
-                "often clients are fine-tuned. Set personalize_every='end', or keep such state in buffers."
-            )
+        if self.personalize_every != "end":
+            self._warn_of_running_state()
         self.adapted_in, models = self.round, self.models_named(first.model)
         for client in exchange.share_of(self.cohort_in(phase)).tolist():
             start = self.global_model_for(client)
@@ -144,6 +141,14 @@ class PersonalizedStrategy(ServerStrategy):
                 start.parameters[len(self.x) :] = self.initial_own
             for matrix, vector in zip(models, start):
                 matrix[self.bank.slot(client)] = vector
+
+    def _warn_of_running_state(self) -> None:
+        if self.fine_tunes_all and (names := self.bank.own.running_state()):
+            rank_zero_warn(
+                f"Fine-tuning also changes {names[:3]}, which a client's models share, so later rounds depend on how "
+                "often clients are fine-tuned. Keep such state in buffers, or fine-tune only after the last round "
+                "(personalize_every='end', in a fit that is not continued)."
+            )
 
     @override
     def setup_distributed(self) -> None:
@@ -163,6 +168,8 @@ class PersonalizedStrategy(ServerStrategy):
                 "Fine-tuning counts as steps for max_steps and per-step schedulers, so the global model depends on how "
                 "often clients are fine-tuned for evaluation. Limit and schedule by epoch, or set personalize_every."
             )
+        if self.adapted_in >= 0:
+            self._warn_of_running_state()
         has_state = self.bank.num_shared < self.bank.rows.width or self.extra_models or not self.sends_model
         if has_state and not self.fine_tunes_all and self.federation.position.first_round and not self.round:
             warnings.warn(
