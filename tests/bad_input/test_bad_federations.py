@@ -141,8 +141,12 @@ def test_parameters_that_become_trainable_during_the_fit() -> None:
 
 def test_evaluating_clients_that_do_not_exist() -> None:
     trainer = silent_trainer(GossipStrategy(num_clients=4, evaluate="clients"))
-    with pytest.raises(ValueError, match="evaluate='clients' needs the clients' own models"):
+    with pytest.warns(UserWarning, match="no trained client models"):
         trainer.validate(Classifier(), loaders(clients(4))[1], verbose=False)
+    trainer.fit(module := Classifier(), *loaders(clients(4)))
+    module.load_state_dict(Classifier().state_dict())
+    with pytest.raises(ValueError, match="evaluate='clients' needs the clients' own models"):
+        trainer.validate(module, loaders(clients(4))[1], verbose=False)
 
 
 @pytest.fixture

@@ -256,6 +256,7 @@ def draw_hooks(p):
     p.flags(**dict.fromkeys((key for key in HOOKS if key != "factor"), 0.1))
     p.flags(**dict.fromkeys(OWN_CALLBACKS, 0.08))
     p.maybe("factor", 0.2, *FACTORS)
+    p.flags(thaws=0.4 * (p.get("encoder") == "unfrozen_later"))
     p.maybe("optimizer", 0.2, "rmsprop", "adagrad", "nesterov", "radam")
     if p.get("scheduler") in ("warm_up", "epochs") and "two_optimizers" not in p:
         p.maybe("frequency", 0.4, 2)
@@ -271,4 +272,6 @@ def draw_hooks(p):
 def draw_evaluation(p):
     """Other ways to validate, in a quarter of the programs."""
     if p.rng.random() < 0.25:
-        p.flags(**dict.fromkeys(EVALUATION, 0.25), second_validation_set=0.4 * ("client_validation" not in p))
+        p.flags(**dict.fromkeys(EVALUATION, 0.25), second_validation_set=0.4)
+    if {"client_validation", "overfit_batches"} & {*p}:  # the latter limits the batches of each rank, as under DDP
+        p.pop("second_validation_set", None)

@@ -10,7 +10,7 @@ from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation import selection
 from tests.generated import schedule
 from tests.generated.axes import LENGTH_OF_FIT, SHORTER
-from tests.generated.fits import fit, save_after_fit, validate_after_fit
+from tests.generated.fits import fit, save_after_fit, use_after_fit, validate_after_fit
 from tests.generated.learner import Learner, flatten
 from tests.generated.options import OF_STRATEGY, strategy_class
 from tests.generated.problem import max_epochs, num_clients
@@ -34,11 +34,14 @@ NOT_ALONE = (
 DELAYED = AsynchronousStrategy, OverlappedStrategy  # SWA may average only the untrained model of their first round
 # EControl has whole accumulation windows, and takes zero for a missing gradient.
 UNLIKE_ECONTROL = {"accumulate_grad_batches", "branch", "skips", "limit_train_batches"}
+OF_MODULE = ("train_", "val_", "test_", "lr-", "logit")
 PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
 # The keys with which a rewrite changes the result, as it does in plain Lightning.
 CHANGED_BY = {
+    "validates_first": {"metric_per_loader"},  # whose states become inference tensors
     "workers": {"augment", "stream", "sampler"},
-    "second_fit": {"max_steps", "early_stopping", "swa", "averaging", "pruning", "scheduler", "warm_up_by_hand"},
+    "second_fit": {"max_steps", "early_stopping", "swa", "averaging", "pruning", "scheduler", "warm_up_by_hand"}
+    | {"optimizer", "grokfast"},  # Lightning configures new optimizers
 }
 # How often the search runs each check that needs another fit.
 SAMPLED = {
@@ -109,6 +112,14 @@ def compare_metrics(metrics, expected, tolerance, where):
         value, right = metrics[name], expected[name]
         if not (abs(value - right) <= tolerance or (math.isnan(value) and math.isnan(right))):
             raise Wrong("metrics differ", f"{name} at {where} is {value:.6g} instead of {right:.6g}")
+
+
+def compare_outputs(outputs, expected):
+    """The module's values and rates that plain Lightning has logged or returned; a federation adds further names."""
+    expected = {key: value for key, value in expected.items() if str(key[0]).startswith(OF_MODULE)}
+    if missing := sorted(expected.keys() - outputs.keys(), key=str):
+        raise Wrong("an output is missing", str(missing[:3]))
+    compare_metrics(outputs, expected, 1e-5, "the outputs")
 
 
 def compare_runs(run, expected, tolerance):
@@ -302,6 +313,8 @@ class Trial:
     def alone(self):
         """Clients with identical data train as plain Lightning does on that data."""
         p = without(self.run and self.p, "strategy", *NOT_ALONE, *["sam"] * (self.p.get("sam") == "local_rule"))
+        if {"sam", "accumulate_grad_batches"} <= {*p}:  # SAM does not define a projection within its window
+            p = without(p, "clamps", "projects")
         if p.get("factor") == "random":
             del p["factor"]
         if p.get("layer") == "spectral_norm":  # which is iterated once more for each global model
@@ -317,7 +330,7 @@ class Trial:
         p |= {"identical": True, **({"data": "loaders"} if {"data", "stream"} & {*p} else {})}
         is_live = "val_check_interval" in p or self.p["strategy"] != "fedavg"  # a server shows the last round's model
         try:
-            plain = fit(p | {"clients": 1, "data": "unpartitioned"}, records=False)
+            plain = fit(p | {"clients": 1, "data": "unpartitioned"}, records=False, then=use_after_fit)
         except Outcome as outcome:
             raise Skipped("plain Lightning fails", *outcome.args[:1]) from outcome
         federation = {"strategy": "gossip" if is_live else "fedavg", "optimizer_state": "keep"}
@@ -325,9 +338,10 @@ class Trial:
             federation = {"strategy": "econtrol", "compressor": "identity", "error_feedback": "ef"}
         if self.p.get("evaluate") in ("both", "clients"):
             federation["evaluate"] = self.p["evaluate"]
-        run = fit(p | federation, records=False)
+        run = fit(p | federation, records=False, then=use_after_fit)
         plain.bytes = run.bytes
         self.same_as(plain, run, 1e-8)
+        compare_outputs(run.outputs, plain.outputs)
 
     def rewritten(self):
         """Another way to write the program gives the same weights."""

@@ -10,6 +10,7 @@ from pathlib import Path
 import torch
 from lightning.pytorch import Callback, Trainer, seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint
+from torch.utils._pytree import tree_leaves
 
 import lightning_fed
 from lightning_fed import MoDeSTStrategy, ServerStrategy
@@ -34,6 +35,10 @@ class Record:
         self.validations = []
         self.lengths = {}  # the Trainer steps of each epoch
         self.saved = None
+        self.outputs = {}  # numbers that the logger has received, or that the Trainer has returned
+
+    def log(self, metrics, step=None):
+        self.outputs |= {(name, step): value for name, value in metrics.items()}
 
     @property
     def last_place(self):
@@ -118,6 +123,8 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
             callbacks = [*record.callbacks.values(), Recorder(), *([OneCheckpoint(p, folder)] if saves else [])]
             options["enable_checkpointing"] |= saves
             trainer = Trainer(strategy=strategy, callbacks=callbacks, **options)
+            for logger in trainer.loggers:
+                logger.log_metrics = record.log
             validates_clients = "client_validation" in p or record.evaluate == "personal"
             data = Data(p, BATCH // p.get("ranks_per_client", 1), validates_clients)
             if "datamodule" in p and validates:
@@ -159,6 +166,15 @@ def validate_after_fit(trainer, data, record):
     save_after_fit(trainer, data, record)
     for path in (None, record.saved.path):
         trainer.validate(trainer.lightning_module, data.val_dataloader(), ckpt_path=path, verbose=False)
+
+
+def use_after_fit(trainer, data, record):
+    """Test and predict."""
+    module = trainer.lightning_module
+    for number, results in enumerate(trainer.test(module, data.val_dataloader(), verbose=False)):
+        record.log(results, f"result {number}")
+    logits = torch.cat(tree_leaves(trainer.predict(module, data.val_dataloader())))
+    record.log({f"logit {number}": value for number, value in enumerate(logits[:, 0].tolist())})
 
 
 def weights_of(module):

@@ -159,6 +159,16 @@ class EvaluatesInEpochHook:
             part.training = mode
 
 
+class UnfreezesInStep:
+    """After the forward pass, so that the next step is the first to train the encoder."""
+
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)
+        if self.p.get("encoder") == "unfrozen_later" and batch_idx >= 1 and self.training:
+            self.net.encoder.requires_grad_(True)
+        return loss
+
+
 class HasFactor:
     """For the callbacks that set it."""
 
@@ -186,5 +196,6 @@ HOOKS = {
     "rate_by_step": RateByStep,
     "many_logs": LogsInManyWays,
     "probes": EvaluatesInEpochHook,
+    "thaws": UnfreezesInStep,
     "factor": HasFactor,
 }

@@ -106,6 +106,12 @@ class Classifier(LightningModule):
             self.val_f1.update(logits, y)
             self.log_dict({"val_acc": self.val_acc, "val_f1": self.val_f1}, add_dataloader_idx=False)
 
+    def test_step(self, batch, batch_idx, dataloader_idx=0):
+        self.log("test_loss", cross_entropy(self(batch[0]), batch[1]))
+
+    def predict_step(self, batch, batch_idx, dataloader_idx=0):
+        return self(batch[0])
+
     def configure_optimizers(self):
         p, optimizers = self.p, problem.optimizers(self.p, self.net)
         if "scheduler" not in p:

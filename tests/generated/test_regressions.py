@@ -189,6 +189,20 @@ PROGRAMS = {
     "SWA with FedIns's pool": ("resume", {"strategy": "fedins", "layer": "weight_norm", "swa": True}),
     "pFedGate with weight normalization": ("resume", {"strategy": "pfedgate", "layer": "weight_norm"}),
     "evaluating clients after a snapshot": ("evaluated", {"strategy": "fedavg", "evaluate": "both", "snapshot": True}),
+    "a metric for each validation loader": (
+        "alone",
+        {"strategy": "fedavg", "metric_per_loader": True, "second_validation_set": True},
+    ),
+    "a hook writes before a second fit": ("rewritten", {"strategy": "fedavg", "draws": True, "rewrite": "second_fit"}),
+    "evaluating clients before the fit": (
+        "rewritten",
+        {"strategy": "fedavg", "evaluate": "both", "rewrite": "validates_first"},
+    ),
+    "a skipped minibatch in the choice of a cohort": ("runs", {"strategy": "fedavg", "participation": 1, "skips": 1}),
+    "a step unfreezes after its forward pass": (
+        "alone",
+        {"strategy": "fedavg", "encoder": "unfrozen_later", "thaws": 1},
+    ),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

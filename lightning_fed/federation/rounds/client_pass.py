@@ -16,7 +16,7 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.second_pass import MissingForward, isolated, restored_modes
 
-Measure = Callable[[LightningModule, Any], Tensor | float]
+Measure = Callable[[LightningModule, Any], Tensor | float | None]
 
 
 def each_client(
@@ -61,15 +61,17 @@ def each_client(
 
 
 def mean_over(batches: Iterable[tuple[Any, int]], expected: int, module: LightningModule, function: Measure) -> Tensor:
-    """The function's mean over the samples of some minibatches; a loader may yield more or fewer than expected."""
+    """The function's mean over the samples of the minibatches that it does not skip; ``expected`` may be inexact."""
     total: Tensor | None = None
-    count, skipped = 0, ValueError("A client's loader has no minibatch. Give every client data.")
+    count, skipped = 0, ValueError("A client has no minibatch that training_step uses. Give every client data.")
     for batch, size in batches:
         try:
-            value = torch.as_tensor(function(module, batch)).detach() * (size / expected)
+            found = function(module, batch)
         except MissingForward as error:
-            skipped = error
+            found, skipped = None, error
+        if found is None:
             continue
+        value = torch.as_tensor(found).detach() * (size / expected)
         total, count = value if total is None else total + value, count + size
     if total is None:
         raise skipped

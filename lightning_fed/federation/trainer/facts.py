@@ -234,7 +234,8 @@ class FederationFacts(FederationProcesses):
 
         def record(module: LightningModule, loaded: tuple[Any, Tensor]) -> float:
             with self.precision_plugin.forward_context():
-                found, out = torch.as_tensor(function(module, loaded[0])).detach(), loaded[1]
+                losses, out = function(module, loaded[0]), loaded[1]
+            found = torch.zeros_like(out) if losses is None else torch.as_tensor(losses).detach()
             if found.numel() != len(out):
                 raise ValueError(
                     f"The loss of {len(out)} samples has shape {list(found.shape)}. Return one value per sample, for "
