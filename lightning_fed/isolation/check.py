@@ -44,7 +44,7 @@ class IsolationCheck(EngineCallback):
 
     Args:
         num_clients: how many clients of each rank train alone in a round, those first that were checked least.
-        tolerance: the allowed difference, relative to the largest weight; 0 requires equal bits.
+        tolerance: the allowed difference, relative to the largest weight that differs; 0 requires equal bits.
         timeout: seconds that a forked process may take for one step.
 
     Attributes:

@@ -15,6 +15,7 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.sample_checksums import nested
+from lightning_fed.federation.checks.step_reads import watch_step_reads
 from lightning_fed.federation.federation import Federation
 from lightning_fed.module_state.objects import closure_of, walk
 from lightning_fed.module_state.weight_views import watch_weight_views
@@ -23,7 +24,6 @@ from lightning_fed.step_watchers.metric_reads import MetricReads
 from lightning_fed.step_watchers.optimizer_edits import watch_optimizer_edits
 from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
 from lightning_fed.step_watchers.sample_order import watch_sample_order
-from lightning_fed.step_watchers.step_reads import watch_step_reads
 from lightning_fed.step_watchers.two_step_optimizers import watch_two_step_optimizer
 
 
