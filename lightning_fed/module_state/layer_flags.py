@@ -24,6 +24,7 @@ class LayerFlags:
         return [getattr(owner, name) for owner, name in self._places.values()]
 
     def write(self, flags: list[bool]) -> None:
+        self._in_steps = {}
         for place, flag in zip(self._places.values(), flags):
             setattr(*place, flag)
 
@@ -36,13 +37,15 @@ class LayerFlags:
         for name, flag in hidden.items():
             setattr(*self._places[name], not flag)
         before = self.read()
-        output = step()
-        if (after := self.read()) != before:
+        try:
+            output, after = step(), self.read()
+        finally:
+            for name, flag in hidden.items():
+                setattr(*self._places[name], flag)
+        if after != before:
             for name, first, old, new in zip(self._places, self._at_step, before, after):
                 if first == old != new:
                     self._in_steps.setdefault(name, (new, set()))[1].add(client)
-        for name, flag in hidden.items():
-            setattr(*self._places[name], flag)
         return output
 
     def after_forward(self) -> None:

@@ -81,6 +81,11 @@ def test_a_tolerance_accepts_only_small_differences():
     assert "tolerance" not in report(Global(), check=IsolationCheck(1, tolerance=1e-4))
 
 
+def test_a_large_constant_does_not_hide_a_difference():
+    (module := Global()).register_buffer("mask", torch.full((3,), -1e20))
+    assert "tolerance" not in report(module, check=IsolationCheck(1, tolerance=1e-4))
+
+
 @pytest.mark.parametrize(
     ("strategy", "where"),
     [
