@@ -336,7 +336,7 @@ class Trial:
         federation = {"strategy": "gossip" if is_live else "fedavg", "optimizer_state": "keep"}
         if self.p["strategy"] == "econtrol" and not UNLIKE_ECONTROL & {*p}:
             federation = {"strategy": "econtrol", "compressor": "identity", "error_feedback": "ef"}
-        if self.p.get("evaluate") in ("both", "clients"):
+        if self.p.get("evaluate") in ("both", "clients") and not {"shrinks", "swa", "pruning"} & {*p}:  # final writes
             federation["evaluate"] = self.p["evaluate"]
         run = fit(p | federation, records=False, then=use_after_fit)
         plain.bytes = run.bytes

@@ -1,6 +1,7 @@
 """A program's data, network, optimizers and schedulers: plain PyTorch, shared by the fit and the reference loop."""
 
 import random
+from collections import defaultdict
 from functools import cache, partial
 from itertools import accumulate
 
@@ -126,6 +127,31 @@ class CountingSGD(torch.optim.SGD):
         return loss
 
 
+class Lookahead(torch.optim.Optimizer):
+    """A wrapper that skips ``Optimizer.__init__``, as most published ones do."""
+
+    def __init__(self, parameters):
+        self.inner, self.state = torch.optim.SGD(parameters, lr=0.05, momentum=0.9), defaultdict(dict)
+        self.param_groups, self.defaults = self.inner.param_groups, self.inner.defaults
+
+    def step(self, closure=None):
+        loss = self.inner.step(closure)
+        for weight in (weight for group in self.param_groups for weight in group["params"] if weight.grad is not None):
+            slow = self.state[weight].setdefault("slow", weight.detach().clone())
+            weight.data.copy_(slow.lerp_(weight.data, 0.8))
+        return loss
+
+    def zero_grad(self, set_to_none=True):
+        self.inner.zero_grad(set_to_none)
+
+    def state_dict(self):
+        return self.inner.state_dict()
+
+    def load_state_dict(self, state):
+        self.inner.load_state_dict(state)
+        self.param_groups = self.inner.param_groups
+
+
 OPTIMIZERS = {
     None: partial(torch.optim.SGD, lr=0.1),
     "momentum": partial(torch.optim.SGD, lr=0.05, momentum=0.9, weight_decay=5e-4),
@@ -135,6 +161,7 @@ OPTIMIZERS = {
     "rmsprop": partial(torch.optim.RMSprop, lr=0.003, eps=1e-3, momentum=0.5, centered=True),
     "adagrad": partial(torch.optim.Adagrad, lr=0.05, initial_accumulator_value=0.1, lr_decay=0.1),
     "nesterov": partial(torch.optim.SGD, lr=0.05, momentum=0.9, nesterov=True),
+    "lookahead": Lookahead,
     "radam": partial(torch.optim.RAdam, lr=0.05),
 }
 NO_MOMENTUM = ("counting", "adagrad")

@@ -203,6 +203,7 @@ PROGRAMS = {
         "alone",
         {"strategy": "fedavg", "encoder": "unfrozen_later", "thaws": 1},
     ),
+    "a wrapped optimizer of a large model": ("ahead", {"strategy": "fedavg", "optimizer": "lookahead"}),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

@@ -8,9 +8,10 @@ import torch
 from federations import silent_trainer
 from leaking_programs import CLIENTS, Shifted, checked, loader, regression
 from module_zoo import FEATURES, Net
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Subset
 
-from lightning_fed import FedAvgStrategy
+from lightning_fed import FedAvgStrategy, GossipStrategy
+from lightning_fed.data import ClientLoaders
 
 
 def warnings_of(module, *callbacks, clients=CLIENTS):
@@ -108,3 +109,36 @@ def test_no_warning_if_clients_do_not_affect_each_other():
     assert not warnings_of(Net(), CountsTokens(), CountsInModule())
     assert not warnings_of(with_buffer(augmented), DecaysByTokens(), clients=1)
     assert checked(Net(), callbacks=[CountsInModule()])
+
+
+class Counting(Net):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("count", torch.tensor(0))
+        self.register_buffer("total", torch.zeros(()))
+
+    def on_train_batch_start(self, batch, batch_idx):
+        self.count.copy_(self.count + 1)
+
+
+class ReadsWeights(pl.Callback):
+    def on_train_batch_end(self, trainer, module, *args):
+        self.norm = next(module.parameters()).norm().item()
+
+
+def heard(words, strategy, sizes, *callbacks):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        data = ClientLoaders([Subset(regression(), range(size)) for size in sizes], batch_size=4)
+        silent_trainer(strategy(num_clients=2), max_epochs=1, callbacks=[*callbacks]).fit(Counting(), data)
+    return any(words in str(each.message) for each in caught)
+
+
+@pytest.mark.parametrize(("sizes", "warns"), [((8, 8), False), ((4, 8), True)])
+def test_counts_that_differ_beside_averaged_buffers(sizes, warns):
+    assert heard("integer buffer 'count'", FedAvgStrategy, sizes) == warns
+
+
+@pytest.mark.parametrize(("strategy", "warns"), [(GossipStrategy, False), (FedAvgStrategy, True)])
+def test_a_batch_hook_that_reads_the_previous_rounds_model(strategy, warns):
+    assert heard("batch hook that reads weights", strategy, (8, 8), ReadsWeights()) == warns

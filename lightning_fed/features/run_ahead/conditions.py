@@ -12,6 +12,7 @@ from lightning_fed._lightning import PACKAGE, Callback, ModelCheckpoint, Progres
 from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.clients.state import declared
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
+from lightning_fed.federation.steps.direct_calls import has_step_hooks
 from lightning_fed.federation.steps.hooks_in_use import IN_A_STEP, OF_BATCHES, is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.rules import Proximal, SharpnessAwareRule
@@ -51,8 +52,7 @@ def ignores_steps(callback: Callback) -> bool:
 
 
 def is_plain_optimizer(optimizer: Optimizer) -> bool:
-    has_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
-    return type(optimizer).__module__.startswith("torch.optim.") and not has_hooks
+    return type(optimizer).__module__.startswith("torch.optim.") and not has_step_hooks(optimizer)
 
 
 def can_start_again(local: LocalStep) -> bool:

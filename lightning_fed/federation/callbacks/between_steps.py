@@ -18,6 +18,7 @@ from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.callbacks.weights_kept_aside import WeightsKeptAside
 from lightning_fed.federation.clients.leaf_watcher import MOST
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.steps.hooks_in_use import shows_batches
 from lightning_fed.module_state.checksums import Checksum, mark
 from lightning_fed.module_state.tensor_subclasses import is_sharded
@@ -91,6 +92,9 @@ class BetweenSteps:
             return
         self._shows_consensus = self._needs_consensus() and not self.federation.consensus.is_shown
         if self._shows_consensus:
+            if self.federation.joint_index == 1:
+                way_out = "set runs_per_client = True on its class, so that it sees each client"
+                warn_of_last_model(self.federation, "a callback's batch hook that reads weights", way_out)
             self.federation.consensus.refresh()
             self.federation.consensus.hide()  # it may only be read: clients are in the middle of an epoch
             self._seal_client()

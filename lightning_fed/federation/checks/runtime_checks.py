@@ -36,6 +36,24 @@ def check_no_new_parameters(federation: Federation, module: LightningModule, fro
     rank_zero_warn(f"A hook has created {[*created][:5]}, which no optimizer holds, so they are frozen. {advice}")
 
 
+def warn_of_unequal_counts(federation: Federation) -> None:
+    """Warn about a layer whose float buffers are averaged, while clients differ in its integer buffers."""
+    bank = federation.bank
+    if federation.policy.float_buffers != "mix" or len(bank.present) < 2 or not bank.counter_layers:
+        return
+    averaged = {layer.name.rpartition(".")[0] for layer in bank.buffer_layers}
+    sizes = [layer.size for layer in bank.counter_layers]
+    for layer, columns in zip(bank.counter_layers, bank.counters.matrix.split(sizes, dim=1)):
+        path, _, key = layer.name.rpartition(".")
+        if path in averaged and key != "num_batches_tracked" and bool((columns != columns[0]).any()):
+            rank_zero_warn(
+                f"Clients differ in the integer buffer {layer.name!r}, and keep their own, but the float buffers "
+                "beside it are averaged. If they belong together, as a count and a sum do, make it a float buffer or "
+                "set float_buffers='local'."
+            )
+            return
+
+
 def check_accumulation(federation: Federation, trainer: Trainer) -> None:
     """Raise a ValueError if ``accumulate_grad_batches`` is no longer the value that the rounds were planned with."""
     work = federation.sampler.work

@@ -70,11 +70,15 @@ def direct_step(optimizer: Optimizer) -> Callable[..., Any]:
     return partial(wrapped.__wrapped__, optimizer)
 
 
+def has_step_hooks(optimizer: Optimizer) -> bool:
+    """A wrapper that skips ``Optimizer.__init__`` has no place for any."""
+    return any(getattr(optimizer, name, None) for name in ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"))
+
+
 def is_watched(optimizer: Optimizer) -> bool:
     """Whether a profiler or a hook wants to know of an optimizer's steps."""
     return bool(
-        optimizer._optimizer_step_pre_hooks
-        or optimizer._optimizer_step_post_hooks
+        has_step_hooks(optimizer)
         or torch_optimizer._global_optimizer_pre_hooks
         or torch_optimizer._global_optimizer_post_hooks
         or torch.autograd._profiler_enabled()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lightning_fed._lightning import rank_zero_info
+from lightning_fed.federation.steps.direct_calls import has_step_hooks
 from lightning_fed.federation.steps.local_step import LocalStep
 
 # A sequential fit suggests vectorization after this many joint steps of many clients with small models.
@@ -35,7 +36,7 @@ def check_step_settings(local_step: LocalStep) -> None:
         raise CannotVectorize("a parameter has a hook, which would get the gradients of several clients")
     if local_step.gradient_step is None:
         optimizer = federation.bank.training.optimizers[0]
-        if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
+        if has_step_hooks(optimizer):
             raise CannotVectorize(f"the optimizer {type(optimizer).__name__} has hooks on the steps of single clients")
 
 
