@@ -6,8 +6,8 @@ from collections.abc import Container
 
 from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer, rank_zero_warn
 from lightning_fed.federation.callbacks.probes import probe_tensors
+from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.steps.optimizer_trials import parameters_of
 
 
 def new_parameters(federation: Federation, module: LightningModule) -> list[str]:
@@ -25,7 +25,7 @@ def check_no_new_parameters(federation: Federation, module: LightningModule, fro
     created = {name: module.get_parameter(name) for name in new_parameters(federation, module) if name not in frozen}
     if not created:
         return
-    held = {each for optimizer in module.trainer.optimizers for each in parameters_of(optimizer)}
+    held = held_by(module.trainer.optimizers)
     advice = "Create them before the fit with requires_grad=False, and unfreeze them when they should train."
     if not held.isdisjoint(created.values()) or not {*federation.bank.parameters} <= {*module.parameters()}:
         raise ValueError(

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed.federation.clients.bank import ClientBank
+from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.clients.unsharded import Unsharded
 from lightning_fed.federation.clients.values import copied
 from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part
@@ -24,10 +25,9 @@ def copied_state_dict(bank: ClientBank) -> dict[str, Any]:
 
 
 def is_exported_unchanged(bank: ClientBank, module: nn.Module, *, may_have_more: bool = False) -> bool:
-    """Whether the module still holds what ``ClientBank.export`` left in it, in the same tensors."""
+    """Whether the module still holds what ``ClientBank.export`` left in it, in the same tensors; perhaps among more."""
     if may_have_more:
-        held = {each for one in bank.training.optimizers for group in one.param_groups for each in group["params"]}
-        has_same_tensors = held.intersection(bank.parameters) <= {*module.parameters()}
+        has_same_tensors = held_by(bank.training.optimizers).intersection(bank.parameters) <= {*module.parameters()}
     else:
         has_same_tensors = {each for each in module.parameters() if each.requires_grad} <= {*bank.parameters}
     return has_same_tensors and all(torch.equal(*pair) for pair in present_and_exported(bank))

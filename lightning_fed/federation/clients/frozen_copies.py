@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.clients.values import equal
 
 INTERNAL = vars(nn.Module()).keys() - {"training"}
@@ -49,7 +50,7 @@ def adopt_copy(parent: nn.Module, name: str, original: nn.Module, known: Set[int
 
 def is_never_trained(part: nn.Module, module: Any) -> bool:
     """Whether a submodule requires gradients, but is in no optimizer of the module's Trainer."""
-    held = {each for one in module.trainer.optimizers for group in one.param_groups for each in group["params"]}
+    held = held_by(module.trainer.optimizers)
     return any(each.requires_grad for each in part.parameters()) and held.isdisjoint(part.parameters())
 
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import difflib
 import fnmatch
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
 
 from lightning_fed.federation.clients.shared_memory import check_apart
 
@@ -64,3 +65,8 @@ def names_like(patterns: Sequence[str], names: Sequence[str], setting: str) -> s
             )
         found.update(matched)
     return found
+
+
+def held_by(optimizers: Iterable[Optimizer]) -> set[Tensor]:
+    """The parameters of some optimizers."""
+    return {each for optimizer in optimizers for group in optimizer.param_groups for each in group["params"]}

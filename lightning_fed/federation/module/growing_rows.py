@@ -15,8 +15,8 @@ from torch import Tensor
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.columns import Columns
+from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.steps.optimizer_trials import parameters_of
 
 
 class GrowingRows:
@@ -50,8 +50,8 @@ class GrowingRows:
 
     def _held(self, names: Collection[str]) -> list[str]:
         """Those of some initially frozen parameters that an optimizer holds."""
-        held = {id(each) for optimizer in self._module.trainer.optimizers if names for each in parameters_of(optimizer)}
-        return [name for name in names if id(self.frozen[name]) in held]
+        held = held_by(self._module.trainer.optimizers if names else ())
+        return [name for name in names if self.frozen[name] in held]
 
     def _unfrozen(self) -> list[str]:
         return self._held([name for name, parameter in self.frozen.items() if parameter.requires_grad])
