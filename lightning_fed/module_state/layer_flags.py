@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+
+from lightning_fed.module_state.objects import walk
 
 
 class LayerFlags:
@@ -32,7 +35,10 @@ class LayerFlags:
         self._at_step, self._after_forward, self._in_steps = self.read(), [], {}
 
     def run_alone(self, client: int, step: Callable[[], Any]) -> Any:
-        """Run a client's ``training_step`` without what other clients' have changed in this joint step."""
+        """Run a client's ``training_step`` without what other clients' have changed in this joint step.
+
+        It does see a parameter that they have unfrozen in time for their own gradient.
+        """
         hidden = {name: flag for name, (flag, clients) in self._in_steps.items() if client not in clients}
         for name, flag in hidden.items():
             setattr(*self._places[name], not flag)
@@ -43,8 +49,10 @@ class LayerFlags:
             for name, flag in hidden.items():
                 setattr(*self._places[name], flag)
         if after != before:
-            for name, first, old, new in zip(self._places, self._at_step, before, after):
-                if first == old != new:
+            trained = leaves_of(output)
+            for (name, (owner, _)), first, old, new in zip(self._places.items(), self._at_step, before, after):
+                is_in_time = new and isinstance(owner, Tensor) and (owner in trained or owner.grad is not None)
+                if first == old != new and not is_in_time:
                     self._in_steps.setdefault(name, (new, set()))[1].add(client)
         return output
 
@@ -75,3 +83,10 @@ class LayerFlags:
         for name in flags.keys() & self._places.keys():
             setattr(*self._places[name], flags[name])
             self._of_steps[name] = flags[name]
+
+
+def leaves_of(output: Any) -> set[Tensor]:
+    """The parameters to which the tensors in a step's output pass a gradient."""
+    roots = [(0, each.grad_fn) for each in tree_leaves(output) if isinstance(each, Tensor)]
+    nodes = walk(roots, lambda _, node: [(0, earlier) for earlier, _ in getattr(node, "next_functions", ())])
+    return {node.variable for _, node in nodes if hasattr(node, "variable")}

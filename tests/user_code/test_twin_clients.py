@@ -121,6 +121,26 @@ def test_a_change_after_the_forward_pass_applies_from_the_next_step(hook, trains
     assert_like_plain(type("Changes", (FastClassifier,), {"setup": setup, hook: change}), tmp_path)
 
 
+@pytest.mark.parametrize("is_before_forward", [True, False])
+def test_a_step_unfreezes_a_layer(is_before_forward):
+    done = []  # shared by the clients, as the optimizer's groups are
+
+    class Unfreezes(FastClassifier):
+        def setup(self, stage):
+            self.net[1].requires_grad_(False)
+            done.clear()
+
+        def training_step(self, batch, batch_idx):
+            if is_before_forward and batch_idx == 1 and not done:
+                done.append(self.net[1].requires_grad_(True))
+            loss = super().training_step(batch, batch_idx)
+            if not is_before_forward and batch_idx == 1:
+                self.net[1].requires_grad_(True)
+            return loss
+
+    torch.testing.assert_close(fit(Unfreezes), fit(Unfreezes, twins=False))
+
+
 class AutoClip(torch.optim.SGD):
     def __init__(self, parameters):
         super().__init__(parameters, lr=0.1)
