@@ -31,9 +31,8 @@ def watch_rate_formula(trainer: Trainer, pooled_steps: Callable[[int], tuple[int
     def check(on_run_end: Callable[[], None]) -> None:
         is_whole, steps = trainer.current_epoch == trainer.max_epochs, loop._batches_that_stepped
         least, most = pooled_steps(trainer.current_epoch) if is_whole and len(rates) > 1 else (0, 0)
-        if least > 1.3 * steps and (
-            rising_steps(rates) > max(steps / 2, 4) or is_unfinished(rates, max(1.3 * steps, 0.6 * least), 1.3 * most)
-        ):
+        is_cut = steps - 1 in rates and is_unfinished(rates, max(1.3 * steps, 0.6 * least), 1.3 * most)
+        if least > 1.3 * steps and (is_cut or rising_steps(rates) > max(steps / 2, 4)):
             rank_zero_warn(
                 f"The learning rate was in its warm-up or early decay for most of this fit's {steps} Trainer steps, in "
                 f"which clients step together; epochs * len(loader) is about {most}. Size its schedule with "

@@ -136,6 +136,7 @@ def test_a_warm_up_that_takes_most_of_the_fit():
     assert count_warnings(words, WarmingUp(lambda _: CLIENTS * STEPS // 4)) == 1
     assert count_warnings(words, WarmingUp(lambda _: CLIENTS * STEPS // 4), schedule_by="client_steps") == 0
     assert count_warnings(words, WarmingUp(lambda _: STEPS // 4)) == 0
+    assert count_warnings(words, WarmingUp(lambda _: 6), local_epochs=2) == 0
     assert count_warnings(words, WarmingUp(lambda trainer: trainer.estimated_stepping_batches)) == 0
 
 
