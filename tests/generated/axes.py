@@ -6,6 +6,7 @@ from lightning.pytorch.strategies import StrategyRegistry
 
 import lightning_fed as fed
 from lightning_fed.strategies import SHORT_NAMES
+from lightning_fed.strategies.submodels.submodel import MaskedStrategy
 from tests.generated.callbacks import FACTORS, OWN_CALLBACKS
 from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
@@ -263,6 +264,8 @@ def draw_hooks(p):
     if {"scheduler", "swa", "warm_up_by_hand"} & {*p}:
         p.pop("rate_by_epoch", None)
         p.pop("rate_by_step", None)
+    if issubclass(StrategyRegistry[p["strategy"]]["strategy"], MaskedStrategy):  # refused within the first step
+        p.pop("recomputes", None)
     if {"averaging", "swa"} & {*p}:  # which copy the module before its setup, also in plain Lightning
         p.pop("layer_in_setup", None)
     if {"two_optimizers", "freezes", "pruning", "tied", "scheduler", "swa"} & {*p} or p["strategy"] in LORA:

@@ -204,6 +204,21 @@ PROGRAMS = {
         {"strategy": "fedavg", "encoder": "unfrozen_later", "thaws": 1},
     ),
     "a wrapped optimizer of a large model": ("ahead", {"strategy": "fedavg", "optimizer": "lookahead"}),
+    **{
+        f"only the first cohort is full, {options}": (
+            "schedule",
+            {"strategy": "fedamd", "unequal": 59, "cohort_size": 3, **options},
+        )
+        for options in ({}, {"rounds_per_epoch": 2}, {"val_check_interval": 0.7}, {"val_check_interval": 3})
+    },
+    "a step unfreezes under generated weights": (
+        "runs",
+        {"strategy": "hyperfl", "encoder": "unfrozen_later", "thaws": 1},
+    ),
+    "a manual step unfreezes under SAM": (
+        "resume",
+        {"strategy": "dfedsam", "encoder": "unfrozen_later", "two_optimizers": "together", "thaws": True},
+    ),
     "one sample in a client's own loader": (
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},

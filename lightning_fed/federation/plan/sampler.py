@@ -85,6 +85,7 @@ class ClientBatchSampler(Sampler[JointBatch]):
         self._turns_in, self._counted = turns_in, counted
         self.advances_idle_clients = False  # they skip the minibatches of the rounds that they miss
         self.pads_rounds = False  # to the joint steps of the largest client, whoever takes part
+        self.knows_later_rounds = True  # not if ranks may be lost
         self.first_after_mix: int | None = None  # from this phase on, a rank trains if it does in the next round
         self.is_taken: Callable[[JointBatch], bool] | None = None  # whether a step needs no minibatches any more
         self._order_shard = order
@@ -134,9 +135,7 @@ class ClientBatchSampler(Sampler[JointBatch]):
         if self.pads_rounds and self._turns_in is None:
             return self.max_steps_per_epoch
         counts = {self.work.batches_per_phase(size) for size in set(self.sizes)}
-        if self._turns_in is not None or (
-            len(counts) > 1 and not (self.foresees and self._everybody_trains(self.next_position()[0]))
-        ):
+        if self._turns_in is not None or (len(counts) > 1 and not (self.foresees and self._everybody_trains())):
             raise TypeError("rounds have different numbers of Trainer steps, because cohorts and shard sizes differ")
         return self.max_steps_per_epoch
 
@@ -146,8 +145,11 @@ class ClientBatchSampler(Sampler[JointBatch]):
         most = self.work.turns * max(map(self.work.batches_per_phase, set(self.sizes)))
         return self.rounds_per_epoch * self.work.phases * self._whole_steps(most)
 
-    def _everybody_trains(self, round: int) -> bool:
-        return all(len(cohort) == len(self.sizes) for cohort in self.cohorts_of(round))
+    def _everybody_trains(self) -> bool:
+        """In the rounds that remain of this epoch."""
+        first, end = self.next_position()[0], self._epoch_start() + self.rounds_per_epoch
+        rounds = range(first, max(first + 1, end if self.knows_later_rounds else 0))
+        return all(len(cohort) == len(self.sizes) for round in rounds for cohort in self.cohorts_of(round))
 
     def _round(self, round: int, turns: np.ndarray) -> Iterator[JointBatch]:
         """The joint steps of a round; counts its turns in ``turns``."""

@@ -39,6 +39,7 @@ class ValidationTimes:
             patches.wrap(trainer.fit_loop, "_load_combined_loader_states", hide_interval)  # after the user's hook
             setup_data()
         if trainer.fit_loop._combined_loader is loader:
+            self._forget_length(loader)
             return
         interval: Any = getattr(trainer, "val_check_interval", None)  # Lightning does not set it for a time interval
         self._interval = None
@@ -46,6 +47,19 @@ class ValidationTimes:
             trainer.val_check_batch = interval
         elif isinstance(interval, int) or (interval is not None and interval < 1):
             self._count_within_epochs(interval)
+
+    def _forget_length(self, combined: Any) -> None:
+        """If epochs no longer have the length of the first one, whose cohorts were full."""
+        trainer, sampler = self._trainer, vars(self._federation).get("sampler")
+        if sampler is None or trainer.num_training_batches != sampler.max_steps_per_epoch:
+            return
+        try:
+            len(sampler)
+        except TypeError:
+            is_per_epoch = self._interval is None and isinstance(getattr(trainer, "val_check_interval", None), float)
+            if is_per_epoch and trainer.val_check_batch == trainer.num_training_batches:
+                trainer.val_check_batch = inf
+            trainer.fit_loop.max_batches = combined.limits = inf
 
     def _count_within_epochs(self, interval: float) -> None:
         self._interval, self._lengths, most = interval, {}, self._federation.sampler.max_steps_per_epoch
