@@ -6,6 +6,7 @@ import torch
 
 from tests.generated import problem
 from tests.generated.learner import assign, flatten
+from tests.generated.verdicts import Skipped
 
 
 def stacked(clients, part):
@@ -102,7 +103,10 @@ class EControl(Algorithm):
         self.is_first = True
 
     def top_k(self, rows):
-        places = rows.abs().sort(dim=1, descending=True, stable=True).indices[:, : self.kept]
+        sizes, places = rows.abs().sort(dim=1, descending=True, stable=True)
+        gaps, places = sizes[:, self.kept - 1] - sizes[:, self.kept], places[:, : self.kept]
+        if ((gaps > 0) & (gaps < 1e-15)).any():
+            raise Skipped("rounding decides a tie in Top-K")
         return torch.zeros_like(rows).scatter(1, places, rows.gather(1, places))
 
     def communicate(self, cohort, groups):

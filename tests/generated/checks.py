@@ -234,6 +234,8 @@ class Trial:
                 raise Skipped("SAM has warned that it resumes within an accumulation window")
             if has_fine_tuned and any(text.startswith("Fine-tuning also") for text in resumed.warnings):
                 raise Skipped("it has warned that the shorter fit's final fine-tuning has changed the module's state")
+            if any("what on_save_checkpoint has added" in text for text in resumed.warnings):
+                raise Skipped("it has warned that the module's own entries follow the end of the stopped epoch")
             compare_runs(resumed, whole, 0)
             schedule.check_resumed_validations(resumed, whole, saved)
         except Refused as refusal:

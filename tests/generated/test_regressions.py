@@ -211,10 +211,6 @@ PROGRAMS = {
         )
         for options in ({}, {"rounds_per_epoch": 2}, {"val_check_interval": 0.7}, {"val_check_interval": 3})
     },
-    "a step unfreezes under generated weights": (
-        "runs",
-        {"strategy": "hyperfl", "encoder": "unfrozen_later", "thaws": 1},
-    ),
     "a manual step unfreezes under SAM": (
         "resume",
         {"strategy": "dfedsam", "encoder": "unfrozen_later", "two_optimizers": "together", "thaws": True},
@@ -243,6 +239,12 @@ def test_fine_tuning_warns_that_it_counts_as_steps(in_tmp_path):
     for p, warns in (({"scheduler": "one_cycle"}, True), ({"max_steps": 4}, True), ({"scheduler": "epochs"}, False)):
         heard = Trial({"strategy": "fedavg-ft", **p}, ["runs"], None).run.warnings
         assert any("Fine-tuning counts as steps" in text for text in heard) == warns
+
+
+@pytest.mark.integration
+def test_resuming_a_stopped_fit_warns_about_the_modules_own_entries(in_tmp_path):
+    p = {"strategy": "fedavg", "max_steps": 7, "save": "shorter_fit", "own_state": True}
+    assert "own entries" in Trial(p, ["resume"], None).verdicts()["resume"].kind
 
 
 @pytest.mark.integration

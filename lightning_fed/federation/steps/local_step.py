@@ -197,21 +197,18 @@ class LocalStep:
     def _aligned_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self.bank.rows.align()  # an algorithm or DP-SGD may have read the row
         if self.part is None or not self.federation.position.previous_step:  # the first step sets up the module
-            return step(*args, **kwargs)
-        return self.flags.run_alone(self.part.client, partial(step, *args, **kwargs))
-
-    def _followed_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Rows may grow only when the algorithm has given the module its parameters back."""
-        output = step(*args, **kwargs)
+            output = step(*args, **kwargs)
+        else:
+            output = self.flags.run_alone(self.part.client, partial(step, *args, **kwargs))
         if not self.passes.is_repeating():
-            self.passes.manual = None  # it is over, so it will not be repeated
+            self.passes.manual = None  # the step is over, so rows may grow
         self.follow_changes()
         if self.hooks_in_use or self.sees_ends:
             self.flags.after_forward()
         return output
 
     def _step_of(self, part: ClientBatch, step: Callable[..., Any]) -> Callable[..., Any]:
-        return partial(self._followed_step, self.of_algorithm(partial(self._aligned_step, step)))
+        return self.of_algorithm(partial(self._aligned_step, step))
 
     def prepare_backward(self, loss: Tensor) -> dict[str, Any]:
         """Returns the options of the loss's backward pass."""

@@ -37,6 +37,7 @@ from lightning_fed.federation.checkpoints.stopped_fits import (
     is_stopping,
     module_checksum,
     stops_within_epoch,
+    warn_of_own_entries,
 )
 from lightning_fed.federation.checkpoints.unfinished_epoch import METRICS_KEY
 from lightning_fed.federation.clients.exported import copied_state_dict, keeping_edits
@@ -238,6 +239,7 @@ class Checkpointing:
             resume.handle_missing_directory(self.readers, strategy.on_missing_state == "restart")
             if goes_on_after(checkpoint, trainer):
                 resume.return_to_last_step(checkpoint)
+                warn_of_own_entries(trainer.lightning_module)
             elif checkpoint.get(WAS_CUT) and not 0 <= trainer.max_steps <= checkpoint["global_step"]:
                 rank_zero_warn(
                     f"{str(path)!r} is from a fit that stopped within an epoch. Training goes on with the next epoch, "
