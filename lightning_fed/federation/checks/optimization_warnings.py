@@ -11,6 +11,7 @@ from typing import Any
 
 from torch.optim import SGD
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR
+from torchmetrics import Metric
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
@@ -20,11 +21,8 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.module_state.objects import closure_of, walk
 from lightning_fed.module_state.weight_views import watch_weight_views
 from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
-from lightning_fed.step_watchers.metric_reads import MetricReads
-from lightning_fed.step_watchers.optimizer_edits import watch_optimizer_edits
 from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
 from lightning_fed.step_watchers.sample_order import watch_sample_order
-from lightning_fed.step_watchers.two_step_optimizers import watch_two_step_optimizer
 
 
 def warn_of_discarded_state(federation: Federation, trainer: Trainer) -> None:
@@ -44,16 +42,24 @@ def warn_of_discarded_state(federation: Federation, trainer: Trainer) -> None:
 def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> None:
     """After the start hooks of a fit, install the checks that watch its steps."""
     watch_weight_views(trainer, patches)
-    watch_two_step_optimizer(trainer, patches)
+    if any(hasattr(optimizer, "first_step") for optimizer in trainer.optimizers):
+        from lightning_fed.step_watchers.two_step_optimizers import watch_two_step_optimizer
+
+        watch_two_step_optimizer(trainer, patches)
     if federation.num_clients > 1:
         hooks = trainer.strategy.fit.joint_step.hooks  # type: ignore[attr-defined]
-        MetricReads(trainer.lightning_module, hooks, lambda: federation.bank.bound, patches)
         module = trainer.lightning_module
+        if any(isinstance(part, Metric) for part in module.modules()):
+            from lightning_fed.step_watchers.metric_reads import MetricReads
+
+            MetricReads(module, hooks, lambda: federation.bank.bound, patches)
         if federation.sources is None:
             watch_sample_order(trainer, partial(training_sets, trainer), patches)
         if len(federation.exchange.clients) > 1 and module.automatic_optimization and not module._compiler_ctx:
             watch_gradient_reads(hooks.local, patches)
         if federation.policy.optimizer_state == "keep" and not federation.algorithm.one_model:
+            from lightning_fed.step_watchers.optimizer_edits import watch_optimizer_edits
+
             watch_optimizer_edits(trainer, patches)
 
 

@@ -6,6 +6,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+import torch
+
 from lightning_fed._lightning import LightningModule, Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.module_state.shared_values import is_users
@@ -27,6 +29,8 @@ def watch_step_reads(trainer: Trainer, steps: int, pooled: int, is_sized: Callab
     own, readers, loop = patches.enter_context(Patches()), list[str](), trainer.fit_loop.epoch_loop
 
     def global_step(self: Trainer) -> Any:
+        if torch.compiler.is_compiling():
+            return base.global_step.fget(self)
         frame = sys._getframe(2 if sys._getframe(1).f_code is OF_MODULE else 1)
         is_in_batch = self.training and loop.batch_progress.total.ready > loop.batch_progress.total.completed
         if is_in_batch and not readers and is_users(frame.f_globals.get("__name__", "")):
