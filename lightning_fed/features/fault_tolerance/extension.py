@@ -80,6 +80,7 @@ class FaultTolerance(Extension):
         if not federation.ranks.has_met_peers:
             offer_state(federation, federation.round)  # before the other ranks learn that this one has started
         loader = plan_rounds()
+        self.federation.sampler.knows_later_rounds = False
         # A site that returns has the result of the last round that it missed, and fine-tunes it like the others.
         after_mix = (number for number, phase in enumerate(federation.phases) if phase.after_mix)
         federation.sampler.first_after_mix = next(after_mix, None)

@@ -160,7 +160,6 @@ class DataLoading:
         if federation.phases[-1].after_mix and not federation.joint_index:
             federation.set_cohorts()  # they may depend on where epochs and the fit end
         federation.sampler.advances_idle_clients = federation.data.legacy_data_order
-        federation.sampler.knows_later_rounds = not federation.ranks.is_elastic
         federation.sampler.pads_rounds = federation.participation.may_be_empty
         if sources is not None:
             self.dataset, self._labels = sources.dataset, None
