@@ -11,6 +11,7 @@ from tests.generated.callbacks import FACTORS, OWN_CALLBACKS
 from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
+from tests.generated.methods import MANUAL, METHODS
 from tests.generated.rewrites import REWRITES
 
 HEADLINE = ("fedavg", "dfedsam", "econtrol", "modest")
@@ -71,6 +72,7 @@ def draw(seed, number):
     draw_hooks(p)
     p["rewrite"] = p.rng.choice(REWRITES)
     draw_evaluation(p)
+    draw_methods(p)
     return dict(p)
 
 
@@ -278,3 +280,16 @@ def draw_evaluation(p):
         p.flags(**dict.fromkeys(EVALUATION, 0.25), second_validation_set=0.4)
     if {"client_validation", "overfit_batches"} & {*p}:  # the latter limits the batches of each rank, as under DDP
         p.pop("second_validation_set", None)
+
+
+def draw_methods(p):
+    """Methods that the module implements itself, in a quarter of the programs, and irregular manual steps."""
+    steps_freely = p["strategy"] in ("fedavg", "dfedsam", "modest", "gossip") and "weight_rule" not in p
+    if p.get("two_optimizers") == "together" and steps_freely:
+        p.maybe(p.rng.choice([*MANUAL]), 0.6)
+    if p.rng.random() < 0.75:
+        return
+    p.flags(**dict.fromkeys(METHODS, 0.12))
+    if p["strategy"] in CLUSTERED:
+        for key in ("restores_best", "reads_logs", "renorms"):
+            p.pop(key, None)

@@ -12,8 +12,9 @@ from tests.generated import schedule
 from tests.generated.axes import LENGTH_OF_FIT, SHORTER
 from tests.generated.fits import fit, save_after_fit, use_after_fit, validate_after_fit
 from tests.generated.learner import Learner, flatten
+from tests.generated.methods import MANUAL
 from tests.generated.options import OF_STRATEGY, strategy_class
-from tests.generated.problem import max_epochs, num_clients
+from tests.generated.problem import max_epochs, num_clients, shards
 from tests.generated.reference import Reference, unsupported
 from tests.generated.verdicts import Crashed, Outcome, Refused, Skipped, Verdict, Wrong
 
@@ -34,6 +35,12 @@ NOT_ALONE = (
 DELAYED = AsynchronousStrategy, OverlappedStrategy  # SWA may average only the untrained model of their first round
 # EControl has whole accumulation windows, and takes zero for a missing gradient.
 UNLIKE_ECONTROL = {"accumulate_grad_batches", "branch", "skips", "limit_train_batches"}
+# These read or write the model of all clients, or count the steps of the largest.
+OF_ALL_CLIENTS = (
+    *("shrinks", "snapshot", "resets_teacher", "swa", "pruning", "restores_best", "reads_logs", "early_stopping"),
+    *("max_steps", "min_steps", "min_epochs", "frequency", *VALIDATION),
+)
+BY_GLOBAL_STEP = {"warm_up_by_hand", "reads_progress", "rate_by_step", "factor", "thaws", "ends_epoch"}
 OF_MODULE = ("train_", "val_", "test_", "lr-", "logit")
 PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
 # The keys with which a rewrite changes the result, as it does in plain Lightning.
@@ -53,6 +60,7 @@ SAMPLED = {
     "replicas": 0.12,
     "ahead": 0.15,
     "alone": 0.2,
+    "apart": 0.1,
     "evaluated": 0.12,
     "moved": 0.08,
     "rewritten": 0.2,
@@ -67,7 +75,7 @@ def checks_for(p, rng=None):
     """The checks that apply to a program; with a generator, a sample of the costly ones."""
     applies = {
         "runs": True,
-        "schedule": True,
+        "schedule": not {"ends_epoch", *MANUAL} & {*p},  # these skip validations or steps, as in plain Lightning
         "reference": unsupported(p) is None,
         # As in plain Lightning, these change the weights after they were scored, and a checkpoint has no pruning masks.
         "best": "best" in p and not {"shrinks", "draws", "pruning", "swa"} & {*p},
@@ -83,6 +91,7 @@ def checks_for(p, rng=None):
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
         "alone": True,
+        "apart": True,
         # The others change the model after its last validation.
         "evaluated": not {"shrinks", "draws", "pruning", "swa", "overfit_batches"} & {*p},
     }
@@ -344,6 +353,28 @@ class Trial:
         plain.bytes = run.bytes
         self.same_as(plain, run, 1e-8)
         compare_outputs(run.outputs, plain.outputs)
+
+    def apart(self):
+        """Without communication, the smallest and the last client have plain Lightning's losses on their own data."""
+        p = without(self.run and self.p, "strategy", "sam", "stream", *OBSERVERS, *OF_ALL_CLIENTS)
+        p = without(p, *{*NOT_ALONE} - {"unequal"}, *["factor"] * (p.get("factor") == "random"))
+        for key, value in (("data", "unpartitioned"), ("layer", "spectral_norm"), ("scheduler", "plateau")):
+            p = without(p, *[key] * (p.get(key) == value))
+        if "unequal" in p:  # the largest client counts the steps
+            p = without(p, *["scheduler"] * (p.get("scheduler") in LENGTH_OF_FIT), "limit_train_batches")
+            if p.get("scheduler") == "warm_up" or BY_GLOBAL_STEP & {*p}:
+                p["max_epochs"] = 1
+        sizes, run = [*map(len, shards(p))], None
+        for client in {sizes.index(min(sizes)), len(sizes) - 1}:
+            try:
+                plain = fit(p | {"only_client": client}, validates=False)
+            except Outcome as outcome:
+                raise Skipped("plain Lightning fails", *outcome.args[:1]) from outcome
+            run = run or fit(p | {"strategy": "local", "optimizer_state": "keep"}, validates=False)
+            for (epoch, index, _), step in plain.steps.items():
+                if (own := run.steps.get(key := (epoch, index, str(client)))) is None:
+                    raise Wrong("a step is missing", str(key))
+                compare_metrics({"loss": own.loss}, {"loss": step.loss}, 1e-8, key)
 
     def rewritten(self):
         """Another way to write the program gives the same weights."""

@@ -45,6 +45,8 @@ class Data(LightningDataModule):
     def train_dataloader(self):
         p, (x, y), shards = self.p, problem.training_samples(self.p), problem.shards(self.p)
         dataset = Augmented if "augment" in p else TensorDataset
+        if "only_client" in p:
+            return self.loader(dataset(x[shards[p["only_client"]]], y[shards[p["only_client"]]]))
         if p.get("data") == "loaders":
             return ClientLoaders([self.loader(dataset(x[shard], y[shard])) for shard in shards])
         return self.loader(dataset(x, y) if {"data", "stream"} & {*p} else FederatedDataset(dataset(x, y), shards))

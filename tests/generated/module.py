@@ -13,6 +13,7 @@ from tests.generated.axes import LORA
 from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
+from tests.generated.methods import MANUAL, METHODS
 from tests.generated.problem import CLASSES, PER_STEP
 from tests.generated.rewrites import MIXINS
 
@@ -42,7 +43,7 @@ class Classifier(LightningModule):
         return self.net(x)
 
     def place(self, batch_idx):
-        return self.current_epoch, batch_idx, self.trainer.strategy.client_id
+        return self.current_epoch, batch_idx, getattr(self.trainer.strategy, "client_id", "0")
 
     def on_train_start(self):
         self.on_train_epoch_start()  # which Lightning skips when it resumes within an epoch
@@ -66,12 +67,12 @@ class Classifier(LightningModule):
         if "metrics" in self.p:
             self.train_acc(logits, y)
             self.log("train_acc", self.train_acc, on_step=False, on_epoch=True)
-        return loss if self.automatic_optimization else self.optimize(loss, x, y)
+        return loss if self.automatic_optimization else self.optimize(loss, x, y, batch_idx)
 
     def regularized(self, loss, y):
         return loss
 
-    def optimize(self, loss, x, y):
+    def optimize(self, loss, x, y, batch_idx):
         first, second = self.optimizers()
         first.zero_grad()
         second.zero_grad()
@@ -138,7 +139,8 @@ class NoisyClassifier(Classifier):
 def module_of(p, records):
     kind = NoisyClassifier if "random_hook" in p else Classifier
     mixins = [mixin for key, mixin in MIXINS.items() if key == p.get("rewritten")]
-    if mixins := mixins + [mixin for key, mixin in (IDIOMS | HOOKS | EVALUATION).items() if key in p]:
+    mixins += [mixin for key, mixin in (IDIOMS | HOOKS | EVALUATION | METHODS | MANUAL).items() if key in p]
+    if mixins:
         kind = type(kind.__name__, (*mixins, kind), {})
     # Lightning converts to float64 only after it has loaded a checkpoint and set up WeightAveraging.
     return kind(p, records).to(problem.dtype_of(p))

@@ -13,6 +13,7 @@ from tests.generated.algorithms import ALGORITHMS
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
 from tests.generated.learner import Learner, assign
+from tests.generated.methods import MANUAL, METHODS
 from tests.generated.problem import BATCH, PER_STEP
 from tests.generated.verdicts import Skipped, Wrong
 
@@ -24,7 +25,8 @@ def unsupported(p):
     if {"weight_rule", "cohort_rule", "gradient_callback"} & {*p}:
         return "another rule for weights, cohorts or gradients"
     of_callbacks = "swa", "pruning", "projects", "mixes", "finetuning"
-    if {*IDIOMS, *HOOKS, *of_callbacks, "frequency", "param_groups", "augment", "stream", "sampler"} & {*p}:
+    of_module = *IDIOMS, *HOOKS, *METHODS, *MANUAL
+    if {*of_module, *of_callbacks, "frequency", "param_groups", "augment", "stream", "sampler"} & {*p}:
         return "an idiom of the module, the loaders or the callbacks"
     if p.get("layer") == "spectral_norm":
         return "power iteration"

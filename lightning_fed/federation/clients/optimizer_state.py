@@ -6,6 +6,7 @@ import copy
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -80,6 +81,7 @@ def hidden_state(*optimizers: Optimizer) -> set[tuple[str, tuple[int, ...]]]:
 
 ATTRIBUTES = -1  # stands for an optimizer's own attributes, beside the numbers of its parameter groups
 Entries = dict[int, dict[str, Any]]  # of an optimizer's parameter groups, by their numbers
+Groups = list[tuple[dict[str, Any], dict[str, Any], int, Entries]]  # each with a copy, its number, and clients' entries
 
 
 def places_of(optimizer: Optimizer) -> dict[int, dict[str, Any]]:
@@ -111,24 +113,32 @@ class GroupEntries:
         self.optimizers, self._are_shared = optimizers, are_shared
         # What clients begin with, of each entry that an optimizer was seen to write.
         self._begin: list[Entries] = [{} for _ in optimizers]
-        # Each group, as it was when the joint step began, with its number and the entries of its optimizer.
-        self._of_step: list[tuple[dict[str, Any], dict[str, Any], int, Entries]] = []
+        self._of_step: Groups = []  # when the joint step began
         self._watched: tuple[Optimizer, Entries] | None = None  # the one that is stepping, and what it had before
 
-    def begin_step(self) -> None:
-        """A joint step begins, in which modules may change rates by hand (``group["lr"] *= 0.9``)."""
+    def _groups(self) -> Groups:
         groups = {  # an optimizer inside of another one has the same groups
             id(group): (group, {**group}, number, begin)
             for optimizer, begin in reversed([*zip(self.optimizers, self._begin)])
             for number, group in enumerate(optimizer.param_groups)
         }
-        self._of_step = [*groups.values()]
+        return [*groups.values()]
+
+    def hyperparameters(self) -> list[tuple[dict[str, Any], list[str]]]:
+        """Each parameter group, with the keys that are common to all clients."""
+        return [(group, [*group.keys() - begin.get(number, ())]) for group, _, number, begin in self._groups()]
+
+    def restorer(self) -> Callable[[], None]:
+        """A function that restores the present hyperparameters."""
+        return partial(restore_groups, self._groups())
+
+    def begin_step(self) -> None:
+        """A joint step begins, in which modules may change rates by hand (``group["lr"] *= 0.9``)."""
+        self._of_step = self._groups()
 
     def begin_turn(self) -> None:
         """Give the next client the hyperparameters that the first one had: all change them in the same way."""
-        for group, old, number, begin in self._of_step:
-            if not is_unchanged(group, old):
-                group.update({key: value for key, value in old.items() if key not in begin.get(number, ())})
+        restore_groups(self._of_step)
 
     @contextmanager
     def watch(self, optimizer: Optimizer) -> Iterator[None]:
@@ -209,6 +219,12 @@ class GroupEntries:
         for optimizer, own in zip(self.optimizers, taken):
             for index, entries in own.items():
                 places_of(optimizer)[index].update(entries)
+
+
+def restore_groups(groups: Groups) -> None:
+    for group, old, number, begin in groups:
+        if not is_unchanged(group, old):
+            group.update({key: value for key, value in old.items() if key not in begin.get(number, ())})
 
 
 def differs(value: Any, old: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Applies each client's ``lr_scale``, and gives idle ranks the common rates."""
+"""Applies each client's ``lr_scale``."""
 
 from __future__ import annotations
 
@@ -6,14 +6,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-import numpy as np
 from torch.optim import Optimizer
 
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.plan.joint_batch import JointBatch
-from lightning_fed.federation.plan.step_counts import steps_per_phase
 
 Rates = list[tuple[dict[str, Any], float]]
 
@@ -75,22 +72,3 @@ def rates_of(bank: ClientBank) -> Rates:
 def set_rates(rates: Rates) -> None:
     for group, rate in rates:
         group["lr"] = rate
-
-
-def share_rates(federation: Federation, joint: JointBatch) -> None:
-    """After a phase's last step, give idle ranks the rates that the others' hooks have set; a collective call."""
-    site = federation.ranks.site  # a rate may depend on data, so it leaves no site
-    if site.world_size == 1 or not (joint.is_last_of_round or len(federation.algorithm.phases) > 1):
-        return
-    sampler = federation.sampler
-    turns = sampler.turns_in(joint.round)[: joint.phase + 1]
-    if not joint.is_last_of_round and joint.index + 1 != sum(map(sampler.joint_steps_for, turns)):
-        return
-    steps = steps_per_phase(sampler, turns[-1:])[0]
-    if (is_active := steps == steps.max()).all():
-        return
-    federation.bank.put_away()
-    rates, has_stepped = rates_of(federation.bank), len(federation.exchange.share_of(np.flatnonzero(is_active)))
-    answers = site.gather_plain([rate for _, rate in rates] if has_stepped else None)
-    if not has_stepped:
-        set_rates([(group, theirs) for (group, _), theirs in zip(rates, next(filter(None, answers), ()))])

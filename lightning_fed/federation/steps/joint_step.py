@@ -17,8 +17,8 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.rounds.ends import finish_joint_step
-from lightning_fed.federation.steps.client_rates import share_rates
 from lightning_fed.federation.steps.direct_calls import Outcome, backpropagate, loss_and_extra
+from lightning_fed.federation.steps.idle_ranks import IdleRanks
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
@@ -49,6 +49,7 @@ class JointStep:
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         self.manual, self._manual_steps = manual(self.local), [1] * 4  # see `run_manual`
         self._is_first_step = True
+        self._idle_ranks = IdleRanks(federation, every_step=not module.automatic_optimization)
         self.runs_clients = False
         self._outcome: Outcome | None = None
         self.hooks = ModuleHooks(self.local)
@@ -58,6 +59,8 @@ class JointStep:
 
     def install(self, begin: Callable[[int], JointBatch], patches: Patches) -> None:
         self.hooks.install(begin, patches)
+        if self.federation.num_clients > 1:
+            self.local.last_batches.install(patches)
         patches.wrap(self._trainer.fit_loop.epoch_loop.automatic_optimization, "_training_step", self._may_skip)
 
     def _may_skip(self, step: Callable[[Any], ClosureResult], kwargs: Any) -> ClosureResult:
@@ -234,14 +237,13 @@ class JointStep:
 
     def run_manual(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Manual optimization: the user's ``training_step`` does everything, once for each client."""
-        progress = self.module.trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress
-        # A module that steps past Lightning may advance any of these itself.
-        counters = [(vars(each), name) for each in (progress.total, progress.current) for name in COUNTERS]
+        counters = [(owner, name) for owner, names in self._manual_counters() for name in names]
         starts = [owner[name] for owner, name in counters]
         output, joint, state = None, self.local.joint, self.federation.state
         assert joint is not None
         joint.unstack()
-        for number, part in enumerate(joint.parts):
+        counts: dict[bool, list[int]] = {}  # the first client's, of those that end early and of the others
+        for part in joint.parts:
             for (owner, name), start in zip(counters, starts):  # every client sees the same global_step
                 owner[name] = start
             with state.on_compute_device(), self.local.turn(part), self.manual.intercepted():
@@ -249,8 +251,9 @@ class JointStep:
                 with self._phases.applied(joint.phase):
                     output = self.manual.training_step(step, *args, **kwargs)
                 self.hooks.end(output, part)
-            if number == 0:
-                self._manual_steps = [owner[name] - start for (owner, name), start in zip(counters, starts)]
+            is_early = part.client in self.local.last_batches.early
+            counts.setdefault(is_early, [owner[name] - start for (owner, name), start in zip(counters, starts)])
+        self._manual_steps = counts[min(counts)] if counts else self._manual_steps
         self._inform_idle_ranks(joint)
         # global_step advances as if for one client, also on a rank whose clients have no work left in this round.
         for (owner, name), start, steps in zip(counters, starts, self._manual_steps):
@@ -260,6 +263,11 @@ class JointStep:
             self.manual.end_round()
         self._finish(joint)
         return output
+
+    def _manual_counters(self) -> list[tuple[dict[str, Any], Sequence[str]]]:
+        """A module that steps past Lightning may advance any of these itself."""
+        progress = self._trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress
+        return [(vars(progress.total), COUNTERS), (vars(progress.current), COUNTERS)]
 
     def _inform_idle_ranks(self, joint: JointBatch) -> None:
         """A rank without work in the fit's first step learns how a step advances optimizers and schedulers."""
@@ -274,10 +282,11 @@ class JointStep:
     def _finish(self, joint: JointBatch) -> None:
         self.hooks.end_after_exchange()
         self.local.part = None
-        self.local.schedulers.end_step()
+        self.local.schedulers.end_step(is_typical=not self.local.last_batches.end_step(joint))
         self.hooks.end_step()
-        if self.hooks.may_set_rates:
-            share_rates(self.federation, joint)
+        if self.federation.ranks.site.world_size == self.federation.ranks.world_size > 1:
+            groups, schedulers = self.bank.training.entries.hyperparameters(), self.local.schedulers.attributes()
+            self._idle_ranks.follow(joint, [*self._manual_counters(), *groups, *schedulers])
         for watched in self.hooks.callbacks.watched.values():
             watched.decide()
         self.federation.consensus.invalidate()

@@ -50,11 +50,6 @@ class ModuleHooks:
         return bool(self._own or self.transfer.are_in_use or any(self.callbacks.per_client.values()))
 
     @property
-    def may_set_rates(self) -> bool:
-        """Whether the module has a hook in which it can set the learning rate for the next step."""
-        return END in self._own or "optimizer_step" in self._own
-
-    @property
     def need_sequential_steps(self) -> bool:
         """Whether in this joint step each client's ``on_train_batch_start`` must directly precede its step."""
         return bool(self._pending)

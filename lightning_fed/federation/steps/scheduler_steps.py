@@ -66,6 +66,21 @@ class SchedulerSteps:
         self._states = [dict(vars(scheduler)) for scheduler in self._schedulers]
         self._settled, self._asked, self._client = self._settled + self._asked, [], None
 
+    def attributes(self) -> list[tuple[dict[str, Any], list[str]]]:
+        """Those of each scheduler, with their names."""
+        return [(vars(scheduler), [*vars(scheduler)]) for scheduler in self._schedulers]
+
+    def restorer(self) -> Callable[[], None]:
+        """A function that undoes the turns that follow."""
+        states, client, asked = [dict(vars(each)) for each in self._schedulers], self._client, [*self._asked]
+
+        def restore() -> None:
+            self._client, self._asked = client, asked
+            for scheduler, state in zip(self._schedulers, states):
+                vars(scheduler).update(state)
+
+        return restore
+
     def turn(self, client: int, context: AbstractContextManager[Any]) -> AbstractContextManager[Any]:
         """A context in which a client's code runs; also another one, which is all if there are no schedulers."""
         return self._turn(client, context) if self._schedulers else context
@@ -110,12 +125,12 @@ class SchedulerSteps:
         """Let a rank without work take the steps that another has :meth:`stepped`."""
         self._last = [partial(type(each := self._schedulers[number]).step, each) for number in stepped]
 
-    def end_step(self) -> None:
+    def end_step(self, is_typical: bool) -> None:
         """The joint step is over. A rank whose clients had no work takes the steps of the one before, as others do."""
         if self._client is None and not self._settled:
             for step in self._last:
                 self._take(step)
-        else:
+        elif is_typical:
             self._last = self._settled + self._asked
         self._settled, self._asked, self._client = [], [], None
 

@@ -80,7 +80,8 @@ class StrategyHooks(FederationFacts):
 
         It does if this is True, and at the end of an epoch if it is False, where Lightning then counts a step.
         """
-        return self.lightning_module is None or not self.lightning_module.trainer.is_last_batch
+        module = self.lightning_module
+        return module is None or not module.trainer.fit_loop.epoch_loop.batch_progress.is_last_batch
 
     @override
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:

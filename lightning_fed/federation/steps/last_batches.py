@@ -1,0 +1,68 @@
+"""Makes ``trainer.is_last_batch`` true on each client's last minibatch of an epoch, however small the client is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from lightning_fed._lightning import Trainer
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
+from lightning_fed.federation.steps.vectorizable import CannotVectorize
+
+if TYPE_CHECKING:
+    from lightning_fed.federation.steps.local_step import LocalStep
+
+
+class LastBatches:
+    """A client that ends early may apply its accumulated gradients, but must not end the epoch's schedule for others.
+
+    Attributes:
+        early: the clients that have learned in this joint step that their epoch ends, before the Trainer's does.
+    """
+
+    def __init__(self, local: LocalStep) -> None:
+        self._local = local
+        self.early: set[int] = set()
+        self._client: int | None = None  # whose turn was the latest
+        self._undo: list[Callable[[], None]] = []
+
+    def install(self, patches: Patches) -> None:
+        trainer = self._local.module.trainer
+        base: Any = type(trainer)
+
+        def is_last_batch(trainer: Trainer) -> bool:
+            return bool(base.is_last_batch.fget(trainer)) or self._ends_early()
+
+        patches.override(trainer, is_last_batch=property(is_last_batch))
+
+    def _ends_early(self) -> bool:
+        local, federation = self._local, self._local.federation
+        joint, part = local.joint, local.part
+        if joint is None or joint.round + 1 != federation.epoch_start + federation.sampler.rounds_per_epoch:
+            return False
+        if local.logs.of_wave and any(each.is_last for each in joint.parts):
+            raise CannotVectorize("reads trainer.is_last_batch, which differs between clients")
+        if part is None or not part.is_last:
+            return False
+        self.early.add(part.client)
+        return True
+
+    def begin_turn(self, joint: JointBatch, part: ClientBatch) -> None:
+        """Before a client's last turn, remember the hyperparameters and schedulers that the others have left."""
+        is_new = part.client != self._client and self._client not in self.early
+        if part.is_last and is_new and not joint.is_last_of_round:
+            self._undo = [self._local.bank.training.entries.restorer(), self._local.schedulers.restorer()]
+        self._client = part.client
+
+    def end_step(self, joint: JointBatch) -> bool:
+        """Undo what the last turns have set, if training goes on here. Returns whether an early client's settings stay."""
+        is_early, self._client, self.early = self._client in self.early, None, set()
+        if not is_early:
+            return False
+        has_later_phase = self._local.federation.sampler.turns_in(joint.round)[joint.phase + 1 :].any()
+        if not has_later_phase and all(part.is_last for part in joint.parts):
+            return True
+        for undo in self._undo:
+            undo()
+        return False
