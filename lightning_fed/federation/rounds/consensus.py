@@ -55,7 +55,7 @@ class Consensus:
             with torch.inference_mode(False), torch.no_grad():
                 vectors = *self.of_rows(), self.counters()
                 # Copies: what hooks write into the module is found by comparing it with the algorithm's model.
-                is_settled = was_settled(federation, vectors)
+                is_settled = was_settled(federation, vectors[1])
                 bank.consensus = [vector.to(bank.placement.compute, copy=True) for vector in vectors]
         bank.bind_consensus()
         self.is_stale, self.is_shown = False, True

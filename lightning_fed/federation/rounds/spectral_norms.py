@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -17,11 +17,11 @@ from lightning_fed.federation.federation import Federation
 POWER_ITERATIONS = 30
 
 
-def was_settled(federation: Federation, vectors: Sequence[Tensor]) -> bool:
-    """Whether a model is the one whose norms were settled last, as a server's is on resuming or within a round."""
-    pairs = zip(federation.bank.consensus[:2], vectors[:2])
+def was_settled(federation: Federation, buffers: Tensor) -> bool:
+    """Whether float buffers are those that were settled last, as a server's are on resuming or within a round."""
+    last = federation.bank.consensus[1]
     may_be = bool(federation.round or federation.joint_index) and bool(power_iterations(federation.bank.module))
-    return may_be and all(torch.equal(old, new.to(old)) for old, new in pairs)
+    return may_be and torch.equal(last, buffers.to(last))
 
 
 def settle_norms(federation: Federation) -> None:
