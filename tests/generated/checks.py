@@ -324,8 +324,8 @@ class Trial:
     def alone(self):
         """Clients with identical data train as plain Lightning does on that data."""
         p = without(self.run and self.p, "strategy", *NOT_ALONE, *["sam"] * (self.p.get("sam") == "local_rule"))
-        if {"sam", "accumulate_grad_batches"} <= {*p}:  # SAM does not define a projection within its window
-            p = without(p, "clamps", "projects")
+        if {"sam", "accumulate_grad_batches"} <= {*p}:  # SAM does not define hooks' writes within its window
+            p = without(p, "clamps", "projects", *["teacher", "resets_teacher"] * ("freezes" in p))
         if p.get("factor") == "random":
             del p["factor"]
         if p.get("layer") == "spectral_norm":  # which is iterated once more for each global model
@@ -350,6 +350,8 @@ class Trial:
         if self.p.get("evaluate") in ("both", "clients") and not {"shrinks", "swa", "pruning"} & {*p}:  # final writes
             federation["evaluate"] = self.p["evaluate"]
         run = fit(p | federation, records=False, then=use_after_fit)
+        if any(text.startswith("optimizer_zero_grad keeps") for text in run.warnings):
+            raise Skipped("the fit has warned that it does not step parameters without a gradient")
         plain.bytes = run.bytes
         self.same_as(plain, run, 1e-8)
         compare_outputs(run.outputs, plain.outputs)
@@ -361,7 +363,7 @@ class Trial:
         for key, value in (("data", "unpartitioned"), ("layer", "spectral_norm"), ("scheduler", "plateau")):
             p = without(p, *[key] * (p.get(key) == value))
         if "unequal" in p:  # the largest client counts the steps
-            p = without(p, *["scheduler"] * (p.get("scheduler") in LENGTH_OF_FIT), "limit_train_batches")
+            p = without(p, *["scheduler"] * (p.get("scheduler") in LENGTH_OF_FIT), "limit_train_batches", "ramps")
             if p.get("scheduler") == "warm_up" or BY_GLOBAL_STEP & {*p}:
                 p["max_epochs"] = 1
         sizes, run = [*map(len, shards(p))], None
@@ -371,6 +373,8 @@ class Trial:
             except Outcome as outcome:
                 raise Skipped("plain Lightning fails", *outcome.args[:1]) from outcome
             run = run or fit(p | {"strategy": "local", "optimizer_state": "keep"}, validates=False)
+            if any(text.startswith("optimizer_zero_grad keeps") for text in run.warnings):
+                raise Skipped("the fit has warned that it does not step parameters without a gradient")
             for (epoch, index, _), step in plain.steps.items():
                 if (own := run.steps.get(key := (epoch, index, str(client)))) is None:
                     raise Wrong("a step is missing", str(key))

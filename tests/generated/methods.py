@@ -9,6 +9,8 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from tests.generated.problem import CLASSES, PER_STEP
 
+LIMITS = {"limit_train_batches", "overfit_batches"}
+
 
 class AccumulatesByHand:
     """Lightning's recipe for manual optimization, which also steps after the epoch's last minibatch."""
@@ -46,6 +48,18 @@ class DecaysAtLastBatch:
         super().on_train_batch_end(*args)
         if self.trainer.is_last_batch and "scheduler" not in self.p:
             self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.7
+
+
+class RampsWithinEpoch:
+    def training_step(self, batch, batch_idx):
+        assert batch_idx < self.trainer.num_training_batches
+        if "stream" not in self.p:  # whose length plain Lightning does not know
+            assert self.trainer.num_training_batches == len(self.trainer.train_dataloader) or LIMITS & {*self.p}
+            self.progress = batch_idx / self.trainer.num_training_batches
+        return super().training_step(batch, batch_idx)
+
+    def regularized(self, loss, y):
+        return super().regularized(loss, y) * (1 + vars(self).pop("progress", 0))
 
 
 class EndsEpochEarly:
@@ -241,6 +255,7 @@ class ReadsLoggedLoss:
 MANUAL = {"accumulates": AccumulatesByHand, "critic": StepsCriticMoreOften}
 METHODS = {
     "decays_at_last_batch": DecaysAtLastBatch,
+    "ramps": RampsWithinEpoch,
     "ends_epoch": EndsEpochEarly,
     "reconfigures": ReconfiguresOptimizers,
     "schedules_decay": SchedulesWeightDecay,

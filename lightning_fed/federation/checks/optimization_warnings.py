@@ -18,6 +18,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.sample_checksums import nested
 from lightning_fed.federation.checks.step_reads import watch_step_reads
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.module_state.objects import closure_of, walk
 from lightning_fed.module_state.weight_views import watch_weight_views
 from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
@@ -57,6 +58,10 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             watch_sample_order(trainer, partial(training_sets, trainer), patches)
         if len(federation.exchange.clients) > 1 and module.automatic_optimization and not module._compiler_ctx:
             watch_gradient_reads(hooks.local, patches)
+            if is_in_use("optimizer_zero_grad", module):
+                from lightning_fed.step_watchers.kept_gradients import watch_kept_gradients
+
+                watch_kept_gradients(module, patches)
         if federation.policy.optimizer_state == "keep" and not federation.algorithm.one_model:
             from lightning_fed.step_watchers.optimizer_edits import watch_optimizer_edits
 

@@ -232,7 +232,7 @@ class ClientBank:
         """Whether a client of this rank has a row at present."""
         return self.keeps_rows or client in self._slots
 
-    def hold(self, clients: Sequence[int]) -> None:
+    def hold(self, clients: Sequence[int], *, may_move: bool = False) -> None:
         """Give rows to these clients of this rank alone, if not all keep theirs.
 
         What the rows of parameters and float buffers hold is undefined. The clients that lose theirs keep their integer
@@ -240,6 +240,7 @@ class ClientBank:
 
         Args:
             clients: sorted.
+            may_move: on several ranks, another one could train them next, so none keeps unused gradients.
         """
         self.bind_nothing()
         if self.keeps_rows:
@@ -247,7 +248,7 @@ class ClientBank:
         if self.counters.width:
             self._idle_counters.update((client, self.counters_of(client).clone()) for client in self.present)
         self.present, self._slots = clients, {client: slot for slot, client in enumerate(clients)}
-        self.training.forget_gradients(but_of=clients)
+        self.training.forget_gradients(but_of=() if may_move else clients)
         for rows in self.matrices:
             rows.resize(len(clients))
         for client, row in zip(clients if self.counters.width else (), self.counters.matrix):

@@ -3,40 +3,65 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from math import inf
 from typing import Any
 
 import numpy as np
 from torch.utils.data import DataLoader, Subset
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 
 
-def show_minibatches(trainer: Trainer) -> None:
-    """Replace the loader that the Trainer shows by one with the same attributes; Lightning iterates the original."""
-    combined: Any = trainer.fit_loop._combined_loader
-    loader = vars(combined).setdefault("_joint_loader", combined.flattened[0])
-    if isinstance(loader, PlanLoader) or (type(loader) is DataLoader and isinstance(loader.dataset, JointDataset)):
-        combined._iterables = object.__new__(VisibleSources if isinstance(loader, PlanLoader) else VisibleLoader)
-        combined._iterables.__dict__ = vars(loader)
+def show_minibatches(trainer: Trainer, length: Callable[[], float], patches: Patches) -> None:
+    """Replace each loader that the Trainer shows by one with the same attributes; Lightning iterates the original."""
+    loop: Any = trainer.fit_loop
+
+    def show() -> None:
+        combined = loop._combined_loader
+        loader = combined._joint_loader = combined.flattened[0]
+        if isinstance(loader, PlanLoader) or (type(loader) is DataLoader and isinstance(loader.dataset, JointDataset)):
+            visible: Any = object.__new__(VisibleSources if isinstance(loader, PlanLoader) else VisibleLoader)
+            visible.__dict__, visible._length, combined._iterables = vars(loader), length, visible
+
+    def after_loading(load_states: Callable[[], None]) -> None:
+        load_states()
+        show()
+
+    def run_epoch(run: Callable[..., None], *args: Any) -> None:
+        """Undo what hooks have put in the place of the loader of joint steps: it would bypass the clients' plan."""
+        combined = loop._combined_loader
+        if getattr(combined, "_joint_loader", combined.flattened[0]) is not combined.flattened[0]:
+            combined.flattened = [combined._joint_loader]
+            show()
+            rank_zero_warn(
+                "A hook has replaced the loader inside the Trainer, which is ignored: clients go on with the original. "
+                "Return the new loader from train_dataloader instead."
+            )
+        run(*args)
+
+    patches.wrap(loop, "_load_combined_loader_states", after_loading)
+    patches.wrap(loop.epoch_loop, "run", run_epoch)
 
 
-def keep_loader(trainer: Trainer, run_epoch: Callable[..., None], *args: Any) -> None:
-    """Undo what hooks have put in the place of the loader of joint steps, since it would bypass the clients' plan."""
-    show_minibatches(trainer)  # a hook may have reloaded it
-    combined: Any = trainer.fit_loop._combined_loader
-    if combined.flattened[0] is not combined._joint_loader:
-        combined.flattened = [combined._joint_loader]
-        show_minibatches(trainer)
-        rank_zero_warn(
-            "A hook has replaced the loader inside the Trainer, which is ignored: clients go on with the original. "
-            "Return the new loader from train_dataloader instead."
-        )
-    run_epoch(*args)
+class OfEpoch:
+    """A loader with the length of the current epoch, if that depends on its cohorts."""
+
+    __slots__ = ("__dict__", "_length")
+    _length: Callable[[], float]
+
+    def __len__(self) -> int:
+        try:
+            return int(super().__len__())  # type: ignore[misc]
+        except TypeError:
+            if (length := self._length()) == inf:
+                raise
+        return int(length)
 
 
-class VisibleLoader(DataLoader[Any]):
+class VisibleLoader(OfEpoch, DataLoader[Any]):
     """Yields one pass over the training samples of all clients."""
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
@@ -48,7 +73,7 @@ class VisibleLoader(DataLoader[Any]):
         return pooled(DataLoader(samples, collate_fn=joint.collate_of_user, **batching, **loading))
 
 
-class VisibleSources(PlanLoader):
+class VisibleSources(OfEpoch, PlanLoader):
     """Yields one pass over the iterated loaders of this rank's clients."""
 
     def __iter__(self) -> Iterator[Any]:

@@ -136,7 +136,10 @@ class ClientBatchSampler(Sampler[JointBatch]):
             return self.max_steps_per_epoch
         counts = {self.work.batches_per_phase(size) for size in set(self.sizes)}
         if self._turns_in is not None or (len(counts) > 1 and not (self.foresees and self._everybody_trains())):
-            raise TypeError("rounds have different numbers of Trainer steps, because cohorts and shard sizes differ")
+            raise TypeError(
+                "rounds have different numbers of Trainer steps, because cohorts and shard sizes differ. Read "
+                "trainer.estimated_stepping_batches or trainer.num_training_batches."
+            )
         return self.max_steps_per_epoch
 
     @property

@@ -177,7 +177,8 @@ def hold_rows(federation: Federation, clients: np.ndarray) -> None:
     """Give rows, and their own state, to these clients (sorted) alone, on all ranks."""
     federation.state.store()
     federation.exchange.hold(clients)
-    federation.bank.hold(federation.exchange.present.tolist())
+    may_move = federation.exchange.balances_cohorts and len(clients) < federation.num_clients
+    federation.bank.hold(federation.exchange.present.tolist(), may_move=may_move)
     federation.state.hold()
 
 

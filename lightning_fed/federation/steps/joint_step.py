@@ -19,6 +19,7 @@ from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_g
 from lightning_fed.federation.rounds.ends import finish_joint_step
 from lightning_fed.federation.steps.direct_calls import Outcome, backpropagate, loss_and_extra
 from lightning_fed.federation.steps.idle_ranks import IdleRanks
+from lightning_fed.federation.steps.last_batches import LastBatches
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
@@ -48,7 +49,7 @@ class JointStep:
         self._result = ClosureResult(closure_loss=None)
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         self.manual, self._manual_steps = manual(self.local), [1] * 4  # see `run_manual`
-        self._is_first_step = True
+        self._is_first_step, self._last_batches = True, LastBatches(self.local)
         self._idle_ranks = IdleRanks(federation, every_step=not module.automatic_optimization)
         self.runs_clients = False
         self._outcome: Outcome | None = None
@@ -60,7 +61,7 @@ class JointStep:
     def install(self, begin: Callable[[int], JointBatch], patches: Patches) -> None:
         self.hooks.install(begin, patches)
         if self.federation.num_clients > 1:
-            self.local.last_batches.install(patches)
+            self._last_batches.install(patches)
         patches.wrap(self._trainer.fit_loop.epoch_loop.automatic_optimization, "_training_step", self._may_skip)
 
     def _may_skip(self, step: Callable[[Any], ClosureResult], kwargs: Any) -> ClosureResult:
@@ -251,7 +252,7 @@ class JointStep:
                 with self._phases.applied(joint.phase):
                     output = self.manual.training_step(step, *args, **kwargs)
                 self.hooks.end(output, part)
-            is_early = part.client in self.local.last_batches.early
+            is_early = part.client in self._last_batches.early
             counts.setdefault(is_early, [owner[name] - start for (owner, name), start in zip(counters, starts)])
         self._manual_steps = counts[min(counts)] if counts else self._manual_steps
         self._inform_idle_ranks(joint)
@@ -282,7 +283,7 @@ class JointStep:
     def _finish(self, joint: JointBatch) -> None:
         self.hooks.end_after_exchange()
         self.local.part = None
-        self.local.schedulers.end_step(is_typical=not self.local.last_batches.end_step(joint))
+        self.local.schedulers.end_step(is_typical=not self._last_batches.end_step(joint))
         self.hooks.end_step()
         if self.federation.ranks.site.world_size == self.federation.ranks.world_size > 1:
             groups, schedulers = self.bank.training.entries.hyperparameters(), self.local.schedulers.attributes()

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from lightning_fed._lightning import Trainer
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
+from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.vectorizable import CannotVectorize
-
-if TYPE_CHECKING:
-    from lightning_fed.federation.steps.local_step import LocalStep
 
 
 class LastBatches:
@@ -35,6 +33,7 @@ class LastBatches:
             return bool(base.is_last_batch.fget(trainer)) or self._ends_early()
 
         patches.override(trainer, is_last_batch=property(is_last_batch))
+        self._local.before_turn = self._before_turn
 
     def _ends_early(self) -> bool:
         local, federation = self._local, self._local.federation
@@ -48,15 +47,15 @@ class LastBatches:
         self.early.add(part.client)
         return True
 
-    def begin_turn(self, joint: JointBatch, part: ClientBatch) -> None:
+    def _before_turn(self, part: ClientBatch) -> None:
         """Before a client's last turn, remember the hyperparameters and schedulers that the others have left."""
-        is_new = part.client != self._client and self._client not in self.early
-        if part.is_last and is_new and not joint.is_last_of_round:
+        joint, is_new = self._local.joint, part.client != self._client and self._client not in self.early
+        if part.is_last and is_new and joint is not None and not joint.is_last_of_round:
             self._undo = [self._local.bank.training.entries.restorer(), self._local.schedulers.restorer()]
         self._client = part.client
 
     def end_step(self, joint: JointBatch) -> bool:
-        """Undo what the last turns have set, if training goes on here. Returns whether an early client's settings stay."""
+        """Undo what early clients have set, if training goes on here. Returns whether their settings stay."""
         is_early, self._client, self.early = self._client in self.early, None, set()
         if not is_early:
             return False

@@ -24,7 +24,6 @@ from lightning_fed.federation.steps.flat_step import FlatStep, flat_step
 from lightning_fed.federation.steps.gradient_rows import GradientRows
 from lightning_fed.federation.steps.gradient_step import GradientStep
 from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback, hooks_of_a_step, precision_context_is_empty
-from lightning_fed.federation.steps.last_batches import LastBatches
 from lightning_fed.federation.steps.optimizer_trials import parameters_of
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
 from lightning_fed.federation.steps.single_samples import unsynchronized_norms, with_running_statistics
@@ -78,7 +77,7 @@ class LocalStep:
         self.flat: FlatStep | None = None
         self.follow_changes: Callable[[], object] = int  # does nothing, and can be pickled
         self.flags, self.sees_ends = LayerFlags(module), False
-        self.last_batches = LastBatches(self)
+        self.before_turn: Callable[[ClientBatch], object] = id
 
     def find_hooks(self, callbacks: list[Any]) -> None:
         self.hooks_in_use = hooks_of_a_step(self.module, self.precision)
@@ -124,8 +123,7 @@ class LocalStep:
 
     def enter(self, part: ClientBatch) -> None:
         """It is this client's turn: the module, the optimizers and the generators become its own."""
-        assert self.joint is not None
-        self.last_batches.begin_turn(self.joint, part)
+        self.before_turn(part)
         self.bank.own.begin_turn(part.client)
         if part.client != self.bank.bound:
             self.bank.training.entries.begin_turn()

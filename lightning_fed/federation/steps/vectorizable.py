@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from lightning_fed._lightning import rank_zero_info
 from lightning_fed.federation.steps.direct_calls import has_step_hooks
-
-if TYPE_CHECKING:
-    from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.local_step import LocalStep
 
 # A sequential fit suggests vectorization after this many joint steps of many clients with small models.
 HINT_STEPS, HINT_CLIENTS = 100, 8

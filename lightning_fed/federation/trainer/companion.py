@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
@@ -15,13 +14,14 @@ from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.checkpoints.saving import FLAGS, KEY, LAST_STEP, UNFROZEN
 from lightning_fed.federation.checks.runtime_checks import check_monitors, warn_of_unequal_counts
 from lightning_fed.federation.data.training_data import request_whole
-from lightning_fed.federation.data.visible_loader import keep_loader, show_minibatches
+from lightning_fed.federation.data.visible_loader import show_minibatches
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.checkpoint_folders import claim_folders, look_on_all_disks
+from lightning_fed.federation.trainer.epoch_length import EpochLength
 from lightning_fed.federation.trainer.hook_seeds import seed_hooks
 from lightning_fed.federation.trainer.schedules import adapt_schedules
 from lightning_fed.federation.trainer.validation_times import ValidationTimes
@@ -50,7 +50,9 @@ class Companion(EngineCallback):
 
     def _attach(self, trainer: Trainer) -> None:
         if trainer.state.fn == "fit":  # a data module's setup precedes ours, and may request the loader
-            self._validation = ValidationTimes(self.federation, trainer, self.fit.patches)
+            length = EpochLength(self.federation, trainer, self.fit.patches).steps
+            self._validation = ValidationTimes(self.federation, trainer, length, self.fit.patches)
+            show_minibatches(trainer, length, self.fit.patches)
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         patches = self.fit.patches
@@ -111,8 +113,6 @@ class Companion(EngineCallback):
         patches = self.fit.patches
         self.fit.joint_step.local.flags.load(self._flags)
         self.federation.align_parameters()
-        show_minibatches(trainer)
-        patches.wrap(trainer.fit_loop.epoch_loop, "run", partial(keep_loader, trainer))
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs, patches)
         protect_batch_norm(self.federation, pl_module, patches)
         patches.enter_context(guard_early_probes(self.federation, pl_module, self._is_in_step))
@@ -134,7 +134,6 @@ class Companion(EngineCallback):
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.federation.align_parameters()
-        show_minibatches(trainer)  # the loader may have been reloaded
         self.federation.bank.own.begin_epoch()
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer) -> None:

@@ -214,7 +214,7 @@ class FederationFacts(FederationProcesses):
 
         Args:
             clients: whom to ask, sorted.
-            function: maps the module and a minibatch to one number per sample.
+            function: maps the module and a minibatch to one number per sample, or to None, which gives NaN.
             model: which they evaluate, ``[P]``.
             batch_size: samples in each of these minibatches.
 
@@ -235,7 +235,7 @@ class FederationFacts(FederationProcesses):
         def record(module: LightningModule, loaded: tuple[Any, Tensor]) -> float:
             with self.precision_plugin.forward_context():
                 losses, out = function(module, loaded[0]), loaded[1]
-            found = torch.zeros_like(out) if losses is None else torch.as_tensor(losses).detach()
+            found = torch.full_like(out, torch.nan) if losses is None else torch.as_tensor(losses).detach()
             if found.numel() != len(out):
                 raise ValueError(
                     f"The loss of {len(out)} samples has shape {list(found.shape)}. Return one value per sample, for "

@@ -18,11 +18,11 @@ class ValidationTimes:
         was_stopped: the resumed checkpoint is from a fit that has ended, and so has validated after its last step.
     """
 
-    def __init__(self, federation: Federation, trainer: Any, patches: Patches) -> None:
+    def __init__(self, federation: Federation, trainer: Any, length: Callable[[], float], patches: Patches) -> None:
         self._federation, self._trainer, self._loop = federation, trainer, trainer.fit_loop.epoch_loop
         self._interval: int | float | None = None  # None if Lightning's own value is right
         self._assigned: int | None = None
-        self._lengths: dict[int, int] = {}  # of the current epoch, by its number
+        self._length = length
         self.was_stopped = False
         patches.wrap(trainer.fit_loop, "setup_data", self._setup_data)
         patches.wrap(self._loop, "_should_check_val_fx", self._is_due)
@@ -62,7 +62,7 @@ class ValidationTimes:
             trainer.fit_loop.max_batches = combined.limits = inf
 
     def _count_within_epochs(self, interval: float) -> None:
-        self._interval, self._lengths, most = interval, {}, self._federation.sampler.max_steps_per_epoch
+        self._interval, most = interval, self._federation.sampler.max_steps_per_epoch
         self._assign(most)
         if interval > most and self._trainer.enable_validation:
             rank_zero_warn(
@@ -71,29 +71,17 @@ class ValidationTimes:
                 "check_val_every_n_epoch=None."
             )
 
-    def _assign(self, length: int) -> None:
-        interval = self._interval or 0
-        every = min(interval, length) if isinstance(interval, int) else int(interval * length)
-        self._trainer.val_check_batch = self._assigned = max(1, every)
+    def _assign(self, length: float) -> None:
+        interval, length = self._interval or 0, min(length, self._federation.sampler.max_steps_per_epoch)
+        every = min(interval, length) if isinstance(interval, int) else interval * length
+        self._trainer.val_check_batch = self._assigned = max(1, int(every))
 
     def _is_due(self, is_due: Callable[[Any], bool], data_fetcher: Any) -> bool:
         trainer = self._trainer
         is_ours = self._interval is not None and trainer.val_check_batch == self._assigned  # else user code has set it
         if is_ours and trainer.num_training_batches == inf:
-            self._assign(self._length_of_epoch())
+            self._assign(self._length())
         return is_due(data_fetcher)
-
-    def _length_of_epoch(self) -> int:
-        """The Trainer steps of the current epoch, which depend on its cohorts."""
-        federation, sampler, done = self._federation, self._federation.sampler, self._loop.batch_idx + 1
-        stops = self._trainer.should_stop and self._trainer.fit_loop._can_stop_early
-        if self._loop.batch_progress.is_last_batch or stops:
-            return self._lengths.get(self._trainer.current_epoch, done)
-        if (epoch := self._trainer.current_epoch) not in self._lengths:
-            rounds = range(federation.round, federation.epoch_start + sampler.rounds_per_epoch)
-            planned = sum(sampler.joint_steps_for(turns) for round in rounds for turns in sampler.turns_in(round))
-            self._lengths = {epoch: done - federation.joint_index + planned}
-        return self._lengths[epoch]
 
     def _advance(self, advance: Callable[[Any], None], data_fetcher: Any) -> None:
         """A checkpoint from the end of a batch precedes that batch's validation, which Lightning would skip."""

@@ -28,7 +28,7 @@ class SampleCurriculum(Pacing):
         rounds: if set, t is the round and T is this number, so that the curriculum spans training instead of a round.
         first: whether to start with low-loss samples (``"easy"``) or high-loss ones (``"hard"``).
         loss: function from the module and a minibatch to one loss per sample. By default ``training_step`` is called
-            on one sample at a time, which is slower.
+            on one sample at a time, which is slower. Samples that it skips come last.
 
     Raises:
         ValueError: if a setting is out of range.

@@ -1,0 +1,53 @@
+"""Tells user code how long an epoch is where cohorts make lengths differ, so that Lightning knows of none."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from math import inf
+from typing import Any
+
+from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.sources.sizes import ENDLESS
+from lightning_fed.module_state.shared_values import is_users
+
+
+class EpochLength:
+    """Provides ``trainer.num_training_batches`` during one fit."""
+
+    def __init__(self, federation: Federation, trainer: Any, patches: Patches) -> None:
+        self._federation, self._trainer = federation, trainer
+        self._has_epoch = self._is_starting = False
+        self._known: dict[int, int] = {}  # of the current epoch, by its number
+        base = type(trainer)
+
+        def num_training_batches(trainer: Any) -> Any:
+            steps = base.num_training_batches.fget(trainer)
+            is_asked = steps == inf and is_users(sys._getframe(1).f_globals.get("__name__", ""))
+            return self.steps() if is_asked and "sampler" in vars(federation) else steps
+
+        patches.override(trainer, num_training_batches=property(num_training_batches))
+        patches.wrap(trainer.fit_loop, "on_advance_start", self._start_epoch)
+
+    def _start_epoch(self, start: Callable[[], None]) -> None:
+        self._has_epoch = True
+        with Patch(self, "_is_starting", not self._trainer.fit_loop.restarted_mid_epoch):
+            start()
+
+    def steps(self) -> float:
+        """The Trainer steps of the current epoch; those of the longest possible one until its cohorts are known."""
+        federation, sampler, epoch = self._federation, self._federation.sampler, self._trainer.current_epoch
+        if sampler.max_steps_per_epoch >= ENDLESS:
+            return inf
+        if epoch in self._known:
+            return self._known[epoch]
+        done = 0 if self._is_starting else self._trainer.fit_loop.epoch_loop.batch_progress.current.processed
+        if self._has_epoch and done and federation.round == federation.epoch_start and not federation.joint_index:
+            return done  # it is over
+        if not (self._has_epoch and sampler.knows_later_rounds and (sampler.foresees or federation.has_asked_rule)):
+            return sampler.max_steps_per_epoch
+        rounds = range(federation.round, federation.epoch_start + sampler.rounds_per_epoch)
+        planned = sum(sampler.joint_steps_for(turns) for round in rounds for turns in sampler.turns_in(round))
+        self._known = {epoch: done - federation.joint_index + planned}
+        return self._known[epoch]

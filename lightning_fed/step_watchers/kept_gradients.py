@@ -1,0 +1,48 @@
+"""Notices a parameter that plain Lightning would step with a gradient of zeros, which clients do not keep."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_fed._lightning import LightningModule, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
+
+
+def watch_kept_gradients(module: LightningModule, patches: Patches) -> None:
+    """Warn if ``optimizer_zero_grad`` keeps gradient tensors, and a parameter no longer gets a gradient."""
+    own, stepped = patches.enter_context(Patches()), set[Tensor]()
+    is_tested = False
+
+    def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+        return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+    def zero_grad(hook: Callable[..., None], epoch: int, batch_idx: int, optimizer: Optimizer) -> None:
+        nonlocal is_tested
+        unused = (each for each in parameters_of(optimizer) if each.requires_grad and each.grad is None)
+        if is_tested or (probe := next(unused, None)) is None:
+            return hook(epoch, batch_idx, optimizer)
+        probe.grad, is_tested = torch.zeros_like(probe), True
+        hook(epoch, batch_idx, optimizer)
+        if getattr(probe, "grad", None) is None:
+            own.close()
+        probe.grad = None
+
+    def before_step(hooks: Callable[..., None], module: Any, optimizer: Optimizer) -> None:
+        with_gradient = {each for each in parameters_of(optimizer) if each.grad is not None}
+        if not stepped <= with_gradient:
+            rank_zero_warn(
+                "optimizer_zero_grad keeps gradients of zeros, with which plain Lightning goes on applying momentum "
+                "and weight decay to unused or frozen parameters. Clients that take turns skip these, as with "
+                "set_to_none=True. To step one anyway, add 0 * parameter.sum() to the loss."
+            )
+            own.close()
+        stepped.update(with_gradient)
+        hooks(module, optimizer)
+
+    own.wrap(module, "optimizer_zero_grad", zero_grad)
+    own.wrap(module.trainer.precision_plugin, "_after_closure", before_step)
