@@ -147,11 +147,12 @@ class SecondRank:
 
 def fit_as_rank(rank, p, port, folder, resume):
     """The record and the error, one of which is None."""
+    run = error = None
     with as_rank(rank, port):
         try:
-            return fit(p, records=False, folder=folder, resume=resume), None
+            run = fit(p, records=False, folder=folder, resume=resume)
         except Outcome as outcome:
             traceback.print_exception(outcome)
             error = type(outcome)(*outcome.args)
-    gc.collect()  # closes the connections, on which the other rank may be waiting
-    return None, error
+    gc.collect()  # closes the connections: the other rank may wait on them, and a forked loader would hang on them
+    return run, error
