@@ -68,12 +68,16 @@ class LayerFlags:
                     self._postponed[name] = new
                     setattr(*self._places[name], old)
 
+    def changes(self) -> dict[str, bool]:
+        """The flags that steps have changed, as they are going to be after this one."""
+        if (flags := self.read()) == self._at_step and not self._of_steps:
+            return self._postponed
+        pairs = zip(self._places, self._at_step, flags)
+        return {name: new for name, old, new in pairs if old != new or name in self._of_steps} | self._postponed
+
     def end_step(self) -> None:
         self.load(self._postponed)
-        self._postponed = {}
-        if (flags := self.read()) != self._at_step or self._of_steps:
-            changes = zip(self._places, self._at_step, flags)
-            self._of_steps |= {name: new for name, old, new in changes if old != new or name in self._of_steps}
+        self._of_steps, self._postponed = self._of_steps | self.changes(), {}
 
     def state(self, is_validating: bool) -> dict[str, bool]:
         """What steps have changed. A resumed fit does not repeat that if a saved attribute says that it is done."""

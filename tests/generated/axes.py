@@ -293,3 +293,5 @@ def draw_methods(p):
     if p["strategy"] in CLUSTERED:
         for key in ("restores_best", "reads_logs", "renorms"):
             p.pop(key, None)
+    if p["strategy"] == "fedins":  # which adds its pool to the head, so that an earlier copy no longer matches
+        p.pop("averaged_model", None)

@@ -40,7 +40,10 @@ OF_ALL_CLIENTS = (
     *("shrinks", "snapshot", "resets_teacher", "swa", "pruning", "restores_best", "reads_logs", "early_stopping"),
     *("max_steps", "min_steps", "min_epochs", "frequency", *VALIDATION),
 )
-BY_GLOBAL_STEP = {"warm_up_by_hand", "reads_progress", "rate_by_step", "factor", "thaws", "ends_epoch"}
+BY_LARGEST_CLIENT = {
+    *("warm_up_by_hand", "reads_progress", "rate_by_step", "factor", "thaws"),
+    *("ends_epoch", "freezes_in_step", "decays_in_step"),
+}
 OF_MODULE = ("train_", "val_", "test_", "lr-", "logit")
 PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
 # The keys with which a rewrite changes the result, as it does in plain Lightning.
@@ -88,6 +91,7 @@ def checks_for(p, rng=None):
         "replicas": not {"precision", *PER_RANK, "batchnorm", "dropout", "random_hook"} & {*p}
         and not {"baseline", "lazy_loss", "branch", "skips", "augment", "sampler", "stream"} & {*p}
         and not {"penalty", "recomputes", "queue", "mixes", "many_logs"} & {*p}  # nor are these means over samples
+        and not {"adversarial", "carries", "remembers", "counts_classes", "adapts", "hooks_gradients"} & {*p}
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
         "alone": True,
@@ -364,7 +368,7 @@ class Trial:
             p = without(p, *[key] * (p.get(key) == value))
         if "unequal" in p:  # the largest client counts the steps
             p = without(p, *["scheduler"] * (p.get("scheduler") in LENGTH_OF_FIT), "limit_train_batches", "ramps")
-            if p.get("scheduler") == "warm_up" or BY_GLOBAL_STEP & {*p}:
+            if p.get("scheduler") == "warm_up" or BY_LARGEST_CLIENT & {*p}:
                 p["max_epochs"] = 1
         sizes, run = [*map(len, shards(p))], None
         for client in {sizes.index(min(sizes)), len(sizes) - 1}:

@@ -62,6 +62,21 @@ class RampsWithinEpoch:
         return super().regularized(loss, y) * (1 + vars(self).pop("progress", 0))
 
 
+class FreezesAtOneStep:
+    def on_train_batch_end(self, outputs, batch, batch_idx):
+        super().on_train_batch_end(outputs, batch, batch_idx)
+        if (self.current_epoch, batch_idx) == (0, 2):
+            self.net.encoder.requires_grad_(False)
+            self.net.norm.eval()
+
+
+class DecaysInStep:
+    def training_step(self, batch, batch_idx):
+        if "scheduler" not in self.p:
+            self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.95
+        return super().training_step(batch, batch_idx)
+
+
 class EndsEpochEarly:
     def on_train_batch_start(self, batch, batch_idx):
         return -1 if batch_idx == 2 and self.current_epoch == 1 else super().on_train_batch_start(batch, batch_idx)
@@ -256,6 +271,8 @@ MANUAL = {"accumulates": AccumulatesByHand, "critic": StepsCriticMoreOften}
 METHODS = {
     "decays_at_last_batch": DecaysAtLastBatch,
     "ramps": RampsWithinEpoch,
+    "freezes_in_step": FreezesAtOneStep,
+    "decays_in_step": DecaysInStep,
     "ends_epoch": EndsEpochEarly,
     "reconfigures": ReconfiguresOptimizers,
     "schedules_decay": SchedulesWeightDecay,

@@ -7,40 +7,46 @@ from typing import Any
 
 import numpy as np
 
-from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.steps.local_step import LocalStep
+
+Entries = tuple[dict[str, Any], Sequence[str]]  # a dictionary, and some of its keys
 
 
 class IdleRanks:
-    """Copies step counts, hyperparameters and the schedulers' numbers from the rank with the largest client.
+    """Copies step counts, rates, the schedulers' numbers and the layers' flags from the rank with the largest client.
 
-    They may depend on data, so they leave no site.
-
-    Args:
-        federation: whose ranks.
-        every_step: copy them not only at the end of a phase, because the module decides when ``global_step`` advances.
+    That happens at the end of a phase, and under manual optimization, where the module decides when ``global_step``
+    advances, after every step. These values may depend on data, so they leave no site.
     """
 
-    def __init__(self, federation: Federation, every_step: bool) -> None:
-        self._federation, self._every_step = federation, every_step
+    def __init__(self, local: LocalStep) -> None:
+        self._local, self._federation = local, local.federation
         self._phase: tuple[int, int] | None = None
         self._stops: list[int] = []  # of each host: the number of the first joint step without work
         self._end = 0  # of the phase
 
-    def follow(self, joint: JointBatch, places: Sequence[tuple[dict[str, Any], Sequence[str]]]) -> None:
-        """After a joint step, overwrite these keys of these dictionaries where that is due; a collective call."""
-        federation = self._federation
+    def follow(self, joint: JointBatch, counters: Sequence[Entries]) -> None:
+        """A joint step is over; a collective call."""
+        federation, local = self._federation, self._local
         if self._phase != (joint.round, joint.phase):
             self._plan(joint)
         done, stops = joint.index + 1, self._stops
-        if min(stops) == max(stops) or not (done == self._end or (self._every_step and done >= min(stops))):
+        is_due = done == self._end or (done >= min(stops) and not local.module.automatic_optimization)
+        if min(stops) == max(stops) or not is_due:
             return
-        values = [{key: place[key] for key in keys if is_numeric(place[key])} for place, keys in places]
-        leader = federation.layout.ranks_of(stops.index(max(stops))).start
-        answers = federation.ranks.gather_plain(values if federation.ranks.global_rank == leader else None)
-        stop = stops[federation.exchange.host]
-        for (place, _), theirs in zip(places, next(filter(None, answers), ()) if done >= stop < max(stops) else ()):
+        places = [*counters, *local.bank.training.entries.hyperparameters(), *local.schedulers.attributes()]
+        numbers = [{key: place[key] for key in keys if is_numeric(place[key])} for place, keys in places]
+        mine = numbers, [*federation.position.applied_rates.state().items()], local.flags.changes()
+        leads = federation.ranks.global_rank == federation.layout.ranks_of(stops.index(max(stops))).start
+        answer = next(filter(None, federation.ranks.gather_plain(mine if leads else None)), None)
+        if answer is None or not done >= stops[federation.exchange.host] < max(stops):
+            return
+        for (place, _), theirs in zip(places, answer[0]):
             place.update({key: tuple(new) if type(place.get(key)) is tuple else new for key, new in theirs.items()})
+        federation.position.applied_rates = AppliedRates(dict(answer[1]))
+        local.flags.load(answer[2])
 
     def _plan(self, joint: JointBatch) -> None:
         sampler, exchange = self._federation.sampler, self._federation.exchange

@@ -11,14 +11,21 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_fed._lightning import Closure, ClosureResult, LightningModule, PassThroughProfiler, WarningCache
+from lightning_fed._lightning import (
+    Closure,
+    ClosureResult,
+    LightningModule,
+    PassThroughProfiler,
+    WarningCache,
+    rank_zero_warn,
+)
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.rounds.ends import finish_joint_step
 from lightning_fed.federation.steps.direct_calls import Outcome, backpropagate, loss_and_extra
-from lightning_fed.federation.steps.idle_ranks import IdleRanks
+from lightning_fed.federation.steps.idle_ranks import Entries, IdleRanks
 from lightning_fed.federation.steps.last_batches import LastBatches
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
@@ -50,7 +57,8 @@ class JointStep:
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         self.manual, self._manual_steps = manual(self.local), [1] * 4  # see `run_manual`
         self._is_first_step, self._last_batches = True, LastBatches(self.local)
-        self._idle_ranks = IdleRanks(federation, every_step=not module.automatic_optimization)
+        self._idle_ranks, self._seen_counts = IdleRanks(self.local), set[int]()
+        self._is_one_site = federation.ranks.site.world_size == federation.ranks.world_size
         self.runs_clients = False
         self._outcome: Outcome | None = None
         self.hooks = ModuleHooks(self.local)
@@ -255,6 +263,12 @@ class JointStep:
             is_early = part.client in self._last_batches.early
             counts.setdefault(is_early, [owner[name] - start for (owner, name), start in zip(counters, starts)])
         self._manual_steps = counts[min(counts)] if counts else self._manual_steps
+        self._seen_counts.update(count[1] for count in counts.values())
+        if not (joint.parts or self._is_one_site) and len(self._seen_counts) > 1:
+            rank_zero_warn(
+                "training_step takes a varying number of optimizer steps, which this site must guess while larger ones "
+                "go on, so its global_step and per-step schedulers can differ from theirs. Set local_steps."
+            )
         self._inform_idle_ranks(joint)
         # global_step advances as if for one client, also on a rank whose clients have no work left in this round.
         for (owner, name), start, steps in zip(counters, starts, self._manual_steps):
@@ -265,7 +279,7 @@ class JointStep:
         self._finish(joint)
         return output
 
-    def _manual_counters(self) -> list[tuple[dict[str, Any], Sequence[str]]]:
+    def _manual_counters(self) -> list[Entries]:
         """A module that steps past Lightning may advance any of these itself."""
         progress = self._trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress
         return [(vars(progress.total), COUNTERS), (vars(progress.current), COUNTERS)]
@@ -285,9 +299,8 @@ class JointStep:
         self.local.part = None
         self.local.schedulers.end_step(is_typical=not self._last_batches.end_step(joint))
         self.hooks.end_step()
-        if self.federation.ranks.site.world_size == self.federation.ranks.world_size > 1:
-            groups, schedulers = self.bank.training.entries.hyperparameters(), self.local.schedulers.attributes()
-            self._idle_ranks.follow(joint, [*self._manual_counters(), *groups, *schedulers])
+        if self._is_one_site and self.federation.ranks.world_size > 1:
+            self._idle_ranks.follow(joint, self._manual_counters())
         for watched in self.hooks.callbacks.watched.values():
             watched.decide()
         self.federation.consensus.invalidate()
