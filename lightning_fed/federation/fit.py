@@ -19,6 +19,7 @@ from lightning_fed.federation.data.client_evaluation import ClientEvaluationData
 from lightning_fed.federation.data.epoch_limit import EpochLimit
 from lightning_fed.federation.data.full_batch import client_copy
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.module.auxiliary import join_auxiliary
 from lightning_fed.federation.module.growing_rows import GrowingRows
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
@@ -149,6 +150,7 @@ class Fit:
         """Each client has its own, also if user code trains with others later on (``trainer.optimizers = [...]``)."""
         bank, module = self.federation.bank, self.joint_step.module
         if bank.training.given != module.trainer.optimizers:
+            join_auxiliary(module, module.trainer.optimizers)
             check_training(self.federation, module)
             bank.put_away()
             bank.training.use(module.trainer.optimizers, bank.training.scaler, bank.training.keep_gradients)

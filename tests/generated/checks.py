@@ -99,6 +99,8 @@ def checks_for(p, rng=None):
         # The others change the model after its last validation.
         "evaluated": not {"shrinks", "draws", "pruning", "swa", "overfit_batches"} & {*p},
     }
+    if "ends_epoch" in p and {"unequal", "per_client", "participation", "cohort_size", "cohort_fraction"} & {*p}:
+        applies["ranks"] = False  # it raises an error if another rank is idle, which cannot be known in advance
     applies["moved"] = applies["resume"] and applies["ranks"] and p.get("save") not in SHORTER
     applies["rewritten"] = "rewrite" in p and not {*p} & CHANGED_BY.get(p["rewrite"], set())
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]

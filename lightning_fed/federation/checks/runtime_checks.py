@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container
+from itertools import chain
 
 from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer, rank_zero_warn
 from lightning_fed.federation.callbacks.probes import probe_tensors
@@ -37,21 +39,37 @@ def check_no_new_parameters(federation: Federation, module: LightningModule, fro
 
 
 def warn_of_unequal_counts(federation: Federation) -> None:
-    """Warn about a layer whose float buffers are averaged, while clients differ in its integer buffers."""
+    """Warn about a layer whose float buffers are averaged, while clients differ in its integer buffers; collective."""
     bank = federation.bank
-    if federation.policy.float_buffers != "mix" or len(bank.present) < 2 or not bank.counter_layers:
-        return
     averaged = {layer.name.rpartition(".")[0] for layer in bank.buffer_layers}
     sizes = [layer.size for layer in bank.counter_layers]
-    for layer, columns in zip(bank.counter_layers, bank.counters.matrix.split(sizes, dim=1)):
+    layers = zip(bank.counter_layers, bank.counters.matrix.split(sizes, dim=1) if sizes else ())
+    for layer, columns in layers if federation.policy.float_buffers == "mix" else ():
         path, _, key = layer.name.rpartition(".")
-        if path in averaged and key != "num_batches_tracked" and bool((columns != columns[0]).any()):
-            rank_zero_warn(
-                f"Clients differ in the integer buffer {layer.name!r}, and keep their own, but the float buffers "
-                "beside it are averaged. If they belong together, as a count and a sum do, make it a float buffer or "
-                "set float_buffers='local'."
-            )
-            return
+        if path in averaged and key != "num_batches_tracked":
+            sums = federation.ranks.site.gather_plain(columns.sum(dim=1).unique()[:2].tolist())
+            if len({*chain(*sums)}) > 1:
+                rank_zero_warn(
+                    f"Clients differ in the integer buffer {layer.name!r}, and keep their own, but the float buffers "
+                    "beside it are averaged. If they belong together, as a count and a sum do, make it a float buffer "
+                    "or set float_buffers='local'."
+                )
+                return
+
+
+def warn_of_stale_averages(federation: Federation) -> None:
+    """Warn if the module shows the mean of moving averages of which some have had far fewer updates."""
+    names, sampler = federation.consensus.weight_copies, federation.sampler
+    if not names or federation.policy.evaluate == "personal":
+        return
+    turns = federation.turns[: federation.num_trained].tolist()
+    steps = [sampler.work.batches_per_phase(size, count) for size, count in zip(sampler.sizes, turns)]
+    if sum(steps) < 0.7 * len(steps) * max(steps):
+        rank_zero_warn(
+            f"Each client keeps its own {re.split('[#[]', names[0])[0]!r}, and idle or small clients update it less "
+            "often, so the mean that the module shows lags behind the model. To evaluate a moving average, use "
+            "EMAWeightAveraging, or keep it in persistent buffers, which are averaged like weights."
+        )
 
 
 def check_accumulation(federation: Federation, trainer: Trainer) -> None:

@@ -25,11 +25,16 @@ class WeightCopies:
         named = *self._module.named_parameters(remove_duplicate=False), *self._module.named_buffers()
         return Counter(tensor.shape for _, tensor in named if not nn.parameter.is_lazy(tensor))
 
+    @cached_property
+    def _dimensions(self) -> int:
+        """A copy must include a matrix, unless the module has none."""
+        return 2 if any(len(shape) > 1 for shape in self._shapes) else 1
+
     def find(self, path: str, value: Any, depth: int = 0) -> Iterator[tuple[str, Tensor]]:
         """Their float tensors, each after a path that is the same for all clients."""
         parts = [*entries_of(value).values()] if id(value) not in self._common and depth <= DEPTH else []
         tensors = [each for each in parts if type(each) is Tensor and each.layout == strided]
-        if any(each.dim() > 1 for each in tensors) and len(tensors) >= min(2, self._shapes.total()):
+        if any(each.dim() >= self._dimensions for each in tensors) and len(tensors) >= min(2, self._shapes.total()):
             if Counter(each.shape for each in tensors) <= self._shapes and not all(map(is_mask, tensors)):
                 floats = (each for each in tensors if each.is_floating_point())
                 yield from ((f"{path}#{number}{[*each.shape]}", each) for number, each in enumerate(floats))

@@ -68,12 +68,12 @@ class Auxiliary:
             if self.module is not None:
                 owner.add_module(AUXILIARY, self.module)
 
-    def join(self, owner: LightningModule, optimizers: Sequence[Optimizer]) -> None:
-        """Add its parameters to the parameter group of the module's last trained parameter."""
-        if self.module is None:
-            return
-        groups = {id(each): group for one in optimizers for group in one.param_groups for each in group["params"]}
+
+def join_auxiliary(owner: LightningModule, optimizers: Sequence[Optimizer]) -> None:
+    """Add an auxiliary module's parameters to the parameter group of the module's last trained parameter."""
+    groups = {id(each): group for one in optimizers for group in one.param_groups for each in group["params"]}
+    named = getattr(owner, AUXILIARY, nn.Module()).named_parameters(AUXILIARY)
+    if missing := {name: parameter for name, parameter in named if id(parameter) not in groups}:
         group = next(groups[id(each)] for each in reversed([*owner.parameters()]) if id(each) in groups)
-        for name, parameter in self.module.named_parameters(AUXILIARY):
-            group["params"].append(parameter)
-            group.get("param_names", []).append(name)
+        group["params"] += missing.values()
+        group.get("param_names", []).extend(missing)

@@ -28,12 +28,14 @@ class Consensus:
         is_stale: rows have changed since it was computed.
         is_shown: the module is that model on all ranks, and user code may have written into it.
         measures_coherence: a callback wants the ``coherence`` of the current round's updates.
+        weight_copies: the paths of the clients' own teachers and moving averages, whose mean it has.
     """
 
     def __init__(self, federation: Federation) -> None:
         self.federation = federation
         self.is_stale, self.is_shown, self.measures_coherence = False, True, False
         self.coherence: float | None = None
+        self.weight_copies: list[str] = []
 
     def invalidate(self) -> None:
         self.is_stale = True
@@ -62,6 +64,7 @@ class Consensus:
         if is_new:
             has_any = federation.may_have_own_values
             means = self.means_of_frozen() if has_any else {}
+            self.weight_copies = [*means]
             bank.own.unite(means, numbers_of_all(federation) if has_any else {})
             bank.own.show()
             if not is_settled:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -30,8 +30,7 @@ class IdleRanks:
     def follow(self, joint: JointBatch, counters: Sequence[Entries]) -> None:
         """A joint step is over; a collective call."""
         federation, local = self._federation, self._local
-        if self._phase != (joint.round, joint.phase):
-            self._plan(joint)
+        self._plan(joint)
         done, stops = joint.index + 1, self._stops
         is_due = done == self._end or (done >= min(stops) and not local.module.automatic_optimization)
         if min(stops) == max(stops) or not is_due:
@@ -48,7 +47,20 @@ class IdleRanks:
         federation.position.applied_rates = AppliedRates(dict(answer[1]))
         local.flags.load(answer[2])
 
+    def check_early_end(self, start: Callable[..., int | None], *args: Any) -> int | None:
+        """Run ``on_train_batch_start``; raise a ValueError if it ends the epoch, which an idle rank cannot know."""
+        if (answer := start(*args)) == -1:
+            self._plan(joint := self._federation.position.joint_batch)
+            if joint.index >= min(self._stops):
+                raise ValueError(
+                    "on_train_batch_start returns -1, but another rank has no minibatch left in this round. Set "
+                    "local_steps or limit_train_batches, or return None from training_step to leave out a minibatch."
+                )
+        return answer
+
     def _plan(self, joint: JointBatch) -> None:
+        if self._phase == (joint.round, joint.phase):
+            return
         sampler, exchange = self._federation.sampler, self._federation.exchange
         turns = sampler.turns_in(joint.round)
         first, now = sum(map(sampler.joint_steps_for, turns[: joint.phase])), turns[joint.phase]

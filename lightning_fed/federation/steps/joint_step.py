@@ -25,6 +25,7 @@ from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.rounds.ends import finish_joint_step
 from lightning_fed.federation.steps.direct_calls import Outcome, backpropagate, loss_and_extra
+from lightning_fed.federation.steps.hooks_in_use import START
 from lightning_fed.federation.steps.idle_ranks import Entries, IdleRanks
 from lightning_fed.federation.steps.last_batches import LastBatches
 from lightning_fed.federation.steps.local_step import LocalStep
@@ -57,8 +58,8 @@ class JointStep:
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         self.manual, self._manual_steps = manual(self.local), [1] * 4  # see `run_manual`
         self._is_first_step, self._last_batches = True, LastBatches(self.local)
-        self._idle_ranks, self._seen_counts = IdleRanks(self.local), set[int]()
-        self._is_one_site = federation.ranks.site.world_size == federation.ranks.world_size
+        ranks, self._seen_counts = federation.ranks, set[int]()
+        self._idle_ranks = IdleRanks(self.local) if ranks.site.world_size == ranks.world_size > 1 else None
         self.runs_clients = False
         self._outcome: Outcome | None = None
         self.hooks = ModuleHooks(self.local)
@@ -70,6 +71,8 @@ class JointStep:
         self.hooks.install(begin, patches)
         if self.federation.num_clients > 1:
             self._last_batches.install(patches)
+        if self._idle_ranks is not None:
+            patches.wrap(self.module, START, self._idle_ranks.check_early_end)
         patches.wrap(self._trainer.fit_loop.epoch_loop.automatic_optimization, "_training_step", self._may_skip)
 
     def _may_skip(self, step: Callable[[Any], ClosureResult], kwargs: Any) -> ClosureResult:
@@ -264,7 +267,7 @@ class JointStep:
             counts.setdefault(is_early, [owner[name] - start for (owner, name), start in zip(counters, starts)])
         self._manual_steps = counts[min(counts)] if counts else self._manual_steps
         self._seen_counts.update(count[1] for count in counts.values())
-        if not (joint.parts or self._is_one_site) and len(self._seen_counts) > 1:
+        if not (joint.parts or self._idle_ranks) and len(self._seen_counts) > 1 and self._trainer.world_size > 1:
             rank_zero_warn(
                 "training_step takes a varying number of optimizer steps, which this site must guess while larger ones "
                 "go on, so its global_step and per-step schedulers can differ from theirs. Set local_steps."
@@ -299,7 +302,7 @@ class JointStep:
         self.local.part = None
         self.local.schedulers.end_step(is_typical=not self._last_batches.end_step(joint))
         self.hooks.end_step()
-        if self._is_one_site and self.federation.ranks.world_size > 1:
+        if self._idle_ranks is not None:
             self._idle_ranks.follow(joint, self._manual_counters())
         for watched in self.hooks.callbacks.watched.values():
             watched.decide()

@@ -126,7 +126,8 @@ class LocalStep:
         self.before_turn(part)
         self.bank.own.begin_turn(part.client)
         if part.client != self.bank.bound:
-            self.bank.training.entries.begin_turn()
+            if self.part is not part:  # else its turn goes on, with the rates that its hook has set
+                self.bank.training.entries.begin_turn()
             self.bank.bind_client(part.client)
         self.part = part
         self.passes.part, self.passes.seed = part, self.seed_of(part)

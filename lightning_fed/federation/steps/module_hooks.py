@@ -93,7 +93,11 @@ class ModuleHooks:
                 return None
         local.settle()
         self._check_answers(answers)
-        return -1 if any(answers) else None
+        if not any(answers):
+            return None
+        if (results := self.module.trainer._results) is not None:
+            results.batch = None  # else the epoch's hooks would infer a batch size from a placeholder
+        return -1
 
     def start(self, part: ClientBatch) -> None:
         """A client's step follows in this turn."""

@@ -24,7 +24,7 @@ from lightning_fed.federation.data.client_evaluation import ClientEvaluationData
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.launch.agreement import SAME_MODEL, compare_optimizers, model_facts, require_agreement
-from lightning_fed.federation.module.auxiliary import Auxiliary
+from lightning_fed.federation.module.auxiliary import Auxiliary, join_auxiliary
 from lightning_fed.federation.module.initial_model import broadcast_module, common_tensors
 from lightning_fed.federation.module.lazy_layers import initialize_lazy_layers
 from lightning_fed.federation.module.memory_format import kept_memory_format
@@ -161,7 +161,7 @@ class ClientSetup:
         federation, trainer = self.federation, module.trainer
         with self._auxiliary.hidden(module):
             strategy.setup_optimizers(trainer)
-        self._auxiliary.join(module, strategy.optimizers)
+        join_auxiliary(module, strategy.optimizers)
         if new_parameters(federation, module) and self._checkpointing.resume is None and self._can_broadcast:
             federation.bank.export()  # configure_optimizers has created or unfrozen some, so the rows are made again
             strategy.model_to_device()

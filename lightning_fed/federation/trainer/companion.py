@@ -12,7 +12,11 @@ from lightning_fed.federation.callbacks.lightning_callbacks import adapt_callbac
 from lightning_fed.federation.callbacks.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.checkpoints.saving import FLAGS, KEY, LAST_STEP, UNFROZEN
-from lightning_fed.federation.checks.runtime_checks import check_monitors, warn_of_unequal_counts
+from lightning_fed.federation.checks.runtime_checks import (
+    check_monitors,
+    warn_of_stale_averages,
+    warn_of_unequal_counts,
+)
 from lightning_fed.federation.data.training_data import request_whole
 from lightning_fed.federation.data.visible_loader import show_minibatches
 from lightning_fed.federation.fit import Fit
@@ -169,6 +173,7 @@ class Companion(EngineCallback):
             self.fit.between_steps.before_validation()
             federation.consensus.refresh()
         warn_of_unequal_counts(federation)
+        warn_of_stale_averages(federation)
         begin_epoch(federation)
         federation.align_parameters()
         # Else Lightning leaves out the schedulers that look at a metric, if the run was resumed in this epoch.

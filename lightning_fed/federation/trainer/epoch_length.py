@@ -36,7 +36,7 @@ class EpochLength:
             start()
 
     def steps(self) -> float:
-        """The Trainer steps of the current epoch; those of the longest possible one until its cohorts are known."""
+        """The Trainer steps of the current epoch; until its cohorts are known, as if all clients took part."""
         federation, sampler, epoch = self._federation, self._federation.sampler, self._trainer.current_epoch
         if sampler.max_steps_per_epoch >= ENDLESS:
             return inf
@@ -46,7 +46,10 @@ class EpochLength:
         if self._has_epoch and done and federation.round == federation.epoch_start and not federation.joint_index:
             return done  # it is over
         if not (self._has_epoch and sampler.knows_later_rounds and (sampler.foresees or federation.has_asked_rule)):
-            return sampler.max_steps_per_epoch
+            of_all = federation.forecast_turns(federation.round, dict.fromkeys(range(federation.num_trained), 1))
+            return max(
+                sampler.max_steps_per_epoch, sampler.rounds_per_epoch * sum(map(sampler.joint_steps_for, of_all))
+            )
         rounds = range(federation.round, federation.epoch_start + sampler.rounds_per_epoch)
         planned = sum(sampler.joint_steps_for(turns) for round in rounds for turns in sampler.turns_in(round))
         self._known = {epoch: done - federation.joint_index + planned}

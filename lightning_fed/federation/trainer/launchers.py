@@ -92,6 +92,8 @@ def replaceable_group() -> Iterator[None]:
     finally:
         if not is_replaced or has_single_rank_group():
             destroy_groups()
+            if ignite := sys.modules.get("ignite.distributed"):  # whose metrics would go on using the group
+                ignite.sync()
 
 
 def adapted(launcher: Any) -> Any:

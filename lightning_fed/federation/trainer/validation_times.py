@@ -72,7 +72,10 @@ class ValidationTimes:
             )
 
     def _assign(self, length: float) -> None:
-        interval, length = self._interval or 0, min(length, self._federation.sampler.max_steps_per_epoch)
+        interval, length = (
+            self._interval or 0,
+            self._federation.sampler.max_steps_per_epoch if length == inf else length,
+        )
         every = min(interval, length) if isinstance(interval, int) else interval * length
         self._trainer.val_check_batch = self._assigned = max(1, int(every))
 
