@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -11,6 +12,7 @@ from torch.utils.data import DataLoader, Dataset
 from lightning_fed._lightning import CombinedLoader, sized_len
 from lightning_fed.checks import check_num_clients
 from lightning_fed.files.client_ids import id_order
+from lightning_fed.module_state.shared_values import is_users
 
 
 class ClientLoaders:
@@ -104,6 +106,16 @@ class ClientLoaders:
             raise ValueError("Iterating over ClientLoaders(function) needs its num_clients argument.")
         for client in range(self.num_clients):
             yield from minibatches(self.loader(client))
+
+    def __len__(self) -> int:
+        """The minibatches of all clients. Only user code gets it: to Lightning, this is a stream."""
+        if callable(self.clients) or not is_users(sys._getframe(1).f_globals.get("__name__")):
+            raise TypeError("ClientLoaders has no length here. Read trainer.estimated_stepping_batches.")
+        loaders = (self.loader(client, optional=True) for client in range(len(self.clients)))
+        return sum(map(len, loaders))
+
+    def __bool__(self) -> bool:
+        return True
 
 
 def minibatches(loader: Any) -> Iterator[Any]:

@@ -149,12 +149,15 @@ class Fit:
     def _take_new_optimizers(self) -> None:
         """Each client has its own, also if user code trains with others later on (``trainer.optimizers = [...]``)."""
         bank, module = self.federation.bank, self.joint_step.module
-        if bank.training.given != module.trainer.optimizers:
-            join_auxiliary(module, module.trainer.optimizers)
+        listed = module.trainer.optimizers
+        # After `trainer.optimizers[i] = ...`, `self.optimizers()` still returns the earlier one.
+        wrapped = [each.optimizer for each in module.trainer.strategy._lightning_optimizers]
+        if bank.training.given != (optimizers := [*listed, *(each for each in wrapped if each not in listed)]):
+            join_auxiliary(module, listed)
             check_training(self.federation, module)
             bank.put_away()
-            bank.training.use(module.trainer.optimizers, bank.training.scaler, bank.training.keep_gradients)
-            scale_rates(self.federation, module.trainer.optimizers, self.patches)
+            bank.training.replace(optimizers)
+            scale_rates(self.federation, optimizers, self.patches)
 
     def worker_results(self) -> dict[str, Any]:
         return {"client_metrics": self.client_metrics}

@@ -6,6 +6,7 @@ import torch
 
 from tests.generated import problem
 from tests.generated.learner import assign, flatten
+from tests.generated.problem import has_statistics
 from tests.generated.verdicts import Skipped
 
 
@@ -19,7 +20,7 @@ def median(rows):
 
 class Algorithm:
     def __init__(self, p, clients):
-        self.p, self.clients, self.mixes_buffers = p, clients, "float_buffers" not in p and "batchnorm" in p
+        self.p, self.clients, self.mixes_buffers = p, clients, "float_buffers" not in p and has_statistics(p)
 
     def download(self, client):
         pass

@@ -289,9 +289,15 @@ def draw_methods(p):
         p.maybe(p.rng.choice([*MANUAL]), 0.6)
     if p.rng.random() < 0.75:
         return
-    p.flags(**dict.fromkeys(METHODS, 0.12))
+    p.flags(**dict.fromkeys(METHODS, 0.08))
+    p.maybe("layer", 0.25, "attention", "instance_norm", "cumulative_norm", "orthogonal", "prelu")
+    if p.get("layer") == "cumulative_norm":
+        p.pop("swa", None)  # which does not support BatchNorm
+    p.maybe("optimizer", 0.15, "adamax", "asgd", "fused", "foreach")
+    if p.get("scheduler") == "warm_up":
+        p.maybe("scheduler", 0.7, "sequential", "cyclic", "restarts")
     if p["strategy"] in CLUSTERED:
-        for key in ("restores_best", "reads_logs", "renorms"):
+        for key in ("restores_best", "reads_logs", "renorms", "writes_vector"):
             p.pop(key, None)
     if p["strategy"] == "fedins":  # which adds its pool to the head, so that an earlier copy no longer matches
         p.pop("averaged_model", None)

@@ -12,9 +12,8 @@ from tests.generated import schedule
 from tests.generated.axes import LENGTH_OF_FIT, SHORTER
 from tests.generated.fits import fit, save_after_fit, use_after_fit, validate_after_fit
 from tests.generated.learner import Learner, flatten
-from tests.generated.methods import MANUAL
 from tests.generated.options import OF_STRATEGY, strategy_class
-from tests.generated.problem import max_epochs, num_clients, shards
+from tests.generated.problem import PER_STEP, has_statistics, max_epochs, num_clients, shards
 from tests.generated.reference import Reference, unsupported
 from tests.generated.verdicts import Crashed, Outcome, Refused, Skipped, Verdict, Wrong
 
@@ -37,13 +36,24 @@ DELAYED = AsynchronousStrategy, OverlappedStrategy  # SWA may average only the u
 UNLIKE_ECONTROL = {"accumulate_grad_batches", "branch", "skips", "limit_train_batches"}
 # These read or write the model of all clients, or count the steps of the largest.
 OF_ALL_CLIENTS = (
-    *("shrinks", "snapshot", "resets_teacher", "swa", "pruning", "restores_best", "reads_logs", "early_stopping"),
-    *("max_steps", "min_steps", "min_epochs", "frequency", *VALIDATION),
+    *(
+        "shrinks",
+        "snapshot",
+        "resets_teacher",
+        "swa",
+        "pruning",
+        "restores_best",
+        "reads_logs",
+        "writes_vector",
+        "early_stopping",
+    ),
+    *("max_steps", "min_steps", "min_epochs", "stops_itself", "frequency", *VALIDATION),
 )
 BY_LARGEST_CLIENT = {
     *("warm_up_by_hand", "reads_progress", "rate_by_step", "factor", "thaws"),
     *("ends_epoch", "freezes_in_step", "decays_in_step"),
 }
+FINAL_WRITES = {"shrinks", "writes_vector", "swa", "pruning"}  # after the last validation, and not to clients
 OF_MODULE = ("train_", "val_", "test_", "lr-", "logit")
 PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
 # The keys with which a rewrite changes the result, as it does in plain Lightning.
@@ -78,29 +88,32 @@ def checks_for(p, rng=None):
     """The checks that apply to a program; with a generator, a sample of the costly ones."""
     applies = {
         "runs": True,
-        "schedule": not {"ends_epoch", *MANUAL} & {*p},  # these skip validations or steps, as in plain Lightning
+        "schedule": not {"ends_epoch", "stops_itself", "accumulates", "critic"} & {*p},  # which skip steps or epochs
         "reference": unsupported(p) is None,
         # As in plain Lightning, these change the weights after they were scored, and a checkpoint has no pruning masks.
-        "best": "best" in p and not {"shrinks", "draws", "pruning", "swa"} & {*p},
+        "best": "best" in p and not {*FINAL_WRITES, "draws"} & {*p},
         "resume": "pruning" not in p,
         "observers": True,
         # These compare closely, which only float64 allows.
         **dict.fromkeys(["vectorized", "traced"], "precision" not in p),
         "ranks": not {"precision", *PER_RANK} & {*p},
         # Each replica has its own batch statistics, random numbers and branches.
-        "replicas": not {"precision", *PER_RANK, "batchnorm", "dropout", "random_hook"} & {*p}
+        "replicas": not {"precision", *PER_RANK, "dropout", "random_hook"} & {*p}
         and not {"baseline", "lazy_loss", "branch", "skips", "augment", "sampler", "stream"} & {*p}
         and not {"penalty", "recomputes", "queue", "mixes", "many_logs"} & {*p}  # nor are these means over samples
         and not {"adversarial", "carries", "remembers", "counts_classes", "adapts", "hooks_gradients"} & {*p}
+        and not has_statistics(p)
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
         "alone": True,
         "apart": True,
         # The others change the model after its last validation.
-        "evaluated": not {"shrinks", "draws", "pruning", "swa", "overfit_batches"} & {*p},
+        "evaluated": not {*FINAL_WRITES, "draws", "overfit_batches"} & {*p},
     }
     if "ends_epoch" in p and {"unequal", "per_client", "participation", "cohort_size", "cohort_fraction"} & {*p}:
         applies["ranks"] = False  # it raises an error if another rank is idle, which cannot be known in advance
+    if "gathers" in p:  # on two ranks it warns, and may then hang
+        applies["ranks"] = applies["replicas"] = False
     applies["moved"] = applies["resume"] and applies["ranks"] and p.get("save") not in SHORTER
     applies["rewritten"] = "rewrite" in p and not {*p} & CHANGED_BY.get(p["rewrite"], set())
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
@@ -353,7 +366,7 @@ class Trial:
         federation = {"strategy": "gossip" if is_live else "fedavg", "optimizer_state": "keep"}
         if self.p["strategy"] == "econtrol" and not UNLIKE_ECONTROL & {*p}:
             federation = {"strategy": "econtrol", "compressor": "identity", "error_feedback": "ef"}
-        if self.p.get("evaluate") in ("both", "clients") and not {"shrinks", "swa", "pruning"} & {*p}:  # final writes
+        if self.p.get("evaluate") in ("both", "clients") and not FINAL_WRITES & {*p}:
             federation["evaluate"] = self.p["evaluate"]
         run = fit(p | federation, records=False, then=use_after_fit)
         if any(text.startswith("optimizer_zero_grad keeps") for text in run.warnings):
@@ -370,7 +383,7 @@ class Trial:
             p = without(p, *[key] * (p.get(key) == value))
         if "unequal" in p:  # the largest client counts the steps
             p = without(p, *["scheduler"] * (p.get("scheduler") in LENGTH_OF_FIT), "limit_train_batches", "ramps")
-            if p.get("scheduler") == "warm_up" or BY_LARGEST_CLIENT & {*p}:
+            if p.get("scheduler") in PER_STEP or BY_LARGEST_CLIENT & {*p}:
                 p["max_epochs"] = 1
         sizes, run = [*map(len, shards(p))], None
         for client in {sizes.index(min(sizes)), len(sizes) - 1}:
@@ -403,6 +416,8 @@ class Trial:
         if any("metrics can omit the last" in text for text in self.run.warnings):
             raise Skipped("the fit has warned that a limit of batches counts per rank")
         run = self.on_two_ranks(self.without_side_effects | {"devices": 2, **options})
+        if any("has called a collective" in text for text in run.warnings):
+            raise Wrong("warns of a collective")
         run.logged.pop("train_loss_step", None)  # covers only the rank's own clients
         self.same_as(self.run, run, 1e-6)
 

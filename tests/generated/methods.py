@@ -1,5 +1,6 @@
 """Published training methods that a module implements itself, as mixins of ``Classifier``."""
 
+import math
 from collections import deque
 
 import torch
@@ -7,6 +8,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
+from tests.generated.interventions import INTERVENTIONS
 from tests.generated.problem import CLASSES, PER_STEP
 
 LIMITS = {"limit_train_batches", "overfit_batches"}
@@ -37,6 +39,22 @@ class StepsCriticMoreOften:
                 self.lr_schedulers()[number].step()
 
 
+class StepsWithClosure:
+    def optimize(self, loss, x, y, batch_idx):
+        first, second = self.optimizers()
+
+        def closure():
+            self.zero_grad()
+            self.manual_backward(loss)
+            self.clip_gradients(first, 0.3, "norm")
+            return loss
+
+        first.step(closure=closure)
+        second.step()
+        for scheduler in self.lr_schedulers() if self.p.get("scheduler") in PER_STEP else ():
+            scheduler.step()
+
+
 class DecaysAtLastBatch:
     def training_step(self, batch, batch_idx):
         output = super().training_step(batch, batch_idx)
@@ -52,9 +70,9 @@ class DecaysAtLastBatch:
 
 class RampsWithinEpoch:
     def training_step(self, batch, batch_idx):
-        assert batch_idx < self.trainer.num_training_batches
         if "stream" not in self.p:  # whose length plain Lightning does not know
             assert self.trainer.num_training_batches == len(self.trainer.train_dataloader) or LIMITS & {*self.p}
+            assert self.trainer.num_training_batches < math.inf
             self.progress = batch_idx / self.trainer.num_training_batches
         return super().training_step(batch, batch_idx)
 
@@ -267,7 +285,7 @@ class ReadsLoggedLoss:
             self.last_loss.fill_(round(float(self.trainer.callback_metrics["train_plain"]), 2))
 
 
-MANUAL = {"accumulates": AccumulatesByHand, "critic": StepsCriticMoreOften}
+MANUAL = {"accumulates": AccumulatesByHand, "critic": StepsCriticMoreOften, "closure": StepsWithClosure}
 METHODS = {
     "decays_at_last_batch": DecaysAtLastBatch,
     "ramps": RampsWithinEpoch,
@@ -289,4 +307,5 @@ METHODS = {
     "adapts": AdaptsHyperparameter,
     "restores_best": RestoresWeights,
     "reads_logs": ReadsLoggedLoss,
+    **INTERVENTIONS,
 }

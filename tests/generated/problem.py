@@ -11,7 +11,7 @@ from torch.nn.utils import parametrizations
 from torch.optim import lr_scheduler
 
 CLASSES, FEATURES, HIDDEN, BATCH, VALIDATION_SAMPLES = 4, 6, 8, 8, 13
-PER_STEP = ("cosine", "one_cycle", "warm_up")
+PER_STEP = ("cosine", "one_cycle", "warm_up", "sequential", "cyclic", "restarts")
 
 
 def num_clients(p):
@@ -20,6 +20,10 @@ def num_clients(p):
 
 def max_epochs(p):
     return p.get("max_epochs", 3)
+
+
+def has_statistics(p):
+    return "batchnorm" in p or p.get("layer") in ("instance_norm", "cumulative_norm")
 
 
 def dtype_of(p):
@@ -63,7 +67,17 @@ class Recurrent(nn.GRU):
         return super().forward(x[None])[0][0]
 
 
+class OnTokens(nn.Sequential):
+    def forward(self, x):
+        return super().forward(x.view(len(x), 2, -1)).flatten(1)
+
+
 LAYERS = {
+    "attention": lambda: OnTokens(nn.TransformerEncoderLayer(HIDDEN // 2, 2, 4, dropout=0.0, batch_first=True)),
+    "instance_norm": lambda: OnTokens(nn.InstanceNorm1d(2, affine=True, track_running_stats=True)),
+    "cumulative_norm": lambda: OnTokens(nn.BatchNorm1d(2, momentum=None)),
+    "orthogonal": lambda: parametrizations.orthogonal(nn.Linear(HIDDEN, HIDDEN)),
+    "prelu": nn.PReLU,
     "layer_norm": partial(nn.LayerNorm, HIDDEN),
     "recurrent": partial(Recurrent, HIDDEN, HIDDEN),
     "weight_norm": lambda: parametrizations.weight_norm(nn.Linear(HIDDEN, HIDDEN)),
@@ -162,9 +176,13 @@ OPTIMIZERS = {
     "adagrad": partial(torch.optim.Adagrad, lr=0.05, initial_accumulator_value=0.1, lr_decay=0.1),
     "nesterov": partial(torch.optim.SGD, lr=0.05, momentum=0.9, nesterov=True),
     "lookahead": Lookahead,
+    "adamax": partial(torch.optim.Adamax, lr=0.01),
+    "asgd": partial(torch.optim.ASGD, lr=0.1),
+    "fused": partial(torch.optim.AdamW, lr=0.01, fused=True),
+    "foreach": partial(torch.optim.Adam, lr=0.01, foreach=True, amsgrad=True),
     "radam": partial(torch.optim.RAdam, lr=0.05),
 }
-NO_MOMENTUM = ("counting", "adagrad")
+NO_MOMENTUM = ("counting", "adagrad", "asgd")
 
 
 def optimized_parameters(p, net):
@@ -194,6 +212,11 @@ def scheduler(p, optimizer, total_steps):
             optimizer, optimizer.defaults["lr"], total_steps(), cycle_momentum=p.get("optimizer") not in NO_MOMENTUM
         ),
         "warm_up": lambda: lr_scheduler.LinearLR(optimizer, 0.2, total_iters=12),
+        "sequential": lambda: lr_scheduler.SequentialLR(
+            optimizer, [lr_scheduler.LinearLR(optimizer, 0.2, 1, 4), lr_scheduler.ExponentialLR(optimizer, 0.9)], [4]
+        ),
+        "cyclic": lambda: lr_scheduler.CyclicLR(optimizer, 0.003, 0.02, 3, cycle_momentum=False),
+        "restarts": lambda: lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 4, eta_min=0.001),
         "epochs": lambda: lr_scheduler.StepLR(optimizer, 1, 0.6),
         "plateau": lambda: lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.05),
     }[p["scheduler"]]()

@@ -28,8 +28,8 @@ def unsupported(p):
     of_module = *IDIOMS, *HOOKS, *METHODS, *MANUAL
     if {*of_module, *of_callbacks, "frequency", "param_groups", "augment", "stream", "sampler"} & {*p}:
         return "an idiom of the module, the loaders or the callbacks"
-    if p.get("layer") == "spectral_norm":
-        return "power iteration"
+    if p.get("layer") in ("spectral_norm", "cumulative_norm"):
+        return "power iteration, or statistics that depend on each client's count"
     if "attack" in p or "message_dtype" in p or ("robust" in p and p["strategy"] != "fedavg"):
         return "an attack, rounded messages or robust gossip"
     if "overfit_batches" in p and p.get("data") == "loaders":
@@ -250,6 +250,6 @@ class Reference:
         self.show()
         is_of_clients = self.run.evaluate in ("clients", "personal")  # which the reference does not repeat
         # Its BatchNorm statistics lag behind within an accumulation window, which a server does not show.
-        lags = "batchnorm" in self.p and any(each.window for each in self.clients)
+        lags = problem.has_statistics(self.p) and any(each.window for each in self.clients)
         lags &= self.p["strategy"] != "fedavg" or "float_buffers" in self.p
         self.scores[place] = self.validated[place] if is_of_clients or lags else self.model.scores()

@@ -5,6 +5,8 @@ import pytest
 from tests.generated.checks import Trial
 from tests.generated.fits import fit
 
+UNEQUAL = {"strategy": "fedavg", "clients": 3, "unequal": 15}  # with 2, 2 and 4 minibatches
+BY_HAND = UNEQUAL | {"two_optimizers": "together"}
 PROGRAMS = {
     "asynchronous clients that keep their models, on two ranks": ("ranks", {"strategy": "fedbuff", "evaluate": "both"}),
     "EControl with personalized parameters": ("reference", {"strategy": "econtrol", "own_parameters": "*head.bias"}),
@@ -219,6 +221,36 @@ PROGRAMS = {
         "runs",
         {"strategy": "fedavg", "data": "loaders", "unequal": 77, "batchnorm": True},
     ),
+    "a small client's last accumulation window": ("apart", BY_HAND | {"accumulates": True, "unequal": 11}),
+    "a rate that decays at the last minibatch": ("apart", UNEQUAL | {"decays_at_last_batch": True}),
+    "the same on an idle rank": ("ranks", BY_HAND | {"decays_at_last_batch": True, "scheduler": "epochs"}),
+    "irregular steps on an idle rank": ("ranks", BY_HAND | {"critic": True, "scheduler": "warm_up", "max_steps": 8}),
+    "a rate that steps set while a rank is idle": ("ranks", UNEQUAL | {"decays_in_step": 1, "weight_rule": "FedNova"}),
+    "freezing while a rank is idle": ("ranks", UNEQUAL | {"freezes_in_step": True, "batchnorm": True}),
+    "unused gradients of a client that is sampled twice": (
+        "ranks",
+        {"strategy": "fedavg", "two_optimizers": "together", "accumulates": True, "cohort_size": 2}
+        | {"local_steps": 3, "rounds_per_epoch": 2},
+    ),
+    "the epoch's length in a pass that chooses the cohort": (
+        "resume",
+        UNEQUAL | {"participation": True, "ramps": True, "data": "loaders", "save": "step"},
+    ),
+    "spectral norms of generated weights": ("resume", {"strategy": "hyperfl", "layer": "spectral_norm"}),
+    "spectral norms of written weights": (
+        "resume",
+        {"strategy": "fedavg", "evaluate": "both", "cohort_size": 2, "layer": "spectral_norm", "shrinks": True},
+    ),
+    "logging after a hook has ended the epoch": (
+        "observers",
+        {"strategy": "fedavg", "sam": "callback", "ends_epoch": 1},
+    ),
+    "a hook's rate for one vectorized client": ("moved", {"strategy": "fedavg", "clients": 3, "rate_by_step": True}),
+    "new optimizers for an auxiliary module": ("resume", {"strategy": "pfedgate", "save_at": 2, "reconfigures": True}),
+    "validation within phases of different lengths": (
+        "schedule",
+        {"strategy": "fedavg-ft", "local_epochs": 2, "val_check_interval": 0.7},
+    ),
 }
 
 
@@ -279,3 +311,27 @@ def test_labels_of_a_stream_without_a_length_are_counted(in_tmp_path):
         assert trainer.strategy.label_counts.sum(dim=1).tolist() == [20] * 4
 
     fit({"strategy": "ggeur", "local_steps": 2, "stream": True, "data": "loaders"}, then=check)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("program", "words"),
+    [({"strategy": "fedavg", "gathers": True}, "warns of a collective"), (UNEQUAL | {"ends_epoch": 1}, "returns -1")],
+)
+def test_two_ranks_say_what_they_cannot_do(worker, program, words):
+    assert words in " ".join(worker.check(program, ["ranks"])["ranks"])
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("program", "words", "warns"),
+    [
+        ({"keeps_gradients": True, "branch": True}, "optimizer_zero_grad keeps", True),
+        ({"keeps_gradients": True}, "optimizer_zero_grad keeps", False),
+        ({"teacher": True, "cohort_size": 2}, "keeps its own 'teacher.", True),
+        ({"teacher": True}, "keeps its own", False),
+        ({"shadow": True, "cohort_size": 2}, "keeps its own", False),
+    ],
+)
+def test_a_warning_comes_only_where_it_applies(program, words, warns, in_tmp_path):
+    assert any(words in text for text in fit({"strategy": "fedavg", **program}).warnings) == warns

@@ -80,6 +80,18 @@ def test_shuffled_passes_cover_exactly_the_easiest_samples(loss):
         assert sorted(seen[:size]) == list(range(size)) != seen[:size].tolist() and seen.max() < size
 
 
+@pytest.mark.parametrize(("first", "expected"), [("easy", range(10)), ("hard", range(20, 30))])
+def test_samples_that_the_step_skips_come_last(first, expected):
+    class Skips(LossIsTheInput):
+        def training_step(self, batch, batch_idx):
+            return None if batch[0].min() >= 30 else super().training_step(batch, batch_idx)
+
+    module, rule = Skips(), SampleCurriculum(start=0.25, full_at=1.0, rounds=3, first=first)
+    data = DataLoader(TensorDataset(torch.randperm(40).float()), 5)
+    silent_trainer(FedAvgStrategy(num_clients=1, participation=rule), max_epochs=1).fit(module, data)
+    assert {*np.ravel(module.seen)} == {*expected}
+
+
 @pytest.mark.parametrize("batches", [5, 7])
 def test_resuming_is_exact_with_augmentation_personal_layers_and_a_client_curriculum(batches, tmp_path):
     def fit(resume=None):

@@ -153,6 +153,27 @@ def test_an_optimizer_that_comes_later_is_each_clients_own() -> None:
     assert_as_alone(Phases)
 
 
+class ReplacesCritic(Adversaries):
+    """After ``trainer.optimizers[1] = ...``, Lightning goes on stepping the earlier optimizer."""
+
+    def __init__(self, in_place: bool) -> None:
+        super().__init__()
+        self.in_place = in_place
+
+    def on_train_epoch_start(self) -> None:
+        optimizers = self.trainer.optimizers if self.in_place else [*self.trainer.optimizers]
+        if self.current_epoch == 1:
+            optimizers[1] = torch.optim.Adam(self.critic.parameters(), 0.05)
+            if not self.in_place:
+                self.trainer.optimizers = optimizers
+
+
+@pytest.mark.parametrize("in_place", [True, False])
+def test_replacing_one_optimizer_leaves_each_client_its_state_in_the_others(in_place: bool) -> None:
+    assert_apart(lambda: ReplacesCritic(in_place))
+    assert_as_alone(lambda: ReplacesCritic(in_place))
+
+
 class KeepsMomentum(torch.optim.SGD):
     """In a list that its constructor has made."""
 

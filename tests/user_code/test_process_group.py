@@ -4,6 +4,7 @@ import multiprocessing
 import os
 import signal
 import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -79,6 +80,14 @@ def test_the_group_is_gone_after_an_exception(hook, error, raised):
         fit(type("Failing", (FastClassifier,), {hook: fail})())
     signal.signal(signal.SIGINT, handler)  # Lightning leaves it ignored
     assert not dist.is_initialized()
+
+
+def test_ignite_is_told_that_the_group_is_gone(monkeypatch):
+    found = []
+    monkeypatch.setitem(
+        sys.modules, "ignite.distributed", SimpleNamespace(sync=lambda: found.append(dist.is_initialized()))
+    )
+    assert during_a_fit(lambda *_: dist.is_initialized()) and found == [False]
 
 
 def test_the_group_of_the_user_stays():

@@ -54,6 +54,10 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             from lightning_fed.step_watchers.metric_reads import MetricReads
 
             MetricReads(module, hooks, lambda: federation.bank.bound, patches)
+        if federation.layout.num_hosts > 1:
+            from lightning_fed.step_watchers.collectives import watch_collectives
+
+            watch_collectives(hooks.local, patches)
         if federation.sources is None:
             watch_sample_order(trainer, partial(training_sets, trainer), patches)
         if len(federation.exchange.clients) > 1 and module.automatic_optimization and not module._compiler_ctx:
@@ -122,7 +126,7 @@ def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> bool:
             or (scheduler in per_step and decays_between(scheduler, int(steps), least - 1))
             or (scheduler in per_step and isinstance(scheduler, OneCycleLR) and scheduler.total_steps < steps)
         ):
-            if is_open_ended(scheduler, most):
+            if is_open_ended(scheduler, most) and not any(least <= length <= most for length in lengths):
                 continue
             has_warned = True
             rank_zero_warn(

@@ -112,14 +112,14 @@ class GroupEntries:
     def __init__(self, optimizers: Sequence[Optimizer], are_shared: bool) -> None:
         self.optimizers, self._are_shared = optimizers, are_shared
         # What clients begin with, of each entry that an optimizer was seen to write.
-        self._begin: list[Entries] = [{} for _ in optimizers]
+        self.initial: list[Entries] = [{} for _ in optimizers]
         self._of_step: Groups = []  # when the joint step began
         self._watched: tuple[Optimizer, Entries] | None = None  # the one that is stepping, and what it had before
 
     def _groups(self) -> Groups:
         groups = {  # an optimizer inside of another one has the same groups
             id(group): (group, {**group}, number, begin)
-            for optimizer, begin in reversed([*zip(self.optimizers, self._begin)])
+            for optimizer, begin in reversed([*zip(self.optimizers, self.initial)])
             for number, group in enumerate(optimizer.param_groups)
         }
         return [*groups.values()]
@@ -163,7 +163,7 @@ class GroupEntries:
             entries = [key for key, value in place.items() if is_entry(index, value)]
             if changed := [key for key in entries if key not in old or differs(place[key], old[key])]:
                 number = next(number for number, known in enumerate(self.optimizers) if known is optimizer)
-                begin = self._begin[number].setdefault(index, {})
+                begin = self.initial[number].setdefault(index, {})
                 begin.update({key: old.get(key, ABSENT) for key in changed if key not in begin})
                 replaced |= {key for key in changed if index == ATTRIBUTES}
         written = {name for name, _ in hidden_state(*owners) - hidden} - replaced
@@ -189,23 +189,25 @@ class GroupEntries:
 
     def has_attribute(self, optimizer: Any, name: str) -> bool:
         """Whether an optimizer's step was seen to write one of its attributes."""
-        return any(each is optimizer and name in b.get(ATTRIBUTES, ()) for each, b in zip(self.optimizers, self._begin))
+        return any(
+            each is optimizer and name in b.get(ATTRIBUTES, ()) for each, b in zip(self.optimizers, self.initial)
+        )
 
     def expect(self, number: int, own: Entries) -> None:
         """Know what an optimizer writes from what clients have of it in a checkpoint, before it writes there again."""
         for index, entries in own.items():
-            place, begin = places_of(self.optimizers[number])[index], self._begin[number].setdefault(index, {})
+            place, begin = places_of(self.optimizers[number])[index], self.initial[number].setdefault(index, {})
             begin.update({key: place.get(key, ABSENT) for key in entries if key not in begin})
 
     @property
     def are_found(self) -> bool:
         """Whether an optimizer was seen to write some."""
-        return any(self._begin)
+        return any(self.initial)
 
     def take(self) -> list[Entries]:
         """Take what the groups have now of a client, and leave what clients begin with."""
         taken: list[Entries] = []
-        for optimizer, groups in zip(self.optimizers, self._begin):
+        for optimizer, groups in zip(self.optimizers, self.initial):
             own: Entries = {}
             for index, begin in groups.items():
                 group = places_of(optimizer)[index]

@@ -90,6 +90,28 @@ class TrainingStates:
         self._gradients: dict[int, list[Tensor | None]] = {}
         self._scales: dict[int, tuple[Tensor, Tensor]] = {}
 
+    def replace(self, optimizers: list[Optimizer]) -> None:
+        """Use these optimizers from now on. Clients keep their states in those that stay. None is bound."""
+        for client in self._clients:
+            self.before_lookup(client)
+        earlier = {id(optimizer): number for number, optimizer in enumerate(self.optimizers)}
+        for optimizer, initial in zip(self.optimizers, self._initial_states):  # one may be used again later
+            optimizer.state = fresh_state(initial)
+        self.given, self.optimizers = list(optimizers), with_inner(optimizers)
+        numbers = [earlier.get(id(optimizer)) for optimizer in self.optimizers]
+
+        def carried(old: list[Any], make: Callable[[Optimizer], Any]) -> list[Any]:
+            return [make(each) if number is None else old[number] for each, number in zip(self.optimizers, numbers)]
+
+        self.entries.optimizers, self.entries.initial = self.optimizers, carried(self.entries.initial, lambda _: {})
+        self._initial_states = carried(self._initial_states, lambda optimizer: optimizer.state)
+        self._keys_of_weights = carried(self._keys_of_weights, lambda optimizer: keys_of_weights(optimizer.state))
+        for of_clients in (self._states, *self._of_other_models.values()):
+            for client, states in [*of_clients.items()]:
+                of_clients[client] = carried(states, lambda optimizer: fresh_state(optimizer.state))
+                if {*numbers} == {None}:  # it starts anew, from its own weights
+                    del of_clients[client]
+
     def follow(self, parameters: list[nn.Parameter]) -> None:
         """The rows have further parameters. No client is bound."""
         for client, gradients in self._gradients.items():
