@@ -28,7 +28,6 @@ from lightning_fed.federation.rounds.ends import start_phase, start_round
 from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.rounds.written import take_over_written
 from lightning_fed.federation.steps.client_rates import scale_rates
-from lightning_fed.federation.steps.deferred_steps import joint_step_for
 from lightning_fed.federation.steps.joint_step import JointStep
 
 
@@ -76,7 +75,7 @@ class Fit:
             trainer.optimizers, getattr(trainer.precision_plugin, "scaler", None), keep_gradients
         )
         scale_rates(federation, trainer.optimizers, self.patches)
-        self.joint_step = joint_step_for(federation, module)
+        self.joint_step = federation.class_for(JointStep)(federation, module)
         self.running = RunningValues(module, self.joint_step.local.logs)
         self.between_steps = BetweenSteps(federation, module)
         self.joint_step.install(self.begin_joint_step, self.patches)

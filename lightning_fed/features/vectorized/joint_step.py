@@ -16,15 +16,14 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.steps.direct_calls import Outcome
 from lightning_fed.federation.steps.joint_step import JointStep, Run
-from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.federation.steps.vectorizable import CannotVectorize
 
 
 class VectorizedJointStep(JointStep):
     _vectorized: VectorizedStep | None = None
 
-    def __init__(self, federation: Federation, module: LightningModule, manual: type[ManualSteps]) -> None:
-        super().__init__(federation, module, manual)
+    def __init__(self, federation: Federation, module: LightningModule) -> None:
+        super().__init__(federation, module)
         self._action = f"[Strategy]{type(self._trainer.strategy).__name__}.training_step"  # as Lightning calls it
         self.clients_per_step = clients_per_step_for(self.local)
         self._vectorized, self._callbacks = VectorizedStep(self.local), None

@@ -7,7 +7,6 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parameter import is_lazy
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed.federation.module.dry_run import dry_run, first_minibatch, training_losses
 
 
 def initialize_lazy_layers(module: LightningModule, client: int) -> None:
@@ -18,7 +17,11 @@ def initialize_lazy_layers(module: LightningModule, client: int) -> None:
         client: one whose data this rank can read.
     """
     lazy = [part for part in module.modules() if has_lazy_tensors(part)]
-    if not lazy or (batch := first_minibatch(module, client)) is None:
+    if not lazy:
+        return
+    from lightning_fed.federation.module.dry_run import dry_run, first_minibatch, training_losses
+
+    if (batch := first_minibatch(module, client)) is None:
         return
     with dry_run(module, batch, keeps=lazy) as batch:
         try:

@@ -19,21 +19,13 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import Patch
-from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.direct_calls import call_closure
 from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback
-from lightning_fed.federation.steps.joint_step import JointStep
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.federation.steps.optimizer_trials import parameters_of
 
 SCHEDULED = ("lr", "betas", "momentum", "weight_decay")  # a scheduler may change them before the deferred step
-
-
-def joint_step_for(federation: Federation, module: LightningModule) -> JointStep:
-    """The joint step that suits the algorithm and the module's kind of optimization."""
-    manual = DeferredSteps if federation.algorithm.gathers_gradients else ManualSteps
-    return federation.class_for(JointStep)(federation, module, manual)
 
 
 class DeferredSteps(ManualSteps):

@@ -47,16 +47,14 @@ class JointStep:
         runs_clients: whether the clients' steps of automatic optimization are running.
     """
 
-    def __init__(
-        self, federation: Federation, module: LightningModule, manual: type[ManualSteps] = ManualSteps
-    ) -> None:
+    def __init__(self, federation: Federation, module: LightningModule) -> None:
         self.federation, self.module, self.bank = federation, module, federation.bank
         self._trainer = module.trainer
         self.local = federation.class_for(LocalStep)(federation, module)
         self._phases = PhaseSettings(federation, module)
         self._result = ClosureResult(closure_loss=None)
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
-        self.manual, self._manual_steps = manual(self.local), [1] * 4  # see `run_manual`
+        self.manual, self._manual_steps = manual_steps_for(self.local), [1] * 4  # see `run_manual`
         self._is_first_step, self._last_batches = True, LastBatches(self.local)
         ranks, self._seen_counts = federation.ranks, set[int]()
         self._idle_ranks = IdleRanks(self.local) if ranks.site.world_size == ranks.world_size > 1 else None
@@ -319,6 +317,14 @@ class JointStep:
         if trainer.max_epochs is None or not 0 <= trainer.max_epochs <= trainer.current_epoch + 1:
             return False
         return joint.round + 1 >= federation.epoch_start + federation.sampler.rounds_per_epoch
+
+
+def manual_steps_for(local: LocalStep) -> ManualSteps:
+    if not local.federation.algorithm.gathers_gradients:
+        return ManualSteps(local)
+    from lightning_fed.federation.steps.deferred_steps import DeferredSteps
+
+    return DeferredSteps(local)
 
 
 def mean_result(outcomes: list[Outcome]) -> ClosureResult:

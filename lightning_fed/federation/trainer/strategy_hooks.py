@@ -17,7 +17,6 @@ from lightning_fed._lightning import (
     TrainerFn,
 )
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.federation.checkpoints.choosing import choose_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
 from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
@@ -162,6 +161,8 @@ class StrategyHooks(FederationFacts):
 
     @override
     def load_checkpoint(self, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:
+        from lightning_fed.federation.checkpoints.choosing import choose_checkpoint
+
         path, directory = choose_checkpoint(self._checkpointing.readers, self.checkpoint_io, path_of(checkpoint_path))
         weights_only = loads_weights_only(weights_only)
         checkpoint = super().load_checkpoint(str(path), weights_only=weights_only)
