@@ -73,6 +73,8 @@ def draw(seed, number):
     p["rewrite"] = p.rng.choice(REWRITES)
     draw_evaluation(p)
     draw_methods(p)
+    if "cohort_size" in p:
+        p.maybe("cohort_size", 0.15, 1)  # so that a rank is often idle
     return dict(p)
 
 
@@ -293,7 +295,7 @@ def draw_methods(p):
     p.maybe("layer", 0.25, "attention", "instance_norm", "cumulative_norm", "orthogonal", "prelu")
     if p.get("layer") == "cumulative_norm":
         p.pop("swa", None)  # which does not support BatchNorm
-    p.maybe("optimizer", 0.15, "adamax", "asgd", "fused", "foreach")
+    p.maybe("optimizer", 0.15, "adamax", "asgd", "foreach", *["fused"] * ("precision" not in p))  # AMP cannot clip it
     if p.get("scheduler") == "warm_up":
         p.maybe("scheduler", 0.7, "sequential", "cyclic", "restarts")
     if p["strategy"] in CLUSTERED:

@@ -33,7 +33,7 @@ NOT_ALONE = (
 )
 DELAYED = AsynchronousStrategy, OverlappedStrategy  # SWA may average only the untrained model of their first round
 # EControl has whole accumulation windows, and takes zero for a missing gradient.
-UNLIKE_ECONTROL = {"accumulate_grad_batches", "branch", "skips", "limit_train_batches"}
+UNLIKE_ECONTROL = {"accumulate_grad_batches", "branch", "skips", "schedules_decay", "limit_train_batches"}
 # These read or write the model of all clients, or count the steps of the largest.
 OF_ALL_CLIENTS = (
     *(

@@ -247,6 +247,16 @@ PROGRAMS = {
     ),
     "a hook's rate for one vectorized client": ("moved", {"strategy": "fedavg", "clients": 3, "rate_by_step": True}),
     "new optimizers for an auxiliary module": ("resume", {"strategy": "pfedgate", "save_at": 2, "reconfigures": True}),
+    "a timeline after written weights": ("resume", {"strategy": "fedasmu", "save": "step", "draws": True}),
+    "a module that is frozen while it is saved": (
+        "resume",
+        {"strategy": "fedavg", "save": "validation", "freezes_for_validation": True},
+    ),
+    "an average on a rank whose clients have not trained": (
+        "ranks",
+        {"strategy": "fedbuff", "local_epochs": 2, "max_steps": 4, "stream": True, "averaged_model": True},
+    ),
+    "a pass over the data after a hook has ended the epoch": ("runs", {"strategy": "fedproto", "ends_epoch": True}),
     "validation within phases of different lengths": (
         "schedule",
         {"strategy": "fedavg-ft", "local_epochs": 2, "val_check_interval": 0.7},

@@ -12,7 +12,6 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from lightning_fed._lightning import CheckpointIO
-from lightning_fed.federation.checkpoints.choosing import agree_on_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import TEMPORARY, path_of
 from lightning_fed.federation.checkpoints.manifest import entries
 from lightning_fed.federation.checkpoints.saving import PREVIOUS
@@ -57,6 +56,8 @@ def agree_with_requeues(
     Raises:
         ValueError: on all ranks, if one passed ``ckpt_path="hpc"`` and no requeue checkpoint is on all disks.
     """
+    from lightning_fed.federation.checkpoints.choosing import agree_on_checkpoint
+
     is_missing = wanted == Path(HPC)
     wanted = None if is_missing else wanted
     numbers, missing = zip(*ranks.gather_plain((wanted and number_of(wanted), is_missing)))

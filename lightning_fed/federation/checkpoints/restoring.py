@@ -226,7 +226,9 @@ def restore_training(saved: FederationCheckpoint, bank: ClientBank, keeps_states
         bank: of the clients.
         keeps_states: of optimizers; else these begin anew.
     """
-    for parameter, is_frozen in frozen_parameters(saved, bank):  # only now: configure_optimizers may leave these out
+    frozen = [*frozen_parameters(saved, bank)]
+    is_temporary = all(is_frozen for _, is_frozen in frozen)  # as after `freeze()` for a validation
+    for parameter, is_frozen in () if is_temporary else frozen:  # only now: configure_optimizers may leave these out
         parameter.requires_grad_(not is_frozen)
     while saved.states:
         rows, state = saved.states.pop()

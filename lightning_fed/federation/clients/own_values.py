@@ -7,7 +7,7 @@ from then on, and the other clients continue from the earlier value.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import reduce
 from operator import add
@@ -262,8 +262,8 @@ class OwnValues:
     # -------------------------------------------------------------------------------------- the model of all clients
 
     def frozen(self) -> dict[str, tuple[Tensor, int]]:
-        """Of each frozen parameter that changes: the sum over the clients of this rank, and how many they are."""
-        own = {name: self._all_of(name) for name, place in self.places.items() if place.is_frozen}
+        """Of each frozen parameter: the sum over the clients of this rank that have changed it, and their number."""
+        own = {name: self._changed(name) for name, place in self.places.items() if place.is_frozen}
         return {name: (torch.stack(values).sum(dim=0), len(values)) for name, values in own.items() if values}
 
     def weight_copies(self) -> dict[str, tuple[Tensor, int]]:
@@ -276,6 +276,10 @@ class OwnValues:
 
     def _all_of(self, name: str) -> list[Any]:
         return [self._of[client][name] for client in sorted(self._of) if name in self._of[client]]
+
+    def _changed(self, name: str) -> list[Any]:
+        """Whether a client with the initial value has an entry depends on who else is on its rank."""
+        return [value for value in self._all_of(name) if not equal(value, self._begin[name])]
 
     def _combined(self) -> list[str]:
         """The places whose values are combined over clients: not those of an object like a replay buffer."""
@@ -453,8 +457,7 @@ class OwnValues:
         """
         if not state:
             return
-        if state.keys() - self.places.keys():
-            self._add_named(state)
+        self.add_named(state)
         own = self._of.setdefault(client, {})
         aliases: dict[int, Any] = {}
         for name in (name for name in state if name in self.places):
@@ -475,14 +478,19 @@ class OwnValues:
 
     def load_initial_tensors(self, tensors: dict[str, Tensor]) -> None:
         """Inverse of :meth:`initial_tensors`. Hooks go on seeing the mean that the module has loaded."""
-        if tensors.keys() - self.places.keys():
-            self._add_named(tensors)
+        self.add_named(tensors)
         for name in (name for name, place in self.places.items() if place.is_frozen):
             mean = self._of_all.setdefault(name, self._begin[name])
             self._begin[name] = tensors.get(name, mean).to(mean, copy=True)
 
-    def _add_named(self, names: Iterable[str]) -> None:
+    def saved_names(self) -> list[str]:
+        """The places that mean the same in another process: neither results nor flags of hooks."""
+        return [name for name in self.places if name not in self._results and name not in self._hook_values.omitted]
+
+    def add_named(self, names: Collection[str]) -> None:
         """Make the places with these names per client, as far as they exist."""
+        if not {*names} - self.places.keys():
+            return
         was_shown = bool(self._shown)
         self._hide()
         self.detector.scan()

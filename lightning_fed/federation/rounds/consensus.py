@@ -196,10 +196,12 @@ def warn_of_last_model(federation: Federation, what: str, way_out: str) -> None:
 
 
 def numbers_of_all(federation: Federation) -> dict[str, list[float]]:
-    """What clients have in attributes that are numbers, by name."""
+    """What clients have in attributes that are numbers, by name; ranks whose clients were idle learn of all values."""
     ranks, numbers = federation.ranks, defaultdict[str, list[float]](list)
-    mine = federation.bank.own.numbers() if federation.layout.replica_of_rank(ranks.global_rank) == 0 else {}
-    for of_rank in ranks.site.gather_plain(mine):
+    own = federation.bank.own
+    mine = own.numbers() if federation.layout.replica_of_rank(ranks.global_rank) == 0 else {}
+    for names, of_rank in ranks.site.gather_plain([own.saved_names(), mine]):
+        own.add_named(names)
         for name, values in of_rank.items():
             numbers[name] += values
     return dict(numbers)

@@ -95,6 +95,7 @@ class ModuleHooks:
         self._check_answers(answers)
         if not any(answers):
             return None
+        local.part = local.joint = None  # no step follows
         if (results := self.module.trainer._results) is not None:
             results.batch = None  # else the epoch's hooks would infer a batch size from a placeholder
         return -1

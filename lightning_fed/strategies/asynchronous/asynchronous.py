@@ -164,6 +164,7 @@ class AsynchronousStrategy(ServerStrategy):
         weights = self.client_weights
         if isinstance(weights, FedAU) or (isinstance(weights, IDA) and not self._all_arrive()):
             raise ValueError(f"weighting={weights!r} needs synchronous rounds. Use weighting='samples' or 'uniform'.")
+        self.timeline.moments(self.round)  # weights written before the first step have reset it
         self.timeline.forget_before(self.round - 1)
         exchange.server_bytes += len(self.cohort) * exchange.message_bytes(rows)
         slots = self.federation.contributing_slots
