@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -30,6 +31,18 @@ class LayerFlags:
         self._in_steps = {}
         for place, flag in zip(self._places.values(), flags):
             setattr(*place, flag)
+
+    def restorer(self) -> Callable[[], None]:
+        """A function that undoes the turns that follow."""
+        flags, earlier = self.read(), copy.deepcopy((self._postponed, self._in_steps))
+
+        def restore() -> None:
+            self._postponed, self._in_steps = earlier
+            for place, first, then in zip(self._places.values(), self._at_step, flags):
+                if first == then:  # else an earlier client has changed it, or a phase that is over by now
+                    setattr(*place, first)
+
+        return restore
 
     def begin_step(self) -> None:
         self._at_step, self._after_forward, self._in_steps = self.read(), [], {}

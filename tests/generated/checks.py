@@ -54,6 +54,7 @@ BY_LARGEST_CLIENT = {
     *("ends_epoch", "freezes_in_step", "decays_in_step"),
 }
 FINAL_WRITES = {"shrinks", "writes_vector", "swa", "pruning"}  # after the last validation, and not to clients
+UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
 OF_MODULE = ("train_", "val_", "test_", "lr-", "logit")
 PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
 # The keys with which a rewrite changes the result, as it does in plain Lightning.
@@ -282,6 +283,8 @@ class Trial:
             raise Skipped("two ranks refuse it") from refusal
         if any("so this one step is inexact" in text or "can omit the last" in text for text in run.warnings):
             raise Skipped("the resumed fit has warned that it differs")
+        if "skips" in p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
+            raise Skipped("the fit has warned that global_step depends on the ranks")
         compare_weights(run, self.run.weights, 1e-6)
 
     def evaluated(self):
@@ -416,6 +419,8 @@ class Trial:
         if any("metrics can omit the last" in text for text in self.run.warnings):
             raise Skipped("the fit has warned that a limit of batches counts per rank")
         run = self.on_two_ranks(self.without_side_effects | {"devices": 2, **options})
+        if "skips" in self.p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
+            raise Skipped("the fit has warned that global_step depends on the ranks")
         if any("has called a collective" in text for text in run.warnings):
             raise Wrong("warns of a collective")
         run.logged.pop("train_loss_step", None)  # covers only the rank's own clients

@@ -257,6 +257,10 @@ PROGRAMS = {
         {"strategy": "fedbuff", "local_epochs": 2, "max_steps": 4, "stream": True, "averaged_model": True},
     ),
     "a pass over the data after a hook has ended the epoch": ("runs", {"strategy": "fedproto", "ends_epoch": True}),
+    "validation after resuming at the last step of a sampled epoch": (
+        "resume",
+        {"strategy": "modest", "unequal": 37, "val_check_interval": 0.5, "save": "step", "save_at": 3},
+    ),
     "validation within phases of different lengths": (
         "schedule",
         {"strategy": "fedavg-ft", "local_epochs": 2, "val_check_interval": 0.7},
@@ -326,7 +330,11 @@ def test_labels_of_a_stream_without_a_length_are_counted(in_tmp_path):
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("program", "words"),
-    [({"strategy": "fedavg", "gathers": True}, "warns of a collective"), (UNEQUAL | {"ends_epoch": 1}, "returns -1")],
+    [
+        ({"strategy": "fedavg", "gathers": True}, "warns of a collective"),
+        (UNEQUAL | {"ends_epoch": 1}, "returns -1"),
+        ({"strategy": "fedavg", "shuffle": True, "two_optimizers": "together", "skips": True}, "depends on the ranks"),
+    ],
 )
 def test_two_ranks_say_what_they_cannot_do(worker, program, words):
     assert words in " ".join(worker.check(program, ["ranks"])["ranks"])

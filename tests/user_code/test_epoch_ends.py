@@ -93,3 +93,22 @@ def test_plain_lightning_takes_client_loaders_for_a_stream():
     trainer = silent_trainer("auto", max_epochs=1, val_check_interval=100)
     trainer.fit(Net(), loaders())
     assert trainer.global_step == sum(LENGTHS)
+
+
+@pytest.mark.parametrize("hook", ["training_step", "on_train_batch_end"])
+def test_a_layer_that_is_frozen_at_the_last_minibatch_trains_until_the_epoch_ends(hook):
+    class Freezes(Net):
+        def freeze_in(self, name):
+            if name == hook and self.trainer.is_last_batch:
+                self.net[0].requires_grad_(False)
+
+        def training_step(self, batch, batch_idx):
+            SEEN.get().append((self.current_epoch, self.net[0].weight.requires_grad))
+            loss = super().training_step(batch, batch_idx)
+            self.freeze_in("training_step")
+            return loss
+
+        def on_train_batch_end(self, *args):
+            self.freeze_in("on_train_batch_end")
+
+    assert {*seen_in(Freezes())} == {(0, True), (1, False), (2, False), (3, False)}

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import chain
 from typing import Any
 
 import numpy as np
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.steps.local_step import LocalStep
@@ -29,20 +31,36 @@ class IdleRanks:
 
     def follow(self, joint: JointBatch, counters: Sequence[Entries]) -> None:
         """A joint step is over; a collective call."""
-        federation, local = self._federation, self._local
         self._plan(joint)
-        done, stops = joint.index + 1, self._stops
-        is_due = done == self._end or (done >= min(stops) and not local.module.automatic_optimization)
-        if min(stops) == max(stops) or not is_due:
-            return
-        places = [*counters, *local.bank.training.entries.hyperparameters(), *local.schedulers.attributes()]
-        numbers = [{key: place[key] for key in keys if is_numeric(place[key])} for place, keys in places]
+        done, stops, is_manual = joint.index + 1, self._stops, not self._local.module.automatic_optimization
+        is_due = done == self._end or (done >= min(stops) and is_manual)
+        if min(stops) < max(stops) and is_due:
+            self._copy(done, counters)
+        if is_manual and joint.is_last_of_round and self._local.gradient_step is None:  # else all must step alike
+            self._compare(counters)
+
+    def _compare(self, counters: Sequence[Entries]) -> None:
+        """Ranks that disagree on ``global_step`` would stop and save at different times."""
+        answers = self._federation.ranks.gather_plain([{key: of[key] for key in keys} for of, keys in counters])
+        if any(answer != answers[0] for answer in answers):
+            rank_zero_warn(
+                "Clients take different numbers of optimizer steps in training_step. Within a round, global_step and "
+                "schedulers follow one client of each rank, so what depends on them varies with the number of ranks. "
+                "To leave out a minibatch, step with gradients of None."
+            )
+        for (place, _), first in zip(counters, answers[0]):
+            place.update(first)
+
+    def _copy(self, done: int, counters: Sequence[Entries]) -> None:
+        federation, local, stops = self._federation, self._local, self._stops
+        kinds = counters, local.bank.training.entries.hyperparameters(), local.schedulers.attributes()
+        numbers = [[{key: of[key] for key in keys if is_numeric(of[key])} for of, keys in kind] for kind in kinds]
         mine = numbers, [*federation.position.applied_rates.state().items()], local.flags.changes()
         leads = federation.ranks.global_rank == federation.layout.ranks_of(stops.index(max(stops))).start
         answer = next(filter(None, federation.ranks.gather_plain(mine if leads else None)), None)
         if answer is None or not done >= stops[federation.exchange.host] < max(stops):
             return
-        for (place, _), theirs in zip(places, answer[0]):
+        for (place, _), theirs in chain(*map(zip, kinds, answer[0])):
             place.update({key: tuple(new) if type(place.get(key)) is tuple else new for key, new in theirs.items()})
         federation.position.applied_rates = AppliedRates(dict(answer[1]))
         local.flags.load(answer[2])

@@ -48,20 +48,22 @@ class LastBatches:
         return True
 
     def _before_turn(self, part: ClientBatch) -> None:
-        """Before a client's last turn, remember the hyperparameters and schedulers that the others have left."""
-        joint, is_new = self._local.joint, part.client != self._client and self._client not in self.early
-        if part.is_last and is_new and joint is not None and not joint.is_last_of_round:
-            self._undo = [self._local.bank.training.entries.restorer(), self._local.schedulers.restorer()]
+        """Before a client's last turn, remember the hyperparameters, schedulers and flags that others have left."""
+        local, is_new = self._local, part.client != self._client
+        if is_new:
+            self._undo_early_turn()
+        if part.is_last and is_new and local.joint is not None and not local.joint.is_last_of_round:
+            self._undo = [each.restorer() for each in (local.bank.training.entries, local.schedulers, local.flags)]
         self._client = part.client
 
-    def end_step(self, joint: JointBatch) -> bool:
-        """Undo what early clients have set, if training goes on here. Returns whether their settings stay."""
-        is_early, self._client, self.early = self._client in self.early, None, set()
-        if not is_early:
-            return False
-        has_later_phase = self._local.federation.sampler.turns_in(joint.round)[joint.phase + 1 :].any()
-        if not has_later_phase and all(part.is_last for part in joint.parts):
-            return True
-        for undo in self._undo:
+    def _undo_early_turn(self) -> None:
+        for undo in self._undo if self._client in self.early else ():
             undo()
-        return False
+
+    def end_step(self, joint: JointBatch) -> bool:
+        """Returns whether the settings of an early client stay, which they do if training on this rank ends with it."""
+        stay = self._client in self.early and all(part.is_last for part in joint.parts)
+        if not (stay := stay and not self._local.federation.sampler.turns_in(joint.round)[joint.phase + 1 :].any()):
+            self._undo_early_turn()
+        self._client, self.early, self._undo = None, set(), []
+        return stay

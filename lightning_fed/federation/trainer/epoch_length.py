@@ -29,11 +29,16 @@ class EpochLength:
 
         patches.override(trainer, num_training_batches=property(num_training_batches))
         patches.wrap(trainer.fit_loop, "on_advance_start", self._start_epoch)
+        patches.wrap(trainer.fit_loop.epoch_loop, "on_advance_end", self._end_batch)
 
     def _start_epoch(self, start: Callable[[], None]) -> None:
         self._has_epoch = True
         with Patch(self, "_is_starting", not self._trainer.fit_loop.restarted_mid_epoch):
             start()
+
+    def _end_batch(self, end: Callable[..., None], *args: Any) -> None:
+        self._has_epoch = True  # a resumed fit may begin here
+        end(*args)
 
     def steps(self) -> float:
         """The Trainer steps of the current epoch; until its cohorts are known, as if all clients took part."""
@@ -42,9 +47,12 @@ class EpochLength:
             return inf
         if epoch in self._known:
             return self._known[epoch]
-        done = 0 if self._is_starting else self._trainer.fit_loop.epoch_loop.batch_progress.current.processed
+        batches = self._trainer.fit_loop.epoch_loop.batch_progress
+        if self._has_epoch and not self._is_starting and batches.is_last_batch:
+            return int(batches.current.ready)
+        done = 0 if self._is_starting else batches.current.processed
         if self._has_epoch and done and federation.round == federation.epoch_start and not federation.joint_index:
-            return done  # it is over
+            return done  # it has ended early
         if not (self._has_epoch and sampler.knows_later_rounds and (sampler.foresees or federation.has_asked_rule)):
             of_all = federation.forecast_turns(federation.round, dict.fromkeys(range(federation.num_trained), 1))
             return max(
