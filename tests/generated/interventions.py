@@ -92,7 +92,8 @@ class SchedulesSlope:
         self.slope.negative_slope = 1 / (1 + self.current_epoch)
 
     def forward(self, x):
-        return self.slope(super().forward(x))
+        logits = super().forward(x)
+        return self.slope(logits) if self.training else logits  # no checkpoint has the slope for a last validation
 
 
 INTERVENTIONS = {

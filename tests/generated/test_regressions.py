@@ -261,6 +261,11 @@ PROGRAMS = {
         "resume",
         {"strategy": "modest", "unequal": 37, "val_check_interval": 0.5, "save": "step", "save_at": 3},
     ),
+    "a skipped minibatch before a hook's write, under SAM": (
+        "ranks",
+        {"strategy": "dfedsam", "data": "loaders", "unequal": 21, "shuffle": True, "seed": 11}
+        | {"accumulate_grad_batches": 2, "skips": True, "clamps": True},
+    ),
     "validation within phases of different lengths": (
         "schedule",
         {"strategy": "fedavg-ft", "local_epochs": 2, "val_check_interval": 0.7},

@@ -93,8 +93,10 @@ class Backward:
         if self._replay is not replay:  # the step has unfrozen parameters
             self._replay = Replay(self._module, self._bank.parameters)
             self._first = self._first._replace(recording=replace(self._replay.record(batch), random=recording.random))
-        ends_window = self.part.steps_optimizer and self.part.client in self._windows and not self.has_replicas
-        if ends_window and loss_and_extra(output, 1)[0] is None:  # no backward pass follows
+        if is_manual or self.has_replicas or output is not None:
+            return output
+        self._replay.settle()  # no backward pass follows; else what hooks write next would count as the step's
+        if self.part.steps_optimizer and self.part.client in self._windows:
             self._first = None
             self.run(lambda: None, [self.part.client])
         return output
