@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Hashable, MutableMapping
 from dataclasses import dataclass, field
+from itertools import islice
 from types import MethodType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -140,8 +141,9 @@ class Snapshot:
         return new
 
     def _add_entries(self, entries: Collection[Any], name: Hashable, depth: int) -> None:
+        entries = [*islice(entries, MAX_ENTRIES + 1)]  # a subclass of tuple may refuse `len`, as e3nn's do
         if len(entries) <= MAX_ENTRIES and not IMMUTABLE.issuperset(map(type, entries)):
-            for entry in [*entries]:
+            for entry in entries:
                 self.add(entry, name, depth + 1)
 
     def _add_module(self, module: nn.Module, depth: int) -> None:

@@ -1,42 +1,69 @@
-"""Notices collective calls in a client's turn, which pair it with the clients that other ranks are training."""
+"""Notices code for DDP in a client's turn: collective calls, which pair it with other clients, and ``world_size``."""
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partialmethod
 from typing import Any
 
 import torch.distributed as dist
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.module_state.shared_values import is_users
+
+COLLECTIVES = "allreduce", "allgather", "all_gather_single", "_allgather_base", "broadcast", "barrier"
 
 
 def watch_collectives(local: Any, patches: Patches) -> None:
-    """Warn on each rank whose ``LocalStep`` has a turn that uses the default process group."""
-    own = patches.enter_context(Patches())
+    """Warn on each rank whose ``LocalStep`` has a turn that uses the default process group.
+
+    The first steps warn before the call, which may never return. Later ones only compare the group's count of calls.
+    """
+    own, world, is_first = patches.enter_context(Patches()), dist.group.WORLD, True
     try:
-        count = dist.group.WORLD._get_sequence_number_for_group  # type: ignore[union-attr]
+        count = world._get_sequence_number_for_group  # type: ignore[union-attr]
         count()
     except (AttributeError, RuntimeError):  # there is no group, or its backend does not count
         return
 
+    def warn() -> None:
+        own.close()
+        warnings.warn(
+            "A training step or its hook has called a collective over all ranks, such as self.all_gather, all_reduce "
+            "or a metric's compute(). This mixes different clients, and hangs if ranks take different numbers of "
+            "steps. Remove it or use one device: without ranks_per_client, a rank has a client's whole minibatch.",
+            stacklevel=1,
+        )
+
+    def announced(group: dist.ProcessGroup, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if group is world:
+            warn()
+        return collective(group, *args, **kwargs)
+
+    def world_size(trainer: Any) -> Any:
+        if is_users(sys._getframe(1).f_globals.get("__name__")):
+            rank_zero_warn(
+                "A training step or its hook reads trainer.world_size. Ranks train different clients, and gradients "
+                "are not averaged over them as under DDP, so do not divide work or scale values by it."
+            )
+        return trainer.strategy.world_size
+
     @contextmanager
     def watched(context: AbstractContextManager[Any]) -> Iterator[None]:
+        nonlocal is_first
         before = count()
-        with context:
+        with Patches() as first, context:
+            for name in vars(dist.ProcessGroup).keys() & COLLECTIVES if is_first else ():
+                first.set(dist.ProcessGroup, name, partialmethod(announced, getattr(dist.ProcessGroup, name)))
+            if is_first and not local.module._compiler_ctx:
+                first.override(local.module.trainer, world_size=property(world_size))
             yield
+        is_first = is_first and not local.federation.position.previous_step
         if count() != before:
-            own.close()
-            warnings.warn(
-                "A training step or its hook has called a collective over all ranks, such as self.all_gather, "
-                "all_reduce or a metric's compute(). This mixes different clients, and hangs if ranks take different "
-                "numbers of steps. Remove it or use one device: a rank has a client's whole minibatch, unless "
-                "ranks_per_client is set.",
-                stacklevel=1,
-            )
+            warn()
 
-    def turn(begin: Callable[[Any], AbstractContextManager[Any]], part: Any) -> AbstractContextManager[Any]:
-        return watched(begin(part))
-
-    own.wrap(local, "turn", turn)
+    own.wrap(local, "turn", lambda turn, part: watched(turn(part)))

@@ -113,6 +113,8 @@ def checks_for(p, rng=None):
     }
     if "ends_epoch" in p and {"unequal", "per_client", "participation", "cohort_size", "cohort_fraction"} & {*p}:
         applies["ranks"] = False  # it raises an error if another rank is idle, which cannot be known in advance
+    if "stops_itself" in p and {"participation", "cohort_size", "cohort_fraction", "churn"} & {*p}:
+        applies["ranks"] = False  # an idle rank postpones the stop to the end of the round, with a warning
     if "gathers" in p:  # on two ranks it warns, and may then hang
         applies["ranks"] = applies["replicas"] = False
     applies["moved"] = applies["resume"] and applies["ranks"] and p.get("save") not in SHORTER

@@ -15,12 +15,23 @@ def add_hints(error: BaseException, federation: Federation, module: nn.Module | 
     if isinstance(error, torch.cuda.OutOfMemoryError) and federation.is_set_up and module is not None:
         options = "; ".join(memory_options(federation))
         error.args = (f"{error}\n{memory_needed(federation, module)} To use less device memory: {options}.",)
+    if getattr(module, "_current_fx_name", None) == "on_train_epoch_end" and was_idle(federation):
+        _augment_message(
+            error,
+            pattern=".*(empty|by zero|at least one)",
+            new_message=f"{error}. This rank had no client in the last round, so lists that training_step fills are "
+            "empty here. Check for that, or log with on_epoch=True, which covers all ranks.",
+        )
     _augment_message(
         error,
         pattern="Expected more than 1 value per channel when training",
         new_message="BatchNorm cannot train on one sample, and a client has a minibatch of one. Use a larger "
         "batch size and drop_last=True in the training loader, or GroupNorm.",
     )
+
+
+def was_idle(federation: Federation) -> bool:
+    return federation.round > 0 and not len(federation.exchange.share_of(federation.cohort_of(federation.round - 1)))
 
 
 def memory_needed(federation: Federation, module: nn.Module) -> str:

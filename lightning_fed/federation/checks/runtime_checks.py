@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container
+from collections.abc import Callable, Container
 from itertools import chain
 
 from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer, rank_zero_warn
 from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.steps.hooks_in_use import is_in_use
 
 
 def new_parameters(federation: Federation, module: LightningModule) -> list[str]:
@@ -70,6 +71,24 @@ def warn_of_stale_averages(federation: Federation) -> None:
             "often, so the mean that the module shows lags behind the model. To evaluate a moving average, use "
             "EMAWeightAveraging, or keep it in persistent buffers, which are averaged like weights."
         )
+
+
+def compare_hook_logs(federation: Federation, trainer: Trainer, publish: Callable[[], None]) -> None:
+    """After an epoch's hooks, warn if they have logged a value that covers only this rank; a collective call."""
+    publish()
+    stage = "train" if trainer.training else "test" if trainer.testing else "validation"
+    hook, results = f"on_{stage}_epoch_end", (trainer._results or {}).values()
+    if federation.ranks.site.world_size == 1 or not is_in_use(hook, trainer.lightning_module):
+        return
+    logged = (each for each in results if each.meta.fx == hook and each.is_tensor and each._computed is not None)
+    mine = {each.meta.name: float(each._computed) for each in logged}
+    first, *others = federation.ranks.site.gather_plain(mine)
+    for name, value in first.items():
+        if any(abs(theirs.get(name, value) - value) > 1e-4 * abs(value) for theirs in others):
+            rank_zero_warn(
+                f"{hook} logs {name!r}, which differs between ranks, so the logged value covers only the first rank's "
+                "data. Log it in the step with on_epoch=True, use a torchmetrics object, or pass sync_dist=True."
+            )
 
 
 def check_accumulation(federation: Federation, trainer: Trainer) -> None:

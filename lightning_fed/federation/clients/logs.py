@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial, partialmethod
+from itertools import takewhile
 from numbers import Number
 from operator import attrgetter
 from typing import Any
@@ -23,6 +25,7 @@ from lightning_fed._lightning.patches import Patch
 from lightning_fed.module_state.tensor_subclasses import whole_of
 from lightning_fed.second_pass import ignore_log
 
+OF_STEPS = " of steps"  # follows the name of the hook in which their epoch values are published
 REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "mean": torch.add,
     "sum": torch.add,
@@ -149,6 +152,7 @@ class ClientLogs:
         # Dynamo would trace into the bookkeeping, and compile the user's step anew whenever a sum has changed.
         compiled = getattr(self.module, "_compiler_ctx", None) is not None
         self._caught: Callable[..., None] = torch.compiler.disable(self.log) if compiled else self.log
+        self._is_overridden = overrides_log(self.module)
         self.ignored = torch.compiler.disable(ignore_log) if compiled else ignore_log
 
     def mute(self) -> None:
@@ -172,6 +176,10 @@ class ClientLogs:
 
     def __enter__(self) -> None:
         self._patch = Patch(self.module, "log", self._caught)
+        if self._is_overridden and self._caught is not self.ignored:  # the override runs, as in Lightning
+            self._patch = Patch(
+                LightningModule, "log", partialmethod(log_of, self.module, self._caught, LightningModule.log)
+            )
         self._patch.__enter__()
 
     def __exit__(self, *error: object) -> None:
@@ -351,17 +359,23 @@ class ClientLogs:
             forked(name, "step") if entry.also_on_step else name: (of_clients, replace(entry, also_on_step=False))
             for name, (of_clients, entry) in self._earlier_values.items()
         }
-        for name, entry in merge_logs(ranks).items():
-            value: Any = attrgetter(entry.metric_attribute)(self.module) if entry.metric_attribute else entry.result()
-            if entry.also_on_step:
-                self._publish(forked(name, "epoch"), value, entry, on_step=False)
-                entry = LogEntry(entry.reduction, False, False, False, metric_attribute=entry.metric_attribute)
-            self._publish(name, value, entry, on_step=False)
+        results: Any = self.module.trainer._results
+        log = results.log
+        # Under the name of the current hook they would collide with what the hook itself logs.
+        with Patch(results, "log", lambda hook, *args, **kwargs: log(f"{hook}{OF_STEPS}", *args, **kwargs)):
+            for name, entry in merge_logs(ranks).items():
+                attribute = entry.metric_attribute
+                value: Any = attrgetter(attribute)(self.module) if attribute else entry.result()
+                if entry.also_on_step:
+                    self._publish(forked(name, "epoch"), value, entry, on_step=False)
+                    entry = LogEntry(entry.reduction, False, False, False, metric_attribute=attribute)
+                self._publish(name, value, entry, on_step=False)
 
     def _publish(self, name: str, value: Any, entry: LogEntry, on_step: bool) -> None:
         if isinstance(value, Tensor):
             value = value.to(self.module.device, torch.float32)
-        self.module.log(
+        log = partial(LightningModule.log, self.module) if self._is_overridden else self.module.log
+        log(
             name,
             value,
             prog_bar=entry.prog_bar,
@@ -372,3 +386,14 @@ class ClientLogs:
             batch_size=1,
             metric_attribute=entry.metric_attribute if isinstance(value, Metric) else None,
         )
+
+
+def overrides_log(module: LightningModule) -> bool:
+    return any(
+        "log" in vars(kind) for kind in takewhile(lambda kind: kind is not LightningModule, type(module).__mro__)
+    )
+
+
+def log_of(caller: Any, module: Any, caught: Any, plain: Any, /, *args: Any, **kwargs: Any) -> None:
+    """Replaces ``LightningModule.log``, which other modules than the caught one may call too."""
+    caught(*args, **kwargs) if caller is module else plain(caller, *args, **kwargs)

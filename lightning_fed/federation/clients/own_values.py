@@ -408,6 +408,12 @@ class OwnValues:
         self.take_written()
         yield
         for name, _, now in self._written():
+            if name not in self._results and (self.places[name].is_registered or type(now) in (int, float, deque)):
+                rank_zero_warn(
+                    f"An evaluation step changes {name.removesuffix(CONTENTS)!r}, as training steps do. Each client "
+                    "keeps its own, so unlike in plain Lightning training does not go on from the changed value. "
+                    "Change it only if self.training."
+                )
             self._of_all[name] = now if self.places[name].key is None else copied(now, common=self.detector.common)
 
     # --------------------------------------------------------------------------------------------------- checkpoints
@@ -421,7 +427,10 @@ class OwnValues:
             place, is_results = self.places[name], name in self._results
             if is_results and type(value) is not deque and not place.in_plain_object and not is_short_data(value):
                 continue
-            if name.startswith(OUTSIDE) and self._begin[name] is not ABSENT:  # a callback's state_dict has the mean
+            # A callback's `state_dict` or the module's extra state has the mean, which idle clients must not get.
+            if type(self._begin[name]) in (int, float) or (
+                name.startswith(OUTSIDE) and self._begin[name] is not ABSENT
+            ):
                 state[INITIAL + name] = to_plain(self._begin[name], {})
             try:
                 state[name] = to_plain(value, self.detector.graph.references)

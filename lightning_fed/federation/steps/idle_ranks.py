@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import Any
@@ -28,16 +29,27 @@ class IdleRanks:
         self._phase: tuple[int, int] | None = None
         self._stops: list[int] = []  # of each host: the number of the first joint step without work
         self._end = 0  # of the phase
+        self._was_stopping = self._stops_later = False
 
     def follow(self, joint: JointBatch, counters: Sequence[Entries]) -> None:
         """A joint step is over; a collective call."""
         self._plan(joint)
         done, stops, is_manual = joint.index + 1, self._stops, not self._local.module.automatic_optimization
         is_due = done == self._end or (done >= min(stops) and is_manual)
+        if min(stops) <= joint.index < max(stops):
+            self._postpone_stop(done)
         if min(stops) < max(stops) and is_due:
             self._copy(done, counters)
         if is_manual and joint.is_last_of_round and self._local.gradient_step is None:  # else all must step alike
             self._compare(counters)
+
+    def _postpone_stop(self, done: int) -> None:
+        """An idle rank learns only at the end of the phase that a step has asked to stop."""
+        trainer = self._local.module.trainer
+        if trainer.should_stop and not self._was_stopping:
+            trainer.should_stop, self._stops_later = False, True
+            if done < self._end and self._local.module.automatic_optimization:
+                warnings.warn("A step has set should_stop while a rank is idle, so the round ends first.", stacklevel=1)
 
     def _compare(self, counters: Sequence[Entries]) -> None:
         """Ranks that disagree on ``global_step`` would stop and save at different times."""
@@ -57,8 +69,12 @@ class IdleRanks:
         numbers = [[{key: of[key] for key in keys if is_numeric(of[key])} for of, keys in kind] for kind in kinds]
         mine = numbers, [*federation.position.applied_rates.state().items()], local.flags.changes()
         leads = federation.ranks.global_rank == federation.layout.ranks_of(stops.index(max(stops))).start
-        answer = next(filter(None, federation.ranks.gather_plain(mine if leads else None)), None)
-        if answer is None or not done >= stops[federation.exchange.host] < max(stops):
+        requests, answers = zip(*federation.ranks.gather_plain([self._stops_later, mine if leads else None]))
+        if any(requests):
+            local.module.trainer.should_stop, self._stops_later = True, False
+        if (answer := next(filter(None, answers), None)) is None or not done >= stops[federation.exchange.host] < max(
+            stops
+        ):
             return
         for (place, _), theirs in chain(*map(zip, kinds, answer[0])):
             place.update({key: tuple(new) if type(place.get(key)) is tuple else new for key, new in theirs.items()})
@@ -67,6 +83,7 @@ class IdleRanks:
 
     def check_early_end(self, start: Callable[..., int | None], *args: Any) -> int | None:
         """Run ``on_train_batch_start``; raise a ValueError if it ends the epoch, which an idle rank cannot know."""
+        self._was_stopping = self._local.module.trainer.should_stop
         if (answer := start(*args)) == -1:
             self._plan(joint := self._federation.position.joint_batch)
             if joint.index >= min(self._stops):

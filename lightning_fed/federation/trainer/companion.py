@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
@@ -14,6 +15,7 @@ from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.checkpoints.saving import FLAGS, KEY, LAST_STEP, UNFROZEN
 from lightning_fed.federation.checks.runtime_checks import (
     check_monitors,
+    compare_hook_logs,
     warn_of_stale_averages,
     warn_of_unequal_counts,
 )
@@ -65,8 +67,12 @@ class Companion(EngineCallback):
         patches.set(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", lambda: None)
         for extension in self.federation.extensions:
             extension.setup(trainer, patches)
-        # What steps log is reduced over ranks already; what hooks log is compared if it is monitored.
+        # What steps log is reduced over ranks already; what hooks log is compared.
         patches.ignore_warning(r"It is recommended to use `self\.log\(.*sync_dist=True")
+        if trainer.world_size > 1:
+            patches.wrap(
+                trainer._logger_connector, "on_epoch_end", partial(compare_hook_logs, self.federation, trainer)
+            )
         patches.hide_from_copies(pl_module)
         look_on_all_disks(self.federation.ranks, trainer, patches)
         note_original_parameters(pl_module)

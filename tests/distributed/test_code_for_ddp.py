@@ -1,0 +1,84 @@
+"""Modules that were written for DDP or one device, on two ranks with unequal clients."""
+
+import warnings
+
+import pytest
+import torch
+from federations import silent_trainer
+from module_zoo import FEATURES, Net
+from ranks import run_ranks
+from torch.utils.data import DataLoader, TensorDataset
+
+from lightning_fed import FedAvgStrategy
+from lightning_fed.data import ClientLoaders
+
+pytestmark = pytest.mark.integration
+
+
+class SynchronizesLogs(Net):
+    def log(self, name, value, **options):
+        super().log(f"own/{name}", value, **options, sync_dist=True)
+
+    def training_step(self, batch, batch_idx):
+        self.log("size", float(batch[0][0, 0]), on_step=True, on_epoch=True)
+        return super().training_step(batch, batch_idx)
+
+
+class LogsList(Net):
+    def on_train_epoch_start(self):
+        self.outputs = []
+
+    def training_step(self, batch, batch_idx):
+        self.outputs.append(batch[0].mean())
+        return super().training_step(batch, batch_idx)
+
+    def on_train_epoch_end(self):
+        self.log("same", 1.0)
+        self.log("mean", torch.stack(self.outputs).mean())
+
+
+class ReadsWorldSize(Net):
+    def training_step(self, batch, batch_idx):
+        return super().training_step(batch, batch_idx) / self.trainer.world_size
+
+
+class Stops(Net):
+    def training_step(self, batch, batch_idx):
+        self.trainer.should_stop |= batch_idx == 1
+        return super().training_step(batch, batch_idx)
+
+
+def fit(kind, options):
+    data = [DataLoader(TensorDataset(torch.full((2 * n, FEATURES), n / 1), torch.ones(2 * n, 1)), 2) for n in (3, 1)]
+    trainer = silent_trainer(FedAvgStrategy(timeout=20, **options), 2, max_epochs=2)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer.fit(kind(), ClientLoaders(data))
+    metrics = {name: float(value) for name, value in trainer.callback_metrics.items()}
+    return metrics, " ".join(str(each.message) for each in caught), trainer.global_step
+
+
+def test_an_override_of_log_runs_once():
+    for metrics, heard, _ in run_ranks(2, fit, SynchronizesLogs, {}):
+        assert metrics["own/size_epoch"] == 2.5 and "collective" not in heard
+
+
+def test_a_hook_that_logs_a_value_of_its_rank_gets_a_warning():
+    (_, heard, _), _ = run_ranks(2, fit, LogsList, {})
+    assert "logs 'mean', which differs between ranks" in heard and "'same'" not in heard
+
+
+def test_the_error_of_an_idle_ranks_hook_names_the_cause():
+    with pytest.raises(AssertionError, match="This rank had no client"):
+        run_ranks(2, fit, LogsList, {"cohort_size": 1})
+
+
+@pytest.mark.parametrize("kind", [ReadsWorldSize, Net])
+def test_a_step_that_reads_the_world_size_gets_a_warning(kind):
+    (_, heard, _), _ = run_ranks(2, fit, kind, {})
+    assert ("reads trainer.world_size" in heard) == (kind is ReadsWorldSize)
+
+
+def test_a_stop_while_a_rank_is_idle_ends_the_fit_after_the_round():
+    (_, heard, steps), (_, _, idle_steps) = run_ranks(2, fit, Stops, {})
+    assert steps == idle_steps == 3 and "the round ends first" in heard
