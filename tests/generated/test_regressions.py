@@ -266,6 +266,11 @@ PROGRAMS = {
         {"strategy": "dfedsam", "data": "loaders", "unequal": 21, "shuffle": True, "seed": 11}
         | {"accumulate_grad_batches": 2, "skips": True, "clamps": True},
     ),
+    "narrowed layers that are frozen later": ("resume", {"strategy": "heterofl", "freezes": True, "save_at": 2}),
+    "FedLoGe when one rank unfreezes first": (
+        "ranks",
+        {"strategy": "fedloge", "cohort_size": 1, "encoder": "unfrozen_later", "thaws": True},
+    ),
     "validation within phases of different lengths": (
         "schedule",
         {"strategy": "fedavg-ft", "local_epochs": 2, "val_check_interval": 0.7},

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.columns import Columns
 from lightning_fed.federation.clients.parameters import held_by
@@ -105,7 +106,8 @@ class GrowingRows:
             if federation.exchange.averaged_buffers is not None:
                 federation.exchange.averaged_buffers = bank.buffers
             federation.position.buffers_before = columns.widened(federation.position.buffers_before, None)
-            self._begin_algorithm()
+            with Patch(federation.ranks.lockstep, "of_first", lambda make: make()):  # other ranks may grow later
+                self._begin_algorithm()
             self._restore_algorithm(shared, own, columns)
         except ValueError as error:
             raise ValueError(

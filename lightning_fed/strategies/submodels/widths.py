@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -20,6 +21,8 @@ from lightning_fed.strategies.submodels.sizes import fractions_of
 from lightning_fed.strategies.submodels.static_norm import measured_buffers, pooled_buffers, tracking_norms
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy, Part
 
+FROZEN_LATER = "frozen_after_narrowing"  # in a checkpoint's settings
+
 
 class WidthStrategy(MaskedStrategy):
     """Base class of width scaling: nested channels, scaled activations in training, and static BatchNorm.
@@ -35,7 +38,8 @@ class WidthStrategy(MaskedStrategy):
     """
 
     _head_kind: Kind = "layers"
-    _searched: set[str]
+    _searched: frozenset[str] = frozenset()  # the parameters that have been trainable, and so are narrowed
+    _has_searched = False
 
     def __init__(
         self,
@@ -66,6 +70,15 @@ class WidthStrategy(MaskedStrategy):
 
     def prepare(self, module: nn.Module) -> None:
         self.head.find(module, kind=self._head_kind)
+        if self._resume is not None or not self.fit.has_clients_of(self._connected_module):
+            stored = self._resume.header["settings"].get(FROZEN_LATER, ()) if self._resume is not None else ()
+            self._searched, self._has_searched = frozenset(stored), False
+
+    @property
+    @override
+    def fixed_settings(self) -> dict[str, Any]:
+        frozen = sorted(self._searched - self._trainable() if self._has_searched else self._searched)
+        return super().fixed_settings | ({FROZEN_LATER: frozen} if frozen else {})
 
     @override
     def on_train_start(self) -> None:
@@ -83,8 +96,11 @@ class WidthStrategy(MaskedStrategy):
 
     @torch.enable_grad()
     def _find_channels(self) -> None:
-        module, self._searched = self._connected_module, self._trainable()
-        with isolated(module, attributes=False):  # reading a weight may iterate its spectral norm
+        module, self._searched, self._has_searched = self._connected_module, self._searched | self._trainable(), True
+        with isolated(module, attributes=False), ExitStack() as undo:  # reading a weight may iterate its spectral norm
+            for name, parameter in self.bank.named_parameters():
+                undo.callback(parameter.requires_grad_, parameter.requires_grad)
+                parameter.requires_grad_(name in self._searched)
             forward = partial(self.head.read, module, next(self._minibatches_of(self.exchange.clients[0]))[0])
             self._narrowings = narrowings(module, forward, {*self.widths} - {1}, self.head.names, self.allow_inexact)
         self._scaled = {name for each in self._narrowings.values() for name in each.narrowed if self.scaler}
