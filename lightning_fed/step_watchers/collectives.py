@@ -1,8 +1,7 @@
-"""Notices code for DDP in a client's turn: collective calls, which pair it with other clients, and ``world_size``."""
+"""Notices collective calls in a client's turn, which pair it with the clients that other ranks are training."""
 
 from __future__ import annotations
 
-import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -11,9 +10,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from lightning_fed._lightning import rank_zero_warn
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.module_state.shared_values import is_users
 
 COLLECTIVES = "allreduce", "allgather", "all_gather_single", "_allgather_base", "broadcast", "barrier"
 
@@ -44,14 +41,6 @@ def watch_collectives(local: Any, patches: Patches) -> None:
             warn()
         return collective(group, *args, **kwargs)
 
-    def world_size(trainer: Any) -> Any:
-        if is_users(sys._getframe(1).f_globals.get("__name__")):
-            rank_zero_warn(
-                "A training step or its hook reads trainer.world_size. Ranks train different clients, and gradients "
-                "are not averaged over them as under DDP, so do not divide work or scale values by it."
-            )
-        return trainer.strategy.world_size
-
     @contextmanager
     def watched(context: AbstractContextManager[Any]) -> Iterator[None]:
         nonlocal is_first
@@ -59,8 +48,6 @@ def watch_collectives(local: Any, patches: Patches) -> None:
         with Patches() as first, context:
             for name in vars(dist.ProcessGroup).keys() & COLLECTIVES if is_first else ():
                 first.set(dist.ProcessGroup, name, partialmethod(announced, getattr(dist.ProcessGroup, name)))
-            if is_first and not local.module._compiler_ctx:
-                first.override(local.module.trainer, world_size=property(world_size))
             yield
         is_first = is_first and not local.federation.position.previous_step
         if count() != before:

@@ -16,7 +16,7 @@ from torchmetrics import Metric
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.sample_checksums import nested
-from lightning_fed.federation.checks.step_reads import watch_step_reads
+from lightning_fed.federation.checks.step_reads import watch_step_reads, watch_world_size
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.module_state.objects import closure_of, walk
@@ -58,6 +58,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             from lightning_fed.step_watchers.collectives import watch_collectives
 
             watch_collectives(hooks.local, patches)
+            watch_world_size(trainer, lambda: hooks.local.part is not None, patches)
         if federation.sources is None:
             watch_sample_order(trainer, partial(training_sets, trainer), patches)
         if len(federation.exchange.clients) > 1 and module.automatic_optimization and not module._compiler_ctx:

@@ -1,4 +1,4 @@
-"""Notices training code that reads ``global_step``, whose thresholds were probably chosen for an ordinary fit."""
+"""Notices training code that reads ``global_step`` or ``world_size``, and was probably written for an ordinary fit."""
 
 from __future__ import annotations
 
@@ -50,3 +50,18 @@ def watch_step_reads(trainer: Trainer, steps: int, pooled: int, is_sized: Callab
 
     own.override(trainer, global_step=property(global_step))
     own.wrap(loop, "on_advance_end", after_batch)
+
+
+def watch_world_size(trainer: Trainer, is_in_turn: Callable[[], bool], patches: Patches) -> None:
+    """Warn if user code reads it in a client's turn."""
+
+    def world_size(self: Trainer) -> Any:
+        if not torch.compiler.is_compiling() and is_in_turn() and is_users(sys._getframe(1).f_globals.get("__name__")):
+            rank_zero_warn(
+                "A training step or its hook reads trainer.world_size. Ranks train different clients, and gradients "
+                "are not averaged over them as under DDP, so do not divide work or scale values by it."
+            )
+        return base.world_size.fget(self)
+
+    base: Any = type(trainer)
+    patches.override(trainer, world_size=property(world_size))
