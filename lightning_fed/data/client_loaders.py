@@ -109,9 +109,10 @@ class ClientLoaders:
 
     def __len__(self) -> int:
         """The minibatches of all clients. Only user code gets it: to Lightning, this is a stream."""
-        if callable(self.clients) or not is_users(sys._getframe(1).f_globals.get("__name__")):
+        is_known = not callable(self.clients) and is_users(sys._getframe(1).f_globals.get("__name__"))
+        loaders = [self.loader(client, optional=True) for client in range(self.num_clients or 0) if is_known]
+        if not loaders or any(isinstance(loader, CombinedLoader) for loader in loaders):
             raise TypeError("ClientLoaders has no length here. Read trainer.estimated_stepping_batches.")
-        loaders = (self.loader(client, optional=True) for client in range(len(self.clients)))
         return sum(map(len, loaders))
 
     def __bool__(self) -> bool:

@@ -42,6 +42,14 @@ class ReadsWorldSize(Net):
         return super().training_step(batch, batch_idx) / self.trainer.world_size
 
 
+class HasRateOfRank(Net):
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01 * (1 + self.global_rank))
+
+    def on_train_epoch_end(self):
+        self.log("rate", self.trainer.optimizers[0].param_groups[0]["lr"])
+
+
 class Stops(Net):
     def training_step(self, batch, batch_idx):
         self.trainer.should_stop |= batch_idx == 1
@@ -82,3 +90,7 @@ def test_a_step_that_reads_the_world_size_gets_a_warning(kind):
 def test_a_stop_while_a_rank_is_idle_ends_the_fit_after_the_round():
     (_, heard, steps), (_, _, idle_steps) = run_ranks(2, fit, Stops, {})
     assert steps == idle_steps == 3 and "the round ends first" in heard
+
+
+def test_an_idle_rank_keeps_a_rate_of_its_own():
+    assert [metrics["rate"] for metrics, _, _ in run_ranks(2, fit, HasRateOfRank, {})] == pytest.approx([0.01, 0.02])

@@ -112,3 +112,7 @@ def test_a_layer_that_is_frozen_at_the_last_minibatch_trains_until_the_epoch_end
             self.freeze_in("on_train_batch_end")
 
     assert {*seen_in(Freezes())} == {(0, True), (1, False), (2, False), (3, False)}
+
+
+def test_client_loaders_without_a_length_can_be_listed():
+    assert len(list(ClientLoaders([{"first": loader} for loader in loaders().clients]))) == sum(LENGTHS)

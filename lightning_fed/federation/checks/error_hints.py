@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import torch
 from torch import nn
 
@@ -31,7 +33,9 @@ def add_hints(error: BaseException, federation: Federation, module: nn.Module | 
 
 
 def was_idle(federation: Federation) -> bool:
-    return federation.round > 0 and not len(federation.exchange.share_of(federation.cohort_of(federation.round - 1)))
+    with suppress(Exception):  # the cohort may be unknown, and the user's error must come through
+        return not len(federation.exchange.share_of(federation.cohort_of(federation.round - 1)))
+    return False
 
 
 def memory_needed(federation: Federation, module: nn.Module) -> str:

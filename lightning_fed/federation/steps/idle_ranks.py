@@ -12,6 +12,7 @@ import numpy as np
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.plan.joint_batch import JointBatch
+from lightning_fed.federation.steps.client_rates import rates_of
 from lightning_fed.federation.steps.local_step import LocalStep
 
 Entries = tuple[dict[str, Any], Sequence[str]]  # a dictionary, and some of its keys
@@ -29,11 +30,11 @@ class IdleRanks:
         self._phase: tuple[int, int] | None = None
         self._stops: list[int] = []  # of each host: the number of the first joint step without work
         self._end = 0  # of the phase
+        self._first_rates: list[float] = []  # likewise
         self._was_stopping = self._stops_later = False
 
     def follow(self, joint: JointBatch, counters: Sequence[Entries]) -> None:
         """A joint step is over; a collective call."""
-        self._plan(joint)
         done, stops, is_manual = joint.index + 1, self._stops, not self._local.module.automatic_optimization
         is_due = done == self._end or (done >= min(stops) and is_manual)
         if min(stops) <= joint.index < max(stops):
@@ -53,7 +54,7 @@ class IdleRanks:
 
     def _compare(self, counters: Sequence[Entries]) -> None:
         """Ranks that disagree on ``global_step`` would stop and save at different times."""
-        answers = self._federation.ranks.gather_plain([{key: of[key] for key in keys} for of, keys in counters])
+        answers = self._federation.ranks.gather_plain(numbers_in(counters))
         if any(answer != answers[0] for answer in answers):
             rank_zero_warn(
                 "Clients take different numbers of optimizer steps in training_step. Within a round, global_step and "
@@ -66,36 +67,37 @@ class IdleRanks:
     def _copy(self, done: int, counters: Sequence[Entries]) -> None:
         federation, local, stops = self._federation, self._local, self._stops
         kinds = counters, local.bank.training.entries.hyperparameters(), local.schedulers.attributes()
-        numbers = [[{key: of[key] for key in keys if is_numeric(of[key])} for of, keys in kind] for kind in kinds]
-        mine = numbers, [*federation.position.applied_rates.state().items()], local.flags.changes()
+        rates = [*federation.position.applied_rates.state().items()]
+        mine = [*map(numbers_in, kinds)], self._first_rates, rates, local.flags.changes()
         leads = federation.ranks.global_rank == federation.layout.ranks_of(stops.index(max(stops))).start
         requests, answers = zip(*federation.ranks.gather_plain([self._stops_later, mine if leads else None]))
         if any(requests):
             local.module.trainer.should_stop, self._stops_later = True, False
-        if (answer := next(filter(None, answers), None)) is None or not done >= stops[federation.exchange.host] < max(
-            stops
-        ):
+        if not done >= stops[federation.exchange.host] < max(stops):
             return
-        for (place, _), theirs in chain(*map(zip, kinds, answer[0])):
+        numbers, first_rates, rates, flags = next(filter(None, answers))
+        local.flags.load(flags)
+        if first_rates == self._first_rates:
+            federation.position.applied_rates = AppliedRates(dict(rates))
+        else:  # the program gives each rank its own
+            del numbers[1:]
+        for (place, _), theirs in chain(*map(zip, kinds, numbers)):
             place.update({key: tuple(new) if type(place.get(key)) is tuple else new for key, new in theirs.items()})
-        federation.position.applied_rates = AppliedRates(dict(answer[1]))
-        local.flags.load(answer[2])
 
-    def check_early_end(self, start: Callable[..., int | None], *args: Any) -> int | None:
+    def begin_step(self, start: Callable[..., int | None], *args: Any) -> int | None:
         """Run ``on_train_batch_start``; raise a ValueError if it ends the epoch, which an idle rank cannot know."""
-        self._was_stopping = self._local.module.trainer.should_stop
-        if (answer := start(*args)) == -1:
-            self._plan(joint := self._federation.position.joint_batch)
-            if joint.index >= min(self._stops):
-                raise ValueError(
-                    "on_train_batch_start returns -1, but another rank has no minibatch left in this round. Set "
-                    "local_steps or limit_train_batches, or return None from training_step to leave out a minibatch."
-                )
+        joint, self._was_stopping = self._federation.position.joint_batch, self._local.module.trainer.should_stop
+        if self._phase != (joint.round, joint.phase):
+            self._plan(joint)
+        if (answer := start(*args)) == -1 and joint.index >= min(self._stops):
+            raise ValueError(
+                "on_train_batch_start returns -1, but another rank has no minibatch left in this round. Set "
+                "local_steps or limit_train_batches, or return None from training_step to leave out a minibatch."
+            )
         return answer
 
     def _plan(self, joint: JointBatch) -> None:
-        if self._phase == (joint.round, joint.phase):
-            return
+        self._first_rates = [rate for _, rate in rates_of(self._local.bank)]
         sampler, exchange = self._federation.sampler, self._federation.exchange
         turns = sampler.turns_in(joint.round)
         first, now = sum(map(sampler.joint_steps_for, turns[: joint.phase])), turns[joint.phase]
@@ -103,6 +105,10 @@ class IdleRanks:
         work = [{(sampler.sizes[client], int(now[client])) for client in exchange.share_of(cohort, h)} for h in hosts]
         self._stops = [first + max((sampler.work.batches_per_phase(*each) for each in own), default=0) for own in work]
         self._phase, self._end = (joint.round, joint.phase), first + sampler.joint_steps_for(now)
+
+
+def numbers_in(places: Sequence[Entries]) -> list[dict[str, Any]]:
+    return [{key: place[key] for key in keys if is_numeric(place[key])} for place, keys in places]
 
 
 def is_numeric(value: Any) -> bool:

@@ -26,7 +26,6 @@ from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_g
 from lightning_fed.federation.rounds.ends import finish_joint_step
 from lightning_fed.federation.steps.direct_calls import Outcome, backpropagate, loss_and_extra
 from lightning_fed.federation.steps.hooks_in_use import START
-from lightning_fed.federation.steps.idle_ranks import Entries, IdleRanks
 from lightning_fed.federation.steps.last_batches import LastBatches
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.manual_optimization import ManualSteps
@@ -56,8 +55,11 @@ class JointStep:
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         self.manual, self._manual_steps = manual_steps_for(self.local), [1] * 4  # see `run_manual`
         self._is_first_step, self._last_batches = True, LastBatches(self.local)
-        ranks, self._seen_counts = federation.ranks, set[int]()
-        self._idle_ranks = IdleRanks(self.local) if ranks.site.world_size == ranks.world_size > 1 else None
+        self._idle_ranks, self._seen_counts = None, set[int]()
+        if federation.ranks.site.world_size == federation.ranks.world_size > 1:
+            from lightning_fed.federation.steps.idle_ranks import IdleRanks
+
+            self._idle_ranks = IdleRanks(self.local)
         self.runs_clients = False
         self._outcome: Outcome | None = None
         self.hooks = ModuleHooks(self.local)
@@ -70,7 +72,7 @@ class JointStep:
         if self.federation.num_clients > 1:
             self._last_batches.install(patches)
         if self._idle_ranks is not None:
-            patches.wrap(self.module, START, self._idle_ranks.check_early_end)
+            patches.wrap(self.module, START, self._idle_ranks.begin_step)
         patches.wrap(self._trainer.fit_loop.epoch_loop.automatic_optimization, "_training_step", self._may_skip)
 
     def _may_skip(self, step: Callable[[Any], ClosureResult], kwargs: Any) -> ClosureResult:
@@ -280,7 +282,7 @@ class JointStep:
         self._finish(joint)
         return output
 
-    def _manual_counters(self) -> list[Entries]:
+    def _manual_counters(self) -> list[tuple[dict[str, Any], Sequence[str]]]:
         """A module that steps past Lightning may advance any of these itself."""
         progress = self._trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress
         return [(vars(progress.total), COUNTERS), (vars(progress.current), COUNTERS)]
