@@ -56,6 +56,12 @@ class Stops(Net):
         return super().training_step(batch, batch_idx)
 
 
+class StopsAtLastBatch(Net):
+    def training_step(self, batch, batch_idx):
+        self.trainer.should_stop |= self.trainer.is_last_batch
+        return super().training_step(batch, batch_idx)
+
+
 def fit(kind, options):
     data = [DataLoader(TensorDataset(torch.full((2 * n, FEATURES), n / 1), torch.ones(2 * n, 1)), 2) for n in (3, 1)]
     trainer = silent_trainer(FedAvgStrategy(timeout=20, **options), 2, max_epochs=2)
@@ -94,3 +100,7 @@ def test_a_stop_while_a_rank_is_idle_ends_the_fit_after_the_round():
 
 def test_an_idle_rank_keeps_a_rate_of_its_own():
     assert [metrics["rate"] for metrics, _, _ in run_ranks(2, fit, HasRateOfRank, {})] == pytest.approx([0.01, 0.02])
+
+
+def test_a_stop_at_the_last_minibatch_ends_the_epoch_on_both_ranks():
+    assert [steps for _, _, steps in run_ranks(2, fit, StopsAtLastBatch, {})] == [3, 3]

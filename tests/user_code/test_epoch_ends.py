@@ -116,3 +116,13 @@ def test_a_layer_that_is_frozen_at_the_last_minibatch_trains_until_the_epoch_end
 
 def test_client_loaders_without_a_length_can_be_listed():
     assert len(list(ClientLoaders([{"first": loader} for loader in loaders().clients]))) == sum(LENGTHS)
+
+
+def test_a_stop_at_the_last_minibatch_lets_larger_clients_finish():
+    class Stops(Net):
+        def training_step(self, batch, batch_idx):
+            SEEN.get().append(self.current_epoch)
+            self.trainer.should_stop |= self.trainer.is_last_batch
+            return super().training_step(batch, batch_idx)
+
+    assert seen_in(Stops()) == [0] * sum(LENGTHS)

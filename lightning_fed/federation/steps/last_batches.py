@@ -24,6 +24,7 @@ class LastBatches:
         self.early: set[int] = set()
         self._client: int | None = None  # whose turn was the latest
         self._undo: list[Callable[[], None]] = []
+        self._was_stopping = self._stops_later = False
 
     def install(self, patches: Patches) -> None:
         trainer = self._local.module.trainer
@@ -51,10 +52,17 @@ class LastBatches:
         """Before a client's last turn, remember the hyperparameters, schedulers and flags that others have left."""
         local, is_new = self._local, part.client != self._client
         if is_new:
+            self._postpone_stop()
             self._undo_early_turn()
         if part.is_last and is_new and local.joint is not None and not local.joint.is_last_of_round:
             self._undo = [each.restorer() for each in (local.bank.training.entries, local.schedulers, local.flags)]
+            self._was_stopping = local.module.trainer.should_stop
         self._client = part.client
+
+    def _postpone_stop(self) -> None:
+        """An early client's request to stop waits for the end of the round."""
+        if self._client in self.early and (trainer := self._local.module.trainer).should_stop != self._was_stopping:
+            trainer.should_stop, self._stops_later = self._was_stopping, self._stops_later or trainer.should_stop
 
     def _undo_early_turn(self) -> None:
         for undo in self._undo if self._client in self.early else ():
@@ -62,6 +70,9 @@ class LastBatches:
 
     def end_step(self, joint: JointBatch) -> bool:
         """Returns whether the settings of an early client stay, which they do if training on this rank ends with it."""
+        self._postpone_stop()
+        if self._stops_later and joint.is_last_of_round:
+            self._local.module.trainer.should_stop, self._stops_later = True, False
         stay = self._client in self.early and all(part.is_last for part in joint.parts)
         if not (stay := stay and not self._local.federation.sampler.turns_in(joint.round)[joint.phase + 1 :].any()):
             self._undo_early_turn()
