@@ -78,5 +78,20 @@ def test_a_counter_in_the_extra_state_resumes_as_an_integer(tmp_path):
     assert counts == ["15", "15"]
 
 
+def test_integer_buffers_with_equal_totals_get_the_warning():
+    class CountsByClient(Net):
+        def __init__(self):
+            super().__init__()
+            self.register_buffer("counts", torch.zeros(2, dtype=torch.long))
+            self.register_buffer("means", torch.zeros(2))
+
+        def training_step(self, batch, batch_idx):
+            self.counts[int(self.trainer.strategy.client_id)] += 1
+            return super().training_step(batch, batch_idx)
+
+    with pytest.warns(UserWarning, match="Clients differ in the integer buffer 'counts'"):
+        silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=1).fit(CountsByClient(), ones(8))
+
+
 def ones(samples):
     return DataLoader(TensorDataset(torch.ones(samples, FEATURES), torch.ones(samples, 1)), 2)

@@ -48,8 +48,9 @@ def warn_of_unequal_counts(federation: Federation) -> None:
     for layer, columns in layers if federation.policy.float_buffers == "mix" else ():
         path, _, key = layer.name.rpartition(".")
         if path in averaged and key != "num_batches_tracked":
-            sums = federation.ranks.site.gather_plain(columns.sum(dim=1).unique()[:2].tolist())
-            if len({*chain(*sums)}) > 1:
+            first = [hash(tuple(row)) for row in columns[:1].tolist()]
+            firsts, differ = zip(*federation.ranks.site.gather_plain([first, bool((columns != columns[:1]).any())]))
+            if any(differ) or len({*chain(*firsts)}) > 1:
                 rank_zero_warn(
                     f"Clients differ in the integer buffer {layer.name!r}, and keep their own, but the float buffers "
                     "beside it are averaged. If they belong together, as a count and a sum do, make it a float buffer "
