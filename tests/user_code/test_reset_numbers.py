@@ -89,3 +89,22 @@ def test_the_advised_metric_gathers_the_total():
     totals = []
     assert not warnings_of(SumMetric, lambda module, size: module.counts.update(size), read)
     assert totals == [10 + 12 + 14] * 3
+
+
+def test_a_reset_reaches_all_clients_although_the_first_has_not_changed_the_value():
+    found = []
+
+    class Carrying(FastClassifier):
+        carried = None
+
+        def on_train_epoch_start(self):
+            self.carried = None
+
+        def training_step(self, batch, batch_idx):
+            found.extend([self.carried] * (batch_idx == 0))
+            if self.trainer.strategy.client_id != "0":
+                self.carried = batch[0].mean(dim=0)
+            return super().training_step(batch, batch_idx)
+
+    silent_trainer(FedAvgStrategy(num_clients=3), max_epochs=3).fit(Carrying(norm=False), DataLoader(clients(3), 8))
+    assert found == [None] * 9

@@ -281,6 +281,12 @@ class OwnValues:
         """Whether a client with the initial value has an entry depends on who else is on its rank."""
         return [value for value in self._all_of(name) if not equal(value, self._begin[name])]
 
+    def _changed_first(self, name: str) -> list[Any]:
+        """If hooks saw an idle client's value, resetting it would change nothing and reach no other client."""
+        values, begin = self._all_of(name), self._begin[name]
+        first = next((number for number, value in enumerate(values) if not equal(value, begin)), 0)
+        return values[first:] + values[:first] or [begin]
+
     def _combined(self) -> list[str]:
         """The places whose values are combined over clients: not those of an object like a replay buffer."""
         values = defaultdict[int, list[Any]](list)
@@ -318,7 +324,7 @@ class OwnValues:
         self._shown, self._overwritten, self._numbers = {}, {}, numbers
         combined, copies = {*self._combined()}, WeightCopies(self._module, self.detector.common)
         for name, place in self.places.items():
-            values = self._all_of(name) or [self._begin[name]]
+            values = self._changed_first(name)
             if name in means:
                 self._of_all[name] = means[name].to(place.get())
             else:
@@ -526,7 +532,7 @@ class OwnValues:
         numbers = self.numbers()  # for epoch hooks, whose writes must reach the clients
         for name in self.places.keys() - self._of_all.keys() if self._client is None else ():
             if not self.places[name].is_registered:
-                self._of_all[name] = self._union.of(name, self._all_of(name) or [self._begin[name]], numbers)
+                self._of_all[name] = self._union.of(name, self._changed_first(name), numbers)
                 self._shown.pop(name, None)
         if self._client is None:
             self.show()
