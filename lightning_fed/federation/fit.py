@@ -155,7 +155,7 @@ class Fit:
             join_auxiliary(module, listed)
             check_training(self.federation, module)
             bank.put_away()
-            bank.training.replace(optimizers)
+            bank.training.replace(optimizers, {each: name for name, each in module.named_parameters()})
             scale_rates(self.federation, optimizers, self.patches)
 
     def worker_results(self) -> dict[str, Any]:

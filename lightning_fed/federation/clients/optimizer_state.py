@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -46,6 +46,17 @@ def fresh_state(initial: Any) -> OptimizerState:
     state: OptimizerState = defaultdict(dict)
     state.update({parameter: copy.deepcopy(entries) for parameter, entries in initial.items()})
     return state
+
+
+def callback_state(states: list[OptimizerState], names: Mapping[Tensor, str], optimizer: Optimizer) -> OptimizerState:
+    """What callbacks keep for an optimizer's parameters in other optimizers' states, as ``state[key][name]``."""
+    held = {names.get(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    found: OptimizerState = defaultdict(dict)
+    for key, entries in (item for state in states for item in state.items()):
+        for name in entries if isinstance(key, str) and isinstance(entries, dict) else ():
+            if name in held:
+                found[key][name] = entries[name]
+    return found
 
 
 def keys_of_weights(initial: Any) -> set[Any]:

@@ -17,6 +17,7 @@ from lightning_fed.federation.clients.optimizer_state import (
     Entries,
     GroupEntries,
     OptimizerState,
+    callback_state,
     fresh_state,
     keys_of_weights,
     numbered,
@@ -90,8 +91,13 @@ class TrainingStates:
         self._gradients: dict[int, list[Tensor | None]] = {}
         self._scales: dict[int, tuple[Tensor, Tensor]] = {}
 
-    def replace(self, optimizers: list[Optimizer]) -> None:
-        """Use these optimizers from now on. Clients keep their states in those that stay. None is bound."""
+    def replace(self, optimizers: list[Optimizer], names: Mapping[Tensor, str]) -> None:
+        """Use these optimizers from now on. Clients keep their states in those that stay, and those of callbacks.
+
+        Args:
+            optimizers: no client may be bound to the earlier ones.
+            names: of the module's parameters.
+        """
         for client in self._clients:
             self.before_lookup(client)
         earlier = {id(optimizer): number for number, optimizer in enumerate(self.optimizers)}
@@ -108,8 +114,11 @@ class TrainingStates:
         self._keys_of_weights = carried(self._keys_of_weights, lambda optimizer: keys_of_weights(optimizer.state))
         for of_clients in (self._states, *self._of_other_models.values()):
             for client, states in [*of_clients.items()]:
+                of_callbacks = carried([{}] * len(states), partial(callback_state, states, names))
                 of_clients[client] = carried(states, lambda optimizer: fresh_state(optimizer.state))
-                if {*numbers} == {None}:  # it starts anew, from its own weights
+                for state, entries in zip(of_clients[client], of_callbacks):
+                    state.update(entries)
+                if {*numbers} == {None} and not any(of_callbacks):  # it starts anew, from its own weights
                     del of_clients[client]
 
     def follow(self, parameters: list[nn.Parameter]) -> None:
