@@ -19,9 +19,17 @@ from lightning_fed.strategies.server.server import ServerStrategy
 
 
 def tracking_norms(module: nn.Module) -> dict[str, _BatchNorm]:
-    """The BatchNorm layers that update running statistics, by name."""
+    """The BatchNorm layers that have running statistics, by name."""
     norms = {name: layer for name, layer in module.named_modules() if isinstance(layer, _BatchNorm)}
-    return {name: layer for name, layer in norms.items() if layer.training and layer.track_running_stats}
+    return {name: layer for name, layer in norms.items() if layer.track_running_stats}
+
+
+def updated_norms(strategy: ServerStrategy, buffers: Tensor, norms: dict[str, _BatchNorm]) -> dict[str, _BatchNorm]:
+    """Those whose statistics a contributor has changed in this round, and which the module thus has not frozen."""
+    slots = [*map(strategy.bank.slot, strategy.exchange.share_of(strategy.contributors).tolist())]
+    changed = strategy.buffers_in((buffers[slots] != strategy.server_buffers.to(buffers)).any(dim=0))
+    counts = strategy.exchange.sum(torch.stack([changed[f"{name}.running_var"].any() for name in norms]).double())
+    return {name: layer for (name, layer), count in zip(norms.items(), counts.tolist()) if count}
 
 
 def measured_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _BatchNorm]) -> Tensor:

@@ -18,7 +18,12 @@ from lightning_fed.second_pass import isolated
 from lightning_fed.strategies.personalized.head import Head, Kind, Patterns
 from lightning_fed.strategies.submodels.partial_narrowing import narrowings
 from lightning_fed.strategies.submodels.sizes import fractions_of
-from lightning_fed.strategies.submodels.static_norm import measured_buffers, pooled_buffers, tracking_norms
+from lightning_fed.strategies.submodels.static_norm import (
+    measured_buffers,
+    pooled_buffers,
+    tracking_norms,
+    updated_norms,
+)
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy, Part
 
 FROZEN_LATER = "frozen_after_narrowing"  # in a checkpoint's settings
@@ -127,6 +132,6 @@ class WidthStrategy(MaskedStrategy):
     def mix_buffers(self, buffers: Tensor, exchange: Exchange) -> None:
         """Like an evaluation, measuring the global model's statistics is not counted as communication."""
         super().mix_buffers(buffers, exchange)
-        if self._norms:
+        if self._norms and (norms := updated_norms(self, buffers, self._norms)):
             measure = pooled_buffers if self.pool_statistics else measured_buffers
-            self.server_buffers = measure(self, self.head, self._norms)
+            self.server_buffers = measure(self, self.head, norms)
