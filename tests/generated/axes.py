@@ -295,6 +295,8 @@ def draw_methods(p):
     p.maybe("layer", 0.25, "attention", "instance_norm", "cumulative_norm", "orthogonal", "prelu")
     if p.get("layer") == "cumulative_norm":
         p.pop("swa", None)  # which does not support BatchNorm
+    if p.get("layer") == "attention":
+        p.pop("pruning", None)  # attention reads its output layer's weights without calling it, also in plain Lightning
     p.maybe("optimizer", 0.15, "adamax", "asgd", "foreach", *["fused"] * ("precision" not in p))  # AMP cannot clip it
     if p.get("scheduler") == "warm_up":
         p.maybe("scheduler", 0.7, "sequential", "cyclic", "restarts")

@@ -196,7 +196,8 @@ class Trial:
         is_personal = run.evaluate == "personal" or shares_no_weight
         has_no_round = any("ended within round 0" in text or "server's first update" in text for text in run.warnings)
         has_no_round |= "swa" in self.p and len(run.lengths) == 2 and issubclass(strategy_class(self.p), DELAYED)
-        if largest_difference(run.weights, run.initial_weights)[0] == 0 and not (is_personal or has_no_round):
+        initial = {"net.gain": torch.ones(1)} | run.initial_weights  # which `setup` may create
+        if largest_difference(run.weights, initial)[0] == 0 and not (is_personal or has_no_round):
             raise Wrong("weights are untrained", f"after {run.global_step} steps")
         numbers, generator = list(run.hook_numbers.values()), torch.Generator()
         for key in run.hook_numbers.keys() & run.steps.keys():

@@ -275,6 +275,27 @@ PROGRAMS = {
         "schedule",
         {"strategy": "fedavg-ft", "local_epochs": 2, "val_check_interval": 0.7},
     ),
+    "Grokfast with new optimizers": ("alone", {"strategy": "fedavg", "grokfast": True, "reconfigures": True}),
+    "a step that writes into EControl's one model": (
+        "alone",
+        {"strategy": "econtrol", "sam": "callback", "renorms": 1},
+    ),
+    "a hook that not the first client installs": (
+        "ranks",
+        {"strategy": "fedavg", "drop_last": True, "random_hook": True, "lazy_hook": True, "skips": True},
+    ),
+    "a reset while the first client is idle": (
+        "ranks",
+        {"strategy": "modest", "evaluate": "both", "churn": True, "carries": True},
+    ),
+    "unfreezing after the forward pass under EControl": (
+        "alone",
+        {"strategy": "econtrol", "encoder": "unfrozen_later", "thaws": True, "optimizer": "foreach"},
+    ),
+    "BatchNorm that is frozen during a fit with HeteroFL": (
+        "resume",
+        {"strategy": "heterofl", "clients": 3, "batchnorm": True, "freezes_in_step": True},
+    ),
 }
 
 

@@ -74,6 +74,19 @@ def warn_of_stale_averages(federation: Federation) -> None:
         )
 
 
+def warn_of_unequal_replicas(federation: Federation) -> None:
+    """Warn if ranks that exchange only gradients no longer hold the same model; a collective call."""
+    ranks, rows = federation.ranks, federation.bank.rows
+    if federation.bank.one_model and ranks.site.world_size == ranks.world_size > 1 and federation.sharding.size == 1:
+        norms = ranks.gather_plain(float(rows.matrix[0].double().norm()))
+        if max(norms) - min(norms) > 1e-7 * max(norms):
+            rank_zero_warn(
+                f"The ranks' weights differ, because {type(federation.algorithm).__name__} exchanges only gradients "
+                "and a step has written values that depend on its minibatch, as nn.Embedding(max_norm=...) does. "
+                "Change all weights alike on every rank, or use FedEControlStrategy."
+            )
+
+
 def compare_hook_logs(federation: Federation, trainer: Trainer, publish: Callable[[], None]) -> None:
     """After an epoch's hooks, warn if they have logged a value that covers only this rank; a collective call."""
     publish()

@@ -57,6 +57,7 @@ class DeferredSteps(ManualSteps):
         for parameter in self.bank.parameters:
             parameter.grad = self._gradients.pop(parameter, None)
         self.local.gradient_step.gather([self.bank.bound])
+        self.local.gradient_step.row.end_turn()
         return output
 
     def take_step(self, optimizer: Optimizer, step: Callable[..., Any], closure: Any) -> Any:
@@ -86,6 +87,7 @@ class DeferredSteps(ManualSteps):
 
     def end_round(self) -> None:
         assert self.local.gradient_step is not None
+        self.local.gradient_step.row.end()
         with ExitStack() as undo:
             for optimizer in self.module.trainer.optimizers:
                 for group, earlier in zip(optimizer.param_groups, self._hyperparameters.get(optimizer, ())):

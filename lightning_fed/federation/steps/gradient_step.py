@@ -12,6 +12,7 @@ from torch import Tensor
 from torch._utils import _unflatten_dense_tensors
 
 from lightning_fed.federation.clients.columns import Columns
+from lightning_fed.federation.clients.common_row import CommonRow
 from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.ends import restore_buffers
@@ -25,6 +26,9 @@ class GradientStep:
 
     Args:
         federation: whose algorithm is asked for ``directions``.
+
+    Attributes:
+        row: keeps apart what the clients' turns write into their one model.
     """
 
     def __init__(self, federation: Federation) -> None:
@@ -32,6 +36,13 @@ class GradientStep:
         self.bank = federation.bank
         self._layers, self.gradients = self.bank.layers, self._zeros()
         self._used: set[Tensor] = set()  # the parameters that have got a gradient since the last step
+        self._trainable: set[Tensor] | None = None  # before the first sequential `training_step` since then
+        self.row = CommonRow(self.bank)
+
+    def note_trainable(self) -> None:
+        """A ``training_step`` begins. What it unfreezes too late for a gradient must not be stepped along zero."""
+        if self._trainable is None:
+            self._trainable = {parameter for parameter in self.bank.parameters if parameter.requires_grad}
 
     def _zeros(self) -> Tensor:
         rows = self.bank.rows.matrix
@@ -77,7 +88,9 @@ class GradientStep:
             lightning: steps the optimizer of the bound client with such a closure, the way Lightning does.
         """
         self.bank.put_away()  # the algorithm may change rows
-        directions, used, self._used = self._directions(), self._used, set()
+        trainable = self.bank.parameters if self._trainable is None else self._trainable
+        used = self._used | {parameter for parameter in trainable if parameter.requires_grad}
+        directions, self._used, self._trainable = self._directions(), set(), None
         if directions is None:
             restore_buffers(self.federation)
             if self.bank.training.scaler is None:
@@ -110,7 +123,7 @@ class GradientStep:
             direction_P.mul_(scaler._scale)  # which is going to be divided out again
         views = _unflatten_dense_tensors(direction_P, self.bank.rows.templates)
         for parameter, view in zip(self.bank.parameters, views):
-            parameter.grad = view.to(parameter.dtype) if parameter.requires_grad or parameter in used else None
+            parameter.grad = view.to(parameter.dtype) if parameter in used else None
 
 
 def runs(slots: Sequence[int]) -> Iterator[tuple[int, int]]:

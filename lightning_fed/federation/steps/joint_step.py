@@ -129,6 +129,8 @@ class JointStep:
         if joint.parts or outcomes:
             self._result = mean_result(outcomes)
         result = self._result  # of this rank's last step, if its clients are done: callbacks ask for a loss
+        if gradient_step is not None:
+            gradient_step.row.end()
         if gradient_step is not None and joint.is_last_of_round:
             self.local.part = None
             gradient_step.step(result.loss, lightning)
@@ -210,6 +212,8 @@ class JointStep:
                     self.bank.rows.align()  # the flat step works on the row
                     loss, extra = outcomes[-1]
                     self.hooks.end({} if loss is None else {"loss": loss, **extra}, part)
+            if gradient_step is not None:
+                gradient_step.row.end_turn()
         return outcomes
 
     def _take_outcome(self, optimizer: Optimizer) -> Outcome:

@@ -22,7 +22,6 @@ from lightning_fed.federation.steps.backward import Backward
 from lightning_fed.federation.steps.direct_calls import direct_step, is_plain_sgd
 from lightning_fed.federation.steps.flat_step import FlatStep, flat_step
 from lightning_fed.federation.steps.gradient_rows import GradientRows
-from lightning_fed.federation.steps.gradient_step import GradientStep
 from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback, hooks_of_a_step, precision_context_is_empty
 from lightning_fed.federation.steps.optimizer_trials import parameters_of
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
@@ -66,7 +65,11 @@ class LocalStep:
         self._seed, self._replica = federation.seed, layout.replica_of_rank(ranks.global_rank)
         self.context_is_empty = precision_context_is_empty(self.precision)
         self.takes_batch_idx = is_param_in_hook_signature(module.training_step, "batch_idx", min_args=2)
-        self.gradient_step = GradientStep(federation) if federation.algorithm.gathers_gradients else None
+        self.gradient_step = None
+        if federation.algorithm.gathers_gradients:
+            from lightning_fed.federation.steps.gradient_step import GradientStep
+
+            self.gradient_step = GradientStep(federation)
         self.has_context = type(federation.algorithm).context is not Algorithm.context
         self._changes_step = federation.algorithm.changes_loss
         self.stepped: list[Optimizer] | None = None
@@ -192,6 +195,8 @@ class LocalStep:
                 f"{type(self.module).__name__}.optimizer_step has run the closure itself, but the strategy must run "
                 "it once per client. Call optimizer.step(closure=closure) for every batch."
             )
+        if self.gradient_step is not None:
+            self.gradient_step.note_trainable()
         step = self._step_of(self.part, step)
         if self.passes.rule is None:
             return step(self.part.batch, *args, **kwargs)

@@ -80,6 +80,8 @@ class ModuleHooks:
         """
         local = self.local
         self._pending = set()
+        if local.gradient_step is not None:
+            local.gradient_step.row.begin(len(joint.parts))
         if START not in self._own and not self.callbacks.per_client[START]:
             return None
         joint.separate()
@@ -144,21 +146,19 @@ class ModuleHooks:
     def end_after_exchange(self) -> None:
         """The joint step is over. If clients share one model, each hook finds it as that step has left it."""
         local, bank, (waiting, self._waiting) = self.local, self.local.bank, (self._waiting, [])
-        if not waiting:
+        if not waiting or local.gradient_step is None:
             return
         local.settle()
         bank.put_away()
-        stepped = bank.rows.matrix[0].clone() if bank.one_model and len(waiting) > 1 else None
+        (row := local.gradient_step.row).begin(len(waiting))
         for outputs, part in waiting:
-            if stepped is not None:
-                bank.put_away()
-                bank.rows.overwrite(stepped)
-                bank.sync()
             with local.turn(part):
                 seed_generators(derive_seed(Stream.BATCH_END, local.passes.seed), local.device)
                 local.flags.after_forward()
                 self._call_end(outputs, part)
                 local.flags.end_turn()
+            row.end_turn()
+        row.end()
 
     @contextmanager
     def named(self, hook: str) -> Iterator[None]:

@@ -18,6 +18,7 @@ from lightning_fed.federation.checks.runtime_checks import (
     compare_hook_logs,
     warn_of_stale_averages,
     warn_of_unequal_counts,
+    warn_of_unequal_replicas,
 )
 from lightning_fed.federation.data.training_data import request_whole
 from lightning_fed.federation.data.visible_loader import show_minibatches
@@ -180,6 +181,7 @@ class Companion(EngineCallback):
             federation.consensus.refresh()
         warn_of_unequal_counts(federation)
         warn_of_stale_averages(federation)
+        warn_of_unequal_replicas(federation)
         begin_epoch(federation)
         federation.align_parameters()
         # Else Lightning leaves out the schedulers that look at a metric, if the run was resumed in this epoch.
