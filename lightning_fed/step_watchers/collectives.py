@@ -31,8 +31,9 @@ def watch_collectives(local: Any, patches: Patches) -> None:
         own.close()
         warnings.warn(
             "A training step or its hook has called a collective over all ranks, such as self.all_gather, all_reduce "
-            "or a metric's compute(). This mixes different clients, and hangs if ranks take different numbers of "
-            "steps. Remove it or use one device: without ranks_per_client, a rank has a client's whole minibatch.",
+            "or compute() of a metric without sync_on_compute=False. This mixes different clients, and hangs if ranks "
+            "take different numbers of steps. Remove it or use one device: without ranks_per_client, a rank has a "
+            "client's whole minibatch.",
             stacklevel=1,
         )
 

@@ -389,6 +389,7 @@ class Trial:
             p = without(p, *[key] * (p.get(key) == value))
         if "unequal" in p:  # the largest client counts the steps
             p = without(p, *["scheduler"] * (p.get("scheduler") in LENGTH_OF_FIT), "limit_train_batches", "ramps")
+            p = without(p, *["uses_next_rate"] * ("scheduler" in p))  # which steps after that client's last minibatch
             if p.get("scheduler") in PER_STEP or BY_LARGEST_CLIENT & {*p}:
                 p["max_epochs"] = 1
         sizes, run = [*map(len, shards(p))], None

@@ -120,6 +120,8 @@ class FixedStatistics:
 class RateByEpoch:
     def on_train_epoch_start(self):
         super().on_train_epoch_start()
+        if self._current_fx_name != "on_train_epoch_start":  # a checkpoint has the rate of its step
+            return
         for group in (group for optimizer in self.trainer.optimizers for group in optimizer.param_groups):
             group["lr"] = 0.02 / (1 + self.current_epoch)
 

@@ -80,6 +80,17 @@ class ReadsRate:
         return super().regularized(loss, y) * (1 + 3 * self.trainer.optimizers[0].param_groups[0]["lr"])
 
 
+class UsesNextRate:
+    """Decoupled weight decay, by the rate that Lightning has scheduled before this hook; it also bounds that rate."""
+
+    def on_train_batch_end(self, *args):
+        super().on_train_batch_end(*args)
+        group = self.trainer.optimizers[0].param_groups[0]
+        if self.net.head.bias.requires_grad:
+            self.net.head.bias.data.mul_(1 - group["lr"])
+        group["lr"] = max(group["lr"], 0.009)
+
+
 class SchedulesSlope:
     """An epoch hook sets an attribute of a layer."""
 
@@ -105,5 +116,6 @@ INTERVENTIONS = {
     "freezes_for_validation": FreezesForValidation,
     "training_metric": ComputesTrainingMetric,
     "reads_rate": ReadsRate,
+    "uses_next_rate": UsesNextRate,
     "schedules_slope": SchedulesSlope,
 }

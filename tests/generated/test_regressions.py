@@ -275,6 +275,18 @@ PROGRAMS = {
         "schedule",
         {"strategy": "fedavg-ft", "local_epochs": 2, "val_check_interval": 0.7},
     ),
+    "spectral norms and validation between two rounds": (
+        "observers",
+        {"strategy": "fedavg", "rounds_per_epoch": 2, "val_check_interval": 0.5, "layer": "spectral_norm"},
+    ),
+    "a held-out client's average": ("observers", {"strategy": "pfedgate", "new_clients": 1, "averaged_model": True}),
+    "kept gradients of a client that has its own rank": (
+        "ranks",
+        {"strategy": "fedrep", "clients": 3, "local_steps": 1, "optimizer": "lookahead", "keeps_gradients": True},
+    ),
+    "a hook after the schedulers": ("alone", {"strategy": "fedavg", "uses_next_rate": True, "scheduler": "warm_up"}),
+    "a hook after the epoch's scheduler": ("alone", {"strategy": "fedavg", "uses_next_rate": 1, "scheduler": "epochs"}),
+    "the same with an idle rank": ("ranks", UNEQUAL | {"uses_next_rate": True, "scheduler": "warm_up"}),
     "Grokfast with new optimizers": ("alone", {"strategy": "fedavg", "grokfast": True, "reconfigures": True}),
     "a step that writes into EControl's one model": (
         "alone",

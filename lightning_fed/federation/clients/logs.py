@@ -78,7 +78,7 @@ class LogEntry:
 
     def to_plain(self) -> dict[str, Any]:
         """As JSON can hold it."""
-        return {**vars(self), "value": None if self.value is None else float(self.value)}
+        return {**vars(self), "value": None if self.value is None else float(self.value), "weight": float(self.weight)}
 
     @classmethod
     def from_plain(cls, plain: dict[str, Any]) -> LogEntry:

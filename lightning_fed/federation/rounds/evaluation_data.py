@@ -145,6 +145,16 @@ def has_plain_order(loader: Any) -> bool:
     return type(loader.sampler) in (SequentialSampler, DistributedSampler)
 
 
+class UnpaddedSampler(DistributedSampler[int]):
+    """Repeats no sample, which would change metrics. Hooks written for DDP find the attributes that they expect."""
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(self.rank, len(self.dataset), self.num_replicas))  # type: ignore[arg-type]
+
+    def __len__(self) -> int:
+        return len(range(self.rank, len(self.dataset), self.num_replicas))  # type: ignore[arg-type]
+
+
 def shard_for_evaluation(loader: DataLoader[Any], num_ranks: int, rank: int, evaluate: str) -> DataLoader[Any]:
     """Let the ranks share the samples of an evaluation loader.
 
@@ -159,7 +169,7 @@ def shard_for_evaluation(loader: DataLoader[Any], num_ranks: int, rank: int, eva
     return DataLoader(
         loader.dataset,
         batch_size=loader.batch_size,
-        sampler=range(rank, size, num_ranks),  # none repeated: the padding of DistributedSampler changes metrics
+        sampler=UnpaddedSampler(loader.dataset, num_ranks, rank, shuffle=False),
         collate_fn=loader.collate_fn,
         drop_last=loader.drop_last,
         **loading_of(loader),

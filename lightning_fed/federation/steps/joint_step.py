@@ -63,6 +63,7 @@ class JointStep:
         self.runs_clients = False
         self._outcome: Outcome | None = None
         self.hooks = ModuleHooks(self.local)
+        self.hooks.schedulers.ends_early = self._last_batches.is_early
         self._hint = VectorizationHint(self.local)
         self._callbacks: list[Any] | None = None
         self.follow_callbacks()
@@ -195,6 +196,8 @@ class JointStep:
                     plain = partial(self._plain_closure, step, optimizer if steps else None)
                     take_step(closure=plain) if steps else plain()
                 elif isinstance(closure, Closure):
+                    if not self.bank.training.keep_gradients and self.federation.num_clients > 1:
+                        self.bank.training.clear_gradients()  # also if the client has its rank to itself
                     closure._result = None
                     take_step(closure) if steps else closure()
                     result: ClosureResult | None = closure._result
@@ -316,6 +319,13 @@ class JointStep:
         seed_generators(ambient, self.local.device)
         finish_joint_step(self.federation, joint, self._is_last_round(joint))
         self.local.joint = None
+
+    def end_batch(self) -> None:
+        """Lightning has stepped the schedulers."""
+        self.hooks.schedulers.end_batch()
+        if self._idle_ranks is not None and self.hooks.schedulers.applies:  # hooks' rates have come after that
+            self._idle_ranks.follow(self.federation.position.joint_batch, [])
+        self.local.flags.end_step()
 
     def _is_last_round(self, joint: JointBatch) -> bool:
         """Whether no round can follow this one in the fit, as far as ``max_epochs`` tells."""

@@ -48,6 +48,10 @@ class LastBatches:
         self.early.add(part.client)
         return True
 
+    def is_early(self) -> bool:
+        """Whether the client whose turn was the latest is one of :attr:`early`."""
+        return self._client in self.early
+
     def _before_turn(self, part: ClientBatch) -> None:
         """Before a client's last turn, remember the hyperparameters, schedulers and flags that others have left."""
         local, is_new = self._local, part.client != self._client
@@ -61,11 +65,11 @@ class LastBatches:
 
     def _postpone_stop(self) -> None:
         """An early client's request to stop waits for the end of the round."""
-        if self._client in self.early and (trainer := self._local.module.trainer).should_stop != self._was_stopping:
+        if self.is_early() and (trainer := self._local.module.trainer).should_stop != self._was_stopping:
             trainer.should_stop, self._stops_later = self._was_stopping, self._stops_later or trainer.should_stop
 
     def _undo_early_turn(self) -> None:
-        for undo in self._undo if self._client in self.early else ():
+        for undo in self._undo if self.is_early() else ():
             undo()
 
     def end_step(self, joint: JointBatch) -> bool:
@@ -73,7 +77,7 @@ class LastBatches:
         self._postpone_stop()
         if self._stops_later and joint.is_last_of_round:
             self._local.module.trainer.should_stop, self._stops_later = True, False
-        stay = self._client in self.early and all(part.is_last for part in joint.parts)
+        stay = self.is_early() and all(part.is_last for part in joint.parts)
         if not (stay := stay and not self._local.federation.sampler.turns_in(joint.round)[joint.phase + 1 :].any()):
             self._undo_early_turn()
         self._client, self.early, self._undo = None, set(), []

@@ -20,6 +20,7 @@ from lightning_fed.federation.steps.callback_hooks import CallbackHooks
 from lightning_fed.federation.steps.client_rates import Rates, rates_of, set_rates
 from lightning_fed.federation.steps.hooks_in_use import END, START, is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.scheduler_update import SchedulerUpdate
 from lightning_fed.federation.steps.transfer_hooks import TransferHooks
 
 HOOKS = START, END, "optimizer_step"
@@ -39,6 +40,7 @@ class ModuleHooks:
         self._own = {hook: getattr(self.module, hook) for hook in HOOKS if is_in_use(hook, self.module)}
         local.sees_ends = END in self._own
         self.transfer, self.callbacks = TransferHooks(local), CallbackHooks(local)
+        self.schedulers = SchedulerUpdate(local)
         self._pending: set[int] = set()  # clients whose `on_train_batch_start` runs just before their step
         self._arguments: tuple[Any, ...] = ()
         self._next_rates: Rates = []
@@ -62,6 +64,7 @@ class ModuleHooks:
             patches: of the Trainer call.
         """
         module = self.module
+        self.schedulers.install(patches)
         if self.transfer.are_in_use:
             patches.wrap(module, "_on_before_batch_transfer", unless_joint)
         patches.set(module, START, lambda batch, batch_idx: self._start_all(begin(batch_idx)))
@@ -137,7 +140,7 @@ class ModuleHooks:
             self.local.flags.end_turn()
 
     def _call_end(self, outputs: Any, part: ClientBatch) -> None:
-        with self.named(END), self._counted():
+        with self.named(END), self._counted(), self.schedulers.shown():
             as_mapping = {"loss": outputs.detach()} if isinstance(outputs, Tensor) else {}
             self.callbacks.call(END, part, outputs if isinstance(outputs, Mapping) else as_mapping)
             if END in self._own:

@@ -70,16 +70,32 @@ class SchedulerSteps:
         """Those of each scheduler, with their names."""
         return [(vars(scheduler), [*vars(scheduler)]) for scheduler in self._schedulers]
 
+    def are_of_torch(self) -> bool:
+        """Whether none has a ``step`` method of its own."""
+        return all(getattr(type(each), "step", self).__module__.startswith("torch.") for each in self._schedulers)
+
+    def snapshot(self) -> Callable[[], None]:
+        """A function that restores the schedulers' attributes."""
+        states = [{key: value for key, value in vars(each).items() if key != "step"} for each in self._schedulers]
+        return partial(self._load, states)
+
+    def _load(self, states: list[dict[str, Any]]) -> None:
+        for scheduler, state in zip(self._schedulers, states):
+            vars(scheduler).update(state)
+
     def restorer(self) -> Callable[[], None]:
         """A function that undoes the turns that follow."""
-        states, client, asked = [dict(vars(each)) for each in self._schedulers], self._client, [*self._asked]
+        load, client, asked = self.snapshot(), self._client, [*self._asked]
 
         def restore() -> None:
             self._client, self._asked = client, asked
-            for scheduler, state in zip(self._schedulers, states):
-                vars(scheduler).update(state)
+            load()
 
         return restore
+
+    def unrecorded(self) -> Patch:
+        """Inside, a step is not one of the client's code."""
+        return Patch(self, "_is_stepping", True)
 
     def turn(self, client: int, context: AbstractContextManager[Any]) -> AbstractContextManager[Any]:
         """A context in which a client's code runs; also another one, which is all if there are no schedulers."""
@@ -89,8 +105,7 @@ class SchedulerSteps:
     def _turn(self, client: int, context: AbstractContextManager[Any]) -> Iterator[None]:
         if client != self._client:
             self._client, self._asked = client, []
-            for scheduler, state in zip(self._schedulers, self._states):
-                vars(scheduler).update(state)
+            self._load(self._states)
         with Patches() as patches, context:
             for scheduler in self._schedulers:
                 patches.set(scheduler, "step", partial(self._step, scheduler))
@@ -104,7 +119,7 @@ class SchedulerSteps:
             step()
             return
         self._asked.append(step)
-        with Patch(self, "_is_stepping", True):
+        with self.unrecorded():
             self._take(step)
 
     def _take(self, step: partial[Any]) -> None:

@@ -74,6 +74,10 @@ class Companion(EngineCallback):
             patches.wrap(
                 trainer._logger_connector, "on_epoch_end", partial(compare_hook_logs, self.federation, trainer)
             )
+        if self.federation.ranks.site.world_size > 1:
+            from lightning_fed.federation.rounds.uneven_ranks import allow_uneven_ranks
+
+            allow_uneven_ranks(self.federation.ranks.site, pl_module, patches)
         patches.hide_from_copies(pl_module)
         look_on_all_disks(self.federation.ranks, trainer, patches)
         note_original_parameters(pl_module)
@@ -155,7 +159,7 @@ class Companion(EngineCallback):
     ) -> None:
         with self.fit.joint_step.hooks.named("training_step"):  # callbacks may log the same names in this hook
             self.fit.joint_step.local.logs.publish_step()
-        self.fit.joint_step.local.flags.end_step()
+        self.fit.joint_step.end_batch()
         self.fit.between_steps.seal()
         for extension in self.federation.extensions:
             extension.end_batch()

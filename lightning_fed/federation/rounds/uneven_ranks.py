@@ -1,0 +1,89 @@
+"""Completes an epoch's results if ranks have had unequal numbers of minibatches, or one has had no client."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial, partialmethod
+from itertools import chain, zip_longest
+from typing import Any
+
+import torch
+from torchmetrics import Metric
+from torchmetrics.utilities.data import dim_zero_cat
+from torchmetrics.utilities.distributed import gather_all_tensors
+
+from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.clients.logs import LogEntry, merge_logs
+from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.steps.hooks_in_use import is_in_use
+
+HOOK = "on_train_epoch_end"
+
+
+def allow_uneven_ranks(ranks: Ranks, module: LightningModule, patches: Patches) -> None:
+    patches.set(Metric, "_sync_dist", partialmethod(sync_metric, Metric._sync_dist, ranks))
+    if is_in_use(HOOK, module):
+        patches.wrap(module, HOOK, partial(share_hook_logs, ranks, module))
+
+
+def sync_metric(
+    metric: Metric,
+    sync: Callable[..., None],
+    ranks: Ranks,
+    /,
+    dist_sync_fn: Any = gather_all_tensors,
+    process_group: Any = None,
+) -> None:
+    """torchmetrics hangs or aborts on a list state that is empty on some rank, or has one entry per update."""
+    lists = {name: getattr(metric, name) for name, default in metric._defaults.items() if type(default) is list}
+    is_ours = dist_sync_fn is gather_all_tensors and (process_group or metric.process_group) in (None, ranks.group)
+    if not (lists and is_ours and are_uneven(metric, lists, ranks)):
+        return sync(metric, dist_sync_fn, process_group)
+    of_ranks = ranks.gather_files({str(ranks.global_rank): lists}).values()
+    with Patch(metric, "_reductions", {name: how for name, how in metric._reductions.items() if name not in lists}):
+        sync(metric, dist_sync_fn, process_group)
+    for name in lists:
+        reduce, parts = metric._reductions[name], [of_rank[name] for of_rank in of_ranks]
+        entries = (
+            chain(*parts) if reduce is dim_zero_cat else chain(*zip_longest(*parts))
+        )  # as torchmetrics orders them
+        merged = [entry.to(metric.device) for entry in entries if entry is not None]
+        setattr(metric, name, reduce(merged) if reduce is not None and merged else merged)
+
+
+def are_uneven(metric: Metric, lists: dict[str, Any], ranks: Ranks) -> bool:
+    """Whether ranks would make different calls for these lists, and all hold tensors; a collective call."""
+    is_plain = all(type(value) is list and all(map(torch.is_tensor, value)) for value in lists.values())
+    calls = [
+        min(len(value), 1) if metric._reductions[name] is dim_zero_cat else len(value)
+        for name, value in (lists.items() if is_plain else ())
+    ]
+    answers = ranks.gather_plain(calls)
+    return all(answers) and any(answer != calls for answer in answers)
+
+
+def share_hook_logs(ranks: Ranks, module: LightningModule, hook: Callable[[], None]) -> None:
+    """Run the hook. If a rank without results has left out a logged name, reduce that over the other ranks."""
+    hook()
+    results: Any = module.trainer._results
+    logged = {
+        each.meta.name: each
+        for each in results.values()
+        if each.meta.fx == HOOK and each.is_tensor and not (each.has_reset or each.meta.sync.rank_zero_only)
+    }
+    answers = ranks.gather_plain({name: [each.meta.sync.should, plain_entry(each)] for name, each in logged.items()})
+    for name in dict.fromkeys(chain(*answers)):
+        synced, entries = zip(*(answer[name] for answer in answers if name in answer))
+        if len(entries) < len(answers) and (any(synced) or name not in answers[0]):
+            entry = merge_logs({name: LogEntry.from_plain(plain)} for plain in entries)[name]
+            results.pop(f"{HOOK}.{name}", None)
+            value = entry.result().to(module.device, torch.float32)
+            # Under another hook's name, since the next epoch may log it with other arguments.
+            results.log(f"{HOOK} of ranks", name, value, entry.prog_bar, entry.logger, batch_size=1)
+
+
+def plain_entry(logged: Any) -> dict[str, Any]:
+    """What one of Lightning's logged values has accumulated."""
+    meta, weight = logged.meta, getattr(logged, "cumulated_batch_size", 1)
+    return LogEntry(meta.reduce_fx.__name__, meta.prog_bar, meta.logger, False, logged.value, weight).to_plain()

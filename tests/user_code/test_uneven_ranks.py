@@ -1,0 +1,69 @@
+"""Epoch results on two ranks, of which one has fewer minibatches or no sampled client."""
+
+import pytest
+import torch
+from federations import silent_trainer
+from lightning.pytorch import LightningModule
+from ranks import run_ranks
+from torch.utils.data import DataLoader
+from torchmetrics.classification import BinaryAUROC
+from torchmetrics.retrieval import RetrievalMAP
+
+from lightning_fed import FedAvgStrategy
+from lightning_fed.data import ClientLoaders
+
+
+class Scored(LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight, self.seen, self.history = torch.nn.Parameter(torch.ones(2)), [], []
+        self.auroc, self.retrieval, self.validation = BinaryAUROC(), RetrievalMAP(), RetrievalMAP()
+
+    def scores(self, x):
+        return (x @ self.weight).detach().sigmoid(), (x[:, 0] > 0).long()
+
+    def training_step(self, x):
+        self.auroc.update(*self.scores(x))  # whose lists are concatenated
+        self.retrieval.update(*self.scores(x), torch.zeros(len(x), dtype=torch.long))  # and whose lists are not
+        self.log_dict({"auroc": self.auroc, "retrieval": self.retrieval}, on_step=False, on_epoch=True)
+        self.log("mean", x.mean(), on_step=False, on_epoch=True, batch_size=torch.tensor(len(x)))
+        self.seen.append(x)
+        return (x @ self.weight).square().mean()
+
+    def on_validation_start(self):
+        if self.trainer.world_size > 1:
+            self.trainer.val_dataloaders.sampler.set_epoch(self.current_epoch)
+
+    def validation_step(self, x):
+        self.validation.update(*self.scores(x), torch.zeros(len(x), dtype=torch.long))
+        self.log("validation", self.validation)
+
+    def on_train_epoch_end(self):
+        if self.seen:
+            self.log("count", float(sum(map(len, self.seen))), reduce_fx="sum", sync_dist=True)
+            self.log("largest", torch.cat(self.seen).max(), reduce_fx="max", sync_dist=True)
+        self.log("epoch number", float(self.current_epoch), sync_dist=True)
+        self.seen.clear()
+
+    def on_train_epoch_start(self):
+        self.history.append({name: float(value) for name, value in self.trainer.callback_metrics.items()})
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+def history(devices, cohort_size):
+    generator, module = torch.Generator().manual_seed(0), Scored()
+    *clients, validation = (DataLoader(torch.randn(size, 2, generator=generator), 4) for size in (16, 12, 6, 9))
+    trainer = silent_trainer(FedAvgStrategy(cohort_size=cohort_size), devices=devices, max_epochs=6)
+    trainer.fit(module, ClientLoaders(clients), validation)
+    return [{name: value for name, value in each.items() if "/" not in name} for each in module.history[1:]]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("cohort_size", [1, 2, 3])
+def test_two_ranks_log_what_one_does(cohort_size):
+    expected = history(1, cohort_size)
+    assert len(expected[-1]) == 7
+    for found in run_ranks(2, history, 2, cohort_size):
+        assert found == [pytest.approx(each) for each in expected]
