@@ -427,3 +427,25 @@ def test_a_replaced_layer_is_frozen_with_a_warning_only_if_no_optimizer_gets_it(
     saves = {"callbacks": [ModelCheckpoint(tmp_path, save_on_train_epoch_end=True)], "enable_checkpointing": True}
     with pytest.raises(ValueError, match="were created during the fit"):
         fit(FedAvgStrategy(num_clients=N), Retrains(), **saves)
+
+
+def test_an_epoch_hook_may_replace_a_parameter_that_no_optimizer_holds() -> None:
+    seen = set()
+
+    class Standardized(Plain):
+        def __init__(self) -> None:
+            super().__init__()
+            self.statistics = nn.ParameterDict({"mean": torch.zeros(())})
+
+        def on_train_epoch_start(self) -> None:
+            self.statistics.update({"mean": torch.tensor(self.current_epoch + 1.0)})
+
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            seen.add((self.current_epoch, self.statistics["mean"].item()))
+            return super().training_step(batch, batch_idx)
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.SGD(self.net.parameters(), lr=0.1)
+
+    module = fit(FedAvgStrategy(num_clients=N), seeded(Standardized))
+    assert seen == {(0, 1.0), (1, 2.0)} and module.statistics["mean"].item() == 2

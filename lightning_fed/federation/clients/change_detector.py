@@ -10,7 +10,13 @@ from typing import Any
 from torch import Tensor, nn
 
 from lightning_fed._lightning.patches import ACTIVE
-from lightning_fed.federation.clients.frozen_copies import adopt_copy, adopt_snapshot, frozen_children, is_never_trained
+from lightning_fed.federation.clients.frozen_copies import (
+    adopt_copy,
+    adopt_parameter,
+    adopt_snapshot,
+    frozen_children,
+    is_never_trained,
+)
 from lightning_fed.federation.clients.leaf_watcher import LeafWatcher
 from lightning_fed.federation.clients.object_graph import ObjectGraph, is_searched
 from lightning_fed.federation.clients.places import Place
@@ -47,6 +53,8 @@ class ChangeDetector:
         self._parts = [part for part in module.modules() if id(part) not in shared_ids]
         self._frozen_children, row_ids = [*frozen_children(module)], {*map(id, self.in_rows)}
         self._children = [(parent, *child) for parent in self._parts for child in parent.named_children()]
+        weights = ((part, *each) for part in self._parts for each in part.named_parameters(recurse=False))
+        self._weights = [each for each in weights if id(each[2]) in row_ids]
         self.leaves = LeafWatcher([each for each in module.parameters() if id(each) not in row_ids], width)
         self.common: dict[int, str] = {}
         self.scan()
@@ -92,6 +100,9 @@ class ChangeDetector:
             new = parent._modules.get(name)
             if new is not original and new is not None and is_never_trained(new, self._module):
                 adopt_snapshot(parent, name, original, {*map(id, self._parts)}, for_good)
+        for owner, name, weight in self._weights:
+            if (present := owner._parameters.get(name)) is not weight and present is not None:
+                adopt_parameter(owner, name, weight, self._module, for_good)
 
     def new_state(self, thorough: bool, had_turn: bool) -> Iterator[tuple[Place, Any, Any]]:
         """The places that become per client, each with the object that it held and a copy of its earlier value.

@@ -72,6 +72,18 @@ def adopt_snapshot(parent: nn.Module, name: str, original: nn.Module, known: Set
         )
 
 
+def adopt_parameter(owner: nn.Module, name: str, original: nn.Parameter, module: Any, for_good: bool) -> None:
+    """The same for a single parameter that no optimizer holds, such as statistics in a ``ParameterDict``."""
+    new = owner._parameters[name]
+    assert new is not None
+    is_alike = (new.shape, new.dtype) == (original.shape, original.dtype)
+    uses = [each for _, each in module.named_parameters(remove_duplicate=False) if each is new or each is original]
+    if is_alike and len(uses) == 1 and held_by(module.trainer.optimizers).isdisjoint((new, original)):
+        original.data.copy_(new.data)
+        if for_good:
+            owner._parameters[name] = original
+
+
 def _tensors(module: nn.Module) -> dict[str, Tensor]:
     return dict([*module.named_parameters(), *module.named_buffers()])
 
