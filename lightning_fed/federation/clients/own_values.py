@@ -10,6 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import reduce
+from math import inf
 from operator import add
 from statistics import fmean
 from typing import Any
@@ -261,25 +262,25 @@ class OwnValues:
 
     # -------------------------------------------------------------------------------------- the model of all clients
 
-    def frozen(self) -> dict[str, tuple[Tensor, int]]:
-        """Of each frozen parameter: the sum over the clients of this rank that have changed it, and their number."""
-        own = {name: self._changed(name) for name, place in self.places.items() if place.is_frozen}
+    def frozen(self, stop: float = inf) -> dict[str, tuple[Tensor, int]]:
+        """Of each frozen parameter: the sum over the clients below ``stop`` that have changed it, and their number."""
+        own = {name: self._changed(name, stop) for name, place in self.places.items() if place.is_frozen}
         return {name: (torch.stack(values).sum(dim=0), len(values)) for name, values in own.items() if values}
 
-    def weight_copies(self) -> dict[str, tuple[Tensor, int]]:
+    def weight_copies(self, stop: float = inf) -> dict[str, tuple[Tensor, int]]:
         """The same of the tensors in a moving average of the weights, or a similar collection."""
         copies, found = WeightCopies(self._module, self.detector.common), defaultdict[str, list[Tensor]](list)
         for name in (name for name in self.places if name not in self._results):
-            for path, tensor in (each for value in self._all_of(name) for each in copies.find(name, value)):
+            for path, tensor in (each for value in self._all_of(name, stop) for each in copies.find(name, value)):
                 found[path].append(tensor.detach())
         return {path: (reduce(add, map(Tensor.double, tensors)), len(tensors)) for path, tensors in found.items()}
 
-    def _all_of(self, name: str) -> list[Any]:
-        return [self._of[client][name] for client in sorted(self._of) if name in self._of[client]]
+    def _all_of(self, name: str, stop: float = inf) -> list[Any]:
+        return [self._of[client][name] for client in sorted(self._of) if client < stop and name in self._of[client]]
 
-    def _changed(self, name: str) -> list[Any]:
+    def _changed(self, name: str, stop: float) -> list[Any]:
         """Whether a client with the initial value has an entry depends on who else is on its rank."""
-        return [value for value in self._all_of(name) if not equal(value, self._begin[name])]
+        return [value for value in self._all_of(name, stop) if not equal(value, self._begin[name])]
 
     def _changed_first(self, name: str) -> list[Any]:
         """If hooks saw an idle client's value, resetting it would change nothing and reach no other client."""

@@ -46,8 +46,8 @@ class Consensus:
     def hide(self) -> None:
         self.is_shown = False
 
-    def refresh(self) -> None:
-        """Make the module the consensus model of the rows as they are now."""
+    def refresh(self, *, ends_epoch: bool = False) -> None:
+        """Make the module the consensus model of the rows as they are now; only an epoch's end affects training."""
         federation, bank = self.federation, self.federation.bank
         if (privacy := federation.local_privacy) is not None:
             privacy.before_release()
@@ -68,7 +68,7 @@ class Consensus:
             bank.own.unite(means, numbers_of_all(federation) if has_any else {})
             bank.own.show()
             if not is_settled:
-                settle_norms(federation)
+                settle_norms(federation, ends_epoch)
             bank.rows.align()
 
     def of_rows(self) -> tuple[Tensor, Tensor]:
@@ -102,7 +102,8 @@ class Consensus:
 
     def means_of_frozen(self) -> dict[str, Tensor]:
         """Of a momentum teacher or another average of the weights, over the clients that have one."""
-        return self._means(self.federation.bank.own.frozen() | self.federation.bank.own.weight_copies())
+        own, trained = self.federation.bank.own, self.federation.num_trained  # not the held-out clients
+        return self._means(own.frozen(trained) | own.weight_copies(trained))
 
     def _means(self, here: dict[str, tuple[Tensor, int]]) -> dict[str, Tensor]:
         """From this rank's sums and numbers of clients."""

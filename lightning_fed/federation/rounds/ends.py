@@ -81,7 +81,7 @@ def finish_joint_step(federation: Federation, joint: JointBatch, is_last_round: 
         finish_round(federation, is_last_round)
         if federation.round == federation.epoch_start + federation.sampler.rounds_per_epoch:
             begin_epoch(federation)
-            federation.consensus.refresh()
+            federation.consensus.refresh(ends_epoch=True)
     federation.bank.end_step()
 
 
@@ -114,7 +114,7 @@ def cut_round(federation: Federation, is_last: bool) -> None:
     federation.position.most_steps = federation.joint_index // federation.sampler.work.accumulate
     federation.consensus.invalidate()
     finish_round(federation, is_last)
-    federation.consensus.refresh()
+    federation.consensus.refresh(ends_epoch=True)
 
 
 @torch.no_grad()

@@ -24,10 +24,10 @@ def was_settled(federation: Federation, buffers: Tensor) -> bool:
     return may_be and torch.equal(last, buffers.to(last))
 
 
-def settle_norms(federation: Federation) -> None:
+def settle_norms(federation: Federation, ends_epoch: bool) -> None:
     """Make unit vectors of means of some, and let power iterations find the singular vectors of mean weights.
 
-    These are buffers of ``spectral_norm``, new and old; a server sends them out with its model.
+    These are buffers of ``spectral_norm``, new and old; a server sends those of an epoch's end out with its model.
     """
     bank = federation.bank
     iterations = power_iterations(bank.module)
@@ -41,9 +41,9 @@ def settle_norms(federation: Federation) -> None:
             iterate()
     bank.absorb()
     changed = before != bank.consensus[1]
-    if bool(changed.any()):
+    if ends_epoch and bool(changed.any()):
         federation.algorithm.overwrite_buffers(*moved((changed, bank.consensus[1]), bank.placement.storage))
-        bank.seal()
+    bank.seal()
 
 
 def power_iterations(module: nn.Module) -> list[Callable[[], Any]]:
