@@ -49,7 +49,7 @@ def sync_metric(
             chain(*parts) if reduce is dim_zero_cat else chain(*zip_longest(*parts))
         )  # as torchmetrics orders them
         merged = [entry.to(metric.device) for entry in entries if entry is not None]
-        setattr(metric, name, reduce(merged) if reduce is not None and merged else merged)
+        setattr(metric, name, reduce(merged) if callable(reduce) and merged else merged)
 
 
 def are_uneven(metric: Metric, lists: dict[str, Any], ranks: Ranks) -> bool:

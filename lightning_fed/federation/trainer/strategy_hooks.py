@@ -20,7 +20,6 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.checkpoints.durable_files import path_of
 from lightning_fed.federation.checkpoints.plain_values import loads_weights_only
 from lightning_fed.federation.checkpoints.unfinished_epoch import finish_epoch
-from lightning_fed.federation.checks.error_hints import add_hints
 from lightning_fed.federation.checks.optimization_warnings import warn_of_discarded_state
 from lightning_fed.federation.checks.running_sums import warn_of_summed_buffers
 from lightning_fed.federation.clients.optimizer_state import plain_optimizer
@@ -185,6 +184,8 @@ class StrategyHooks(FederationFacts):
 
     @override
     def on_exception(self, exception: BaseException) -> None:
+        from lightning_fed.federation.checks.error_hints import add_hints
+
         self.fit.patches.close()  # those for the callbacks' `on_exception`, which Lightning has called by now
         add_hints(exception, self.federation, self.lightning_module)
         if isinstance(exception, (SystemExit, KeyboardInterrupt)):  # Lightning's SIGTERMException is the former
