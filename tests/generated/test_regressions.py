@@ -1,9 +1,14 @@
 """Reduced programs that once failed."""
 
+from unittest import mock
+
 import pytest
+import torch
 
 from tests.generated.checks import Trial
 from tests.generated.fits import fit
+from tests.generated.module import Classifier
+from tests.generated.verdicts import Outcome
 
 UNEQUAL = {"strategy": "fedavg", "clients": 3, "unequal": 15}  # with 2, 2 and 4 minibatches
 BY_HAND = UNEQUAL | {"two_optimizers": "together"}
@@ -396,3 +401,12 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
 )
 def test_a_warning_comes_only_where_it_applies(program, words, warns, in_tmp_path):
     assert any(words in text for text in fit({"strategy": "fedavg", **program}).warnings) == warns
+
+
+def test_an_optimizer_of_layers_that_the_strategy_freezes_is_explained(in_tmp_path):
+    class TwoOptimizers(Classifier):
+        def configure_optimizers(self):
+            return torch.optim.SGD([each for each in self.net.hidden.parameters() if each.requires_grad])
+
+    with mock.patch("tests.generated.module.Classifier", TwoOptimizers), pytest.raises(Outcome, match="freeze layers"):
+        fit({"strategy": "fedins"})

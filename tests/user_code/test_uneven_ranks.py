@@ -4,6 +4,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
+from lightning.pytorch.loggers.logger import DummyLogger
 from ranks import run_ranks
 from torch.utils.data import DataLoader
 from torchmetrics.classification import BinaryAUROC
@@ -27,6 +28,7 @@ class Scored(LightningModule):
         self.retrieval.update(*self.scores(x), torch.zeros(len(x), dtype=torch.long))  # and whose lists are not
         self.log_dict({"auroc": self.auroc, "retrieval": self.retrieval}, on_step=False, on_epoch=True)
         self.log("mean", x.mean(), on_step=False, on_epoch=True, batch_size=torch.tensor(len(x)))
+        self.log("mid", x.mean(), sync_dist=True)
         self.seen.append(x)
         return (x @ self.weight).square().mean()
 
@@ -56,14 +58,19 @@ def history(devices, cohort_size):
     generator, module = torch.Generator().manual_seed(0), Scored()
     *clients, validation = (DataLoader(torch.randn(size, 2, generator=generator), 4) for size in (16, 12, 6, 9))
     trainer = silent_trainer(FedAvgStrategy(cohort_size=cohort_size), devices=devices, max_epochs=6)
+    trainer.log_every_n_steps, trainer.logger, steps = 2, DummyLogger(), {}
+    trainer.logger.log_metrics = lambda metrics, step: steps.update(
+        {step: metrics["mid"]} if "mid" in metrics else {}
+    )
     trainer.fit(module, ClientLoaders(clients), validation)
-    return [{name: value for name, value in each.items() if "/" not in name} for each in module.history[1:]]
+    epochs = [{name: each[name] for name in each if name != "mid" and "/" not in name} for each in module.history[1:]]
+    return [steps, *epochs]
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("cohort_size", [1, 2, 3])
 def test_two_ranks_log_what_one_does(cohort_size):
     expected = history(1, cohort_size)
-    assert len(expected[-1]) == 7
+    assert len(expected[0]) > 5 and len(expected[-1]) == 7
     for found in run_ranks(2, history, 2, cohort_size):
         assert found == [pytest.approx(each) for each in expected]

@@ -26,6 +26,12 @@ def add_hints(error: BaseException, federation: Federation, module: nn.Module | 
         )
     _augment_message(
         error,
+        pattern="optimizer got an empty parameter list",
+        new_message=f"{error}. Strategies such as FedIns and FFA-LoRA freeze layers before configure_optimizers. "
+        "Create no optimizer for layers that are all frozen.",
+    )
+    _augment_message(
+        error,
         pattern="Expected more than 1 value per channel when training",
         new_message="BatchNorm cannot train on one sample, and a client has a minibatch of one. Use a larger "
         "batch size and drop_last=True in the training loader, or GroupNorm.",

@@ -127,6 +127,7 @@ class ClientLogs:
         batch_size: the last one that the current step has passed to ``self.log``.
         also_into: receives the epoch's numbers too.
         loaders_of: the suffixes of the loaders for which a name was logged with ``add_dataloader_idx=False``.
+        synced: the names that were logged on steps with ``sync_dist=True``.
     """
 
     module: LightningModule
@@ -140,6 +141,7 @@ class ClientLogs:
     of_wave: bool = False
     _step_values: StepValues = field(default_factory=dict)
     _earlier_values: StepValues = field(default_factory=dict)
+    _shared_values: StepValues = field(default_factory=dict, init=False)  # of all ranks, by their order
     _batch: Any = None
     _clients: Sequence[int] = ()
     _suffix: str = ""
@@ -147,6 +149,7 @@ class ClientLogs:
     batch_size: int | None = field(default=None, init=False)
     also_into: Logs | None = field(default=None, init=False)
     loaders_of: dict[str, set[str]] = field(default_factory=dict, kw_only=True)
+    synced: set[str] = field(default_factory=set, init=False)
 
     def __post_init__(self) -> None:
         # Dynamo would trace into the bookkeeping, and compile the user's step anew whenever a sum has changed.
@@ -234,6 +237,8 @@ class ClientLogs:
             scalar = scalar.reshape(()) if scalar.numel() == 1 else scalar
             scalars = scalar.expand(len(self._clients)).unbind() if len(self._clients) > 1 else [scalar]
             self._step_values.setdefault(name, ({}, entry))[0].update(zip(self._clients or (-1,), scalars))
+            if sync_dist and not rank_zero_only:
+                self.synced.add(name)
         if on_epoch and (isinstance(value, Metric) or not self._is_padding):
             self.entries[name] = entry
             if isinstance(value, Metric):
@@ -333,20 +338,32 @@ class ClientLogs:
                     entry.metric_attribute, entry.value, entry.weight = None, None, 0.0
                     entry.add(value.double(), weight)
 
+    def share_step(self, gather: Callable[[Any], list[Any]]) -> bool:
+        """Give all ranks all clients' :attr:`synced` values of this step, and tell whether there are such names."""
+        mine = {name: self._step_values[name] for name in self.synced & self._step_values.keys()}
+        plain = {name: [entry.settings, [*map(float, values.values())]] for name, (values, entry) in mine.items()}
+        answers, shared = gather([bool(self.synced), plain]), StepValues()
+        for name, (settings, numbers) in (item for _, of_rank in answers for item in of_rank.items()):
+            values = shared.setdefault(name, ({}, LogEntry(*settings)))[0]
+            values.update(enumerate(torch.tensor(numbers, device=self.module.device), len(values)))
+        self._shared_values = shared
+        return any(has_names for has_names, _ in answers)
+
     def publish_step(self) -> None:
-        """Log this joint step's values: means over the clients of this rank."""
+        """Log this joint step's values: means over the clients of this rank, unless they were shared."""
         step, self.resumed_step = self.resumed_step, {}
         for name, (of_clients, entry) in self._step_values.items():
+            self._earlier_values.setdefault(name, ({}, entry))[0].update(of_clients)
+        for name, (of_clients, entry) in (self._step_values | self._shared_values).items():
             values = list(of_clients.values())
             mean = torch.stack(values).float().mean() if len(values) > 1 else values[0]
             if entry.also_on_step and self.is_alone:
                 step[name] = LogEntry(entry.reduction, False, False, False, value=mean)
             step[forked(name, "step") if entry.also_on_step else name] = replace(entry, value=mean)
-            self._earlier_values.setdefault(name, ({}, entry))[0].update(of_clients)
         for name, entry in step.items():
             self._publish(name, entry.value, entry, on_step=True)
         self.last_step |= step
-        self._step_values = {}
+        self._step_values, self._shared_values = {}, {}
 
     def publish_epoch(self, gather: Callable[[Logs], list[Logs]]) -> None:
         """Log the epoch's values, reduced over all ranks. Every rank calls it, whatever it has logged.

@@ -32,6 +32,15 @@ class IdleRanks:
         self._end = 0  # of the phase
         self._first_rates: list[float] = []  # likewise
         self._was_stopping = self._stops_later = False
+        self._epoch_without_synced_logs: int | None = None
+
+    def share_logs(self) -> None:
+        """Before a step's values reach the logger; a collective call, but only once per epoch without ``sync_dist``."""
+        trainer: Any = self._local.module.trainer
+        every, number = trainer.log_every_n_steps, trainer.fit_loop.epoch_loop._batches_that_stepped + 1
+        is_due = every and number % every == 0 and self._epoch_without_synced_logs != trainer.current_epoch
+        if is_due and not self._local.logs.share_step(self._federation.ranks.gather_plain):
+            self._epoch_without_synced_logs = trainer.current_epoch
 
     def follow(self, joint: JointBatch, counters: Sequence[Entries]) -> None:
         """A joint step is over; a collective call."""

@@ -321,10 +321,14 @@ class JointStep:
         self.local.joint = None
 
     def end_batch(self) -> None:
-        """Lightning has stepped the schedulers."""
+        """Lightning has stepped the schedulers, and callbacks follow."""
         self.hooks.schedulers.end_batch()
         if self._idle_ranks is not None and self.hooks.schedulers.applies:  # hooks' rates have come after that
             self._idle_ranks.follow(self.federation.position.joint_batch, [])
+        if self._idle_ranks is not None:
+            self._idle_ranks.share_logs()
+        with self.hooks.named("training_step"):  # callbacks may log the same names in this hook
+            self.local.logs.publish_step()
         self.local.flags.end_step()
 
     def _is_last_round(self, joint: JointBatch) -> bool:

@@ -157,8 +157,6 @@ class Companion(EngineCallback):
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        with self.fit.joint_step.hooks.named("training_step"):  # callbacks may log the same names in this hook
-            self.fit.joint_step.local.logs.publish_step()
         self.fit.joint_step.end_batch()
         self.fit.between_steps.seal()
         for extension in self.federation.extensions:
