@@ -297,6 +297,8 @@ class Trial:
             raise Skipped("the final model was not validated")
         *_, last, again, loaded = fit(self.p, records=False, then=validate_after_fit).validations
         tolerance = 0.02 if self.p.get("precision") == "bf16-mixed" else 1e-5
+        for name in ("val_norm", "val_averaged") if "averaging" in self.p else ():
+            last.metrics.pop(name, None)  # logged after the callback has swapped the average out, as in Lightning
         compare_metrics(again.metrics, last.metrics, tolerance, "validate()")
         compare_metrics(loaded.metrics, last.metrics, tolerance, "validate(ckpt_path=...)")
 

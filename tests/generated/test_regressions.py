@@ -354,10 +354,12 @@ def test_ida_is_not_refused_for_a_round_that_max_steps_prevents(in_tmp_path):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("idiom", "warns"), [("teacher", True), ("collects", False), ("metrics", False)])
+@pytest.mark.parametrize(
+    ("idiom", "warns"), [("teacher", True), ("stream", True), ("collects", False), ("metrics", False)]
+)
 def test_fine_tuning_warns_that_it_changes_the_modules_state(idiom, warns, in_tmp_path):
     heard = Trial({"strategy": "fedavg-ft", idiom: True}, ["runs"], None).run.warnings
-    assert any("Fine-tuning also changes" in text for text in heard) == warns
+    assert any("Fine-tuning also" in text for text in heard) == warns
 
 
 @pytest.mark.integration

@@ -59,9 +59,7 @@ def history(devices, cohort_size):
     *clients, validation = (DataLoader(torch.randn(size, 2, generator=generator), 4) for size in (16, 12, 6, 9))
     trainer = silent_trainer(FedAvgStrategy(cohort_size=cohort_size), devices=devices, max_epochs=6)
     trainer.log_every_n_steps, trainer.logger, steps = 2, DummyLogger(), {}
-    trainer.logger.log_metrics = lambda metrics, step: steps.update(
-        {step: metrics["mid"]} if "mid" in metrics else {}
-    )
+    trainer.logger.log_metrics = lambda metrics, step: steps.update({step: metrics["mid"]} if "mid" in metrics else {})
     trainer.fit(module, ClientLoaders(clients), validation)
     epochs = [{name: each[name] for name in each if name != "mid" and "/" not in name} for each in module.history[1:]]
     return [steps, *epochs]

@@ -143,6 +143,11 @@ class PersonalizedStrategy(ServerStrategy):
                 matrix[self.bank.slot(client)] = vector
 
     def _warn_of_running_state(self) -> None:
+        if self.federation.sources is not None and self.federation.sources.has_consumed and self.adapted_in >= 0:
+            rank_zero_warn(
+                "Fine-tuning also consumes minibatches of a stream, so later rounds read other ones, depending on how "
+                "often clients are fine-tuned. Use map-style datasets, or personalize_every='end'."
+            )
         if self.fine_tunes_all and (names := self.bank.own.running_state()):
             rank_zero_warn(
                 f"Fine-tuning also changes {names[:3]}, which a client's models share, so later rounds depend on how "

@@ -54,6 +54,7 @@ class ClientSources:
         self._loaded: tuple[int, int] | None = None  # round and index of the last joint step
         self._before: dict[int, Position] = {}  # of the feeds that it read
         self._ahead: dict[Feed, Feed] = {}
+        self.has_consumed = False  # fine-tuning has advanced a stream
         self._active: set[int] = set()  # clients whose loaders may have workers
 
     def load(self, joint: JointBatch, sampler: ClientBatchSampler, *, reads_ahead: bool = False) -> None:
@@ -73,6 +74,7 @@ class ClientSources:
                 feed = self._ahead_of(feed, step, self._phase_plan(joint, sampler)[1])
             else:
                 self._before[feed.clients.start] = feed.position
+                self.has_consumed |= reads_ahead
             shares.update(feed.read(step, active, cohort))
         joint.stacked = None
         for part in joint.parts:
