@@ -292,6 +292,15 @@ PROGRAMS = {
     "a hook after the schedulers": ("alone", {"strategy": "fedavg", "uses_next_rate": True, "scheduler": "warm_up"}),
     "a hook after the epoch's scheduler": ("alone", {"strategy": "fedavg", "uses_next_rate": 1, "scheduler": "epochs"}),
     "the same with an idle rank": ("ranks", UNEQUAL | {"uses_next_rate": True, "scheduler": "warm_up"}),
+    "a progress bar that computes metrics": (
+        "ranks",
+        {"strategy": "fedavg", "metrics": 1, "enable_progress_bar": True, "training_metric": 1},
+    ),
+    "resuming after an epoch that a hook has ended": (
+        "resume",
+        {"strategy": "fedavg", "unequal": 17, "cohort_size": 2, "accumulate_grad_batches": 3, "ends_epoch": True}
+        | {"save": "step", "save_at": 2},
+    ),
     "Grokfast with new optimizers": ("alone", {"strategy": "fedavg", "grokfast": True, "reconfigures": True}),
     "a step that writes into EControl's one model": (
         "alone",

@@ -65,13 +65,17 @@ def are_uneven(metric: Metric, lists: dict[str, Any], ranks: Ranks) -> bool:
 
 def share_hook_logs(ranks: Ranks, module: LightningModule, hook: Callable[[], None]) -> None:
     """Run the hook. If a rank without results has left out a logged name, reduce that over the other ranks."""
-    hook()
     results: Any = module.trainer._results
-    logged = {
-        each.meta.name: each
-        for each in results.values()
-        if each.meta.fx == HOOK and each.is_tensor and not (each.has_reset or each.meta.sync.rank_zero_only)
-    }
+    if module.trainer.progress_bar_callback is not None:  # which has computed metrics on the first rank only
+        results.metrics(on_step=False)
+    earlier = {key for key, each in results.items() if not each.has_reset}
+    hook()
+    new = [each for key, each in results.items() if key not in earlier and not each.has_reset]
+    with Patches() as hidden:
+        for each in new:
+            hidden.set(each, "has_reset", True)
+        results.metrics(on_step=False)  # in case only the first rank has a progress bar
+    logged = {each.meta.name: each for each in new if each.is_tensor and not each.meta.sync.rank_zero_only}
     answers = ranks.gather_plain({name: [each.meta.sync.should, plain_entry(each)] for name, each in logged.items()})
     for name in dict.fromkeys(chain(*answers)):
         synced, entries = zip(*(answer[name] for answer in answers if name in answer))
