@@ -301,6 +301,7 @@ PROGRAMS = {
         {"strategy": "fedavg", "unequal": 17, "cohort_size": 2, "accumulate_grad_batches": 3, "ends_epoch": True}
         | {"save": "step", "save_at": 2},
     ),
+    "a hook during fine-tuning": ("rewritten", {"strategy": "fedavg-ft", "scheduler": "epochs", "rewrite": "hooks"}),
     "Grokfast with new optimizers": ("alone", {"strategy": "fedavg", "grokfast": True, "reconfigures": True}),
     "a step that writes into EControl's one model": (
         "alone",

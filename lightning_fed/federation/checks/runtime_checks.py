@@ -6,6 +6,8 @@ import re
 from collections.abc import Callable, Container
 from itertools import chain
 
+import torch
+
 from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer, rank_zero_warn
 from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.clients.parameters import held_by
@@ -78,7 +80,7 @@ def warn_of_unequal_replicas(federation: Federation) -> None:
     """Warn if ranks that exchange only gradients no longer hold the same model; a collective call."""
     ranks, rows = federation.ranks, federation.bank.rows
     if federation.bank.one_model and ranks.site.world_size == ranks.world_size > 1 and federation.sharding.size == 1:
-        norms = ranks.gather_plain(float(rows.matrix[0].double().norm()))
+        norms = ranks.gather_plain(float(rows.matrix[0].norm(dtype=torch.float64)))
         if max(norms) - min(norms) > 1e-7 * max(norms):
             rank_zero_warn(
                 f"The ranks' weights differ, because {type(federation.algorithm).__name__} exchanges only gradients "

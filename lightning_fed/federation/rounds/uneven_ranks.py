@@ -45,9 +45,7 @@ def sync_metric(
         sync(metric, dist_sync_fn, process_group)
     for name in lists:
         reduce, parts = metric._reductions[name], [of_rank[name] for of_rank in of_ranks]
-        entries = (
-            chain(*parts) if reduce is dim_zero_cat else chain(*zip_longest(*parts))
-        )  # as torchmetrics orders them
+        entries = chain(*(parts if reduce is dim_zero_cat else zip_longest(*parts)))  # in torchmetrics' order
         merged = [entry.to(metric.device) for entry in entries if entry is not None]
         setattr(metric, name, reduce(merged) if callable(reduce) and merged else merged)
 
@@ -65,6 +63,8 @@ def are_uneven(metric: Metric, lists: dict[str, Any], ranks: Ranks) -> bool:
 
 def share_hook_logs(ranks: Ranks, module: LightningModule, hook: Callable[[], None]) -> None:
     """Run the hook. If a rank without results has left out a logged name, reduce that over the other ranks."""
+    if module._current_fx_name != HOOK:  # another hook calls it
+        return hook()
     results: Any = module.trainer._results
     if module.trainer.progress_bar_callback is not None:  # which has computed metrics on the first rank only
         results.metrics(on_step=False)

@@ -38,6 +38,8 @@ class SchedulerUpdate:
         local, module = self._local, self._local.module
         if not (local.sees_ends and module.automatic_optimization and module.trainer.lr_scheduler_configs):
             return False
+        if local.federation.phases[local.federation.position.joint_batch.phase].after_mix:  # which has its own rates
+            return False
         groups = (group for optimizer in module.trainer.optimizers for group in optimizer.param_groups)
         has_tensors = any(torch.is_tensor(group.get("lr")) for group in groups)
         return local.schedulers.are_of_torch() and not (has_tensors or is_in_use("lr_scheduler_step", module))
