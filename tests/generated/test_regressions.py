@@ -302,6 +302,10 @@ PROGRAMS = {
         | {"save": "step", "save_at": 2},
     ),
     "a hook during fine-tuning": ("rewritten", {"strategy": "fedavg-ft", "scheduler": "epochs", "rewrite": "hooks"}),
+    "a wrapped optimizer under BaseFinetuning": (
+        "resume",
+        {"strategy": "fedavg", "finetuning": True, "optimizer": "lookahead"},
+    ),
     "Grokfast with new optimizers": ("alone", {"strategy": "fedavg", "grokfast": True, "reconfigures": True}),
     "a step that writes into EControl's one model": (
         "alone",
@@ -422,3 +426,10 @@ def test_an_optimizer_of_layers_that_the_strategy_freezes_is_explained(in_tmp_pa
 
     with mock.patch("tests.generated.module.Classifier", TwoOptimizers), pytest.raises(Outcome, match="freeze layers"):
         fit({"strategy": "fedins"})
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("strategy", ["heterofl", "pfedgate"])
+def test_a_step_with_substituted_weights_cannot_unfreeze(strategy, in_tmp_path):
+    with pytest.raises(Outcome, match="substitutes of the weights"):
+        fit({"strategy": strategy, "encoder": "unfrozen_later", "thaws": True})

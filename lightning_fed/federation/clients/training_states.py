@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import combinations
 from typing import Any
 
 import torch
@@ -82,6 +83,8 @@ class TrainingStates:
         self.given = list(optimizers)
         self.optimizers, self.scaler, self.keep_gradients = with_inner(optimizers), scaler, keep_gradients
         self.entries = GroupEntries(self.optimizers, are_shared=len(self._clients) > 1)
+        pairs = combinations(self.optimizers, 2)
+        self._wrappers = [(outer, inner) for outer, inner in pairs if outer.param_groups is inner.param_groups]
         # What constructors have put there; empty but for a few optimizers.
         self._initial_states: list[Any] = [optimizer.state for optimizer in self.optimizers]
         self._keys_of_weights = [*map(keys_of_weights, self._initial_states)]
@@ -120,6 +123,11 @@ class TrainingStates:
                     state.update(entries)
                 if {*numbers} == {None} and not any(of_callbacks):  # it starts anew, from its own weights
                     del of_clients[client]
+
+    def share_groups(self) -> None:
+        """Let wrappers share their groups again, as their ``load_state_dict`` would; ``BaseFinetuning`` parts them."""
+        for outer, inner in self._wrappers:
+            inner.param_groups = outer.param_groups
 
     def follow(self, parameters: list[nn.Parameter]) -> None:
         """The rows have further parameters. No client is bound."""

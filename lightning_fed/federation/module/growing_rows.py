@@ -96,6 +96,8 @@ class GrowingRows:
         try:
             if option := self._unsupported():
                 raise ValueError(f"{option} needs a fixed set of trainable parameters.")
+            if not {*bank.parameters} <= {*self._module.parameters()}:
+                raise ValueError("training_step computes with substitutes of the weights, so use an epoch hook.")
             self._rows_changed()
             client = bank.bound
             bank.put_away()
