@@ -18,6 +18,7 @@ from torch.nn.parameter import is_lazy
 from lightning_fed.module_state.generators import is_generator, position_of, set_position
 from lightning_fed.module_state.objects import MAX_DEPTH, attributes_of, is_ours, is_plain_object
 from lightning_fed.module_state.references import References, is_unchanged
+from lightning_fed.module_state.script_modules import stores_of
 
 IMMUTABLE = {bool, int, float, complex, str, bytes, type(None), torch.dtype, torch.device, type(lambda: None)}
 INTERNAL = {*vars(nn.Module()), "_trainer", "_defaults", "_persistent", "_reductions", "_metric_attributes"}
@@ -147,7 +148,7 @@ class Snapshot:
                 self.add(entry, name, depth + 1)
 
     def _add_module(self, module: nn.Module, depth: int) -> None:
-        for store in (module._buffers, module._parameters, module._modules):
+        for store in stores_of(module):
             if not store:
                 self._references.add_plain(store, {})
             else:

@@ -72,7 +72,27 @@ class OnTokens(nn.Sequential):
         return super().forward(x.view(len(x), 2, -1)).flatten(1)
 
 
+def scripted_scale():
+    class ScriptedScale(torch.jit.ScriptModule):
+        """A subclass whose compiled code assigns its buffer anew."""
+
+        def __init__(self):
+            super().__init__()
+            self.gain = nn.Parameter(torch.ones(HIDDEN))
+            self.register_buffer("level", torch.ones(HIDDEN))
+
+        @torch.jit.script_method
+        def forward(self, x):
+            if self.training:
+                self.level = 0.9 * self.level + 0.1 * x.detach().abs().mean(dim=0)
+            return x * self.gain / self.level
+
+    return ScriptedScale()
+
+
 LAYERS = {
+    "scripted": lambda: torch.jit.script(nn.Sequential(nn.Linear(HIDDEN, HIDDEN))),
+    "scripted_scale": scripted_scale,
     "attention": lambda: OnTokens(nn.TransformerEncoderLayer(HIDDEN // 2, 2, 4, dropout=0.0, batch_first=True)),
     "instance_norm": lambda: OnTokens(nn.InstanceNorm1d(2, affine=True, track_running_stats=True)),
     "cumulative_norm": lambda: OnTokens(nn.BatchNorm1d(2, momentum=None)),

@@ -17,6 +17,7 @@ from lightning_fed.federation.clients.places import COLLECTIONS, CONTENTS, Link,
 from lightning_fed.federation.clients.values import ABSENT, CONSTANTS, is_constant, is_leaf, is_stable_key
 from lightning_fed.module_state.objects import MAX_DEPTH, attributes_of, is_ours, is_plain_object
 from lightning_fed.module_state.references import References, contents_of
+from lightning_fed.module_state.script_modules import stores_of
 from lightning_fed.module_state.tensor_subclasses import is_sharded
 
 # Attributes of torch and Lightning, and what an algorithm tells the client whose turn it is.
@@ -84,7 +85,7 @@ class ObjectGraph:
         if not self._claim(path, module):
             return
         self._add_store(Place(path, vars(module), "", module, link), 0)
-        for store in (module._parameters, module._buffers):
+        for store in stores_of(module)[:2]:
             pattern = Place(path, store, "", module, link, store is module._parameters, is_registered=True)
             outside = [key for key, value in store.items() if self._is_outside_rows(pattern, value)]
             if outside or not (pattern.is_frozen or type(module).__module__.startswith("torch.")):
