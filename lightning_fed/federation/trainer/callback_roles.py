@@ -88,11 +88,18 @@ class BatchHook:
             Argument(lambda name: name in WEIGHTS or has_weights(name)), UNKNOWN
         )
 
+    def _updates_teacher(self) -> bool:
+        from lightning_fed.federation.callbacks.teacher_updates import updates_teacher
+
+        return updates_teacher(self.callback, self._module, self.may_write and self.reads_weights)
+
     def runs_per_client(self, keeps_weights: Callable[[Callback], bool], hides_clients: bool) -> bool:
         if self.choice is not None:
             return self.choice
-        if isinstance(self.callback, ONCE_PER_STEP) or self.names & OF_ALL_CLIENTS or not self.reads_batch:
+        if isinstance(self.callback, ONCE_PER_STEP) or self.names & OF_ALL_CLIENTS:
             return False
+        if not self.reads_batch:
+            return self.name == END and self._is_users and not hides_clients and self._updates_teacher()
         is_distributed = any(isinstance(value, DistributedDataParallel) for value in vars(self.callback).values())
         is_average = self.name == END and keeps_weights(self.callback)
         return not (is_distributed or is_average or (hides_clients and self.reads_weights))

@@ -1,0 +1,42 @@
+"""Tries out whether a callback's ``on_train_batch_end`` updates a frozen copy of the weights in the module."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import torch
+
+from lightning_fed._lightning import Callback, DummyLogger, LightningModule
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.callbacks.weights_kept_aside import trained, weights_in
+from lightning_fed.federation.clients.leaf_watcher import MOST
+from lightning_fed.module_state.snapshot import Snapshot, is_writable, untracked
+from lightning_fed.second_pass import isolated
+
+
+def updates_teacher(callback: Callback, module: LightningModule, may_write: bool) -> bool:
+    """Only a hook that may write, or whose callback holds such parameters, gets an extra call, which is then undone."""
+    weights, trainer = trained(module), module.trainer
+    shapes = {weight.shape for weight in weights}
+    frozen = [each for each in module.parameters() if not each.requires_grad and each.shape in shapes]
+    held = {id(tensor) for value in vars(callback).values() for tensor in weights_in(value, opens=False)}
+    frozen = [each for each in frozen if is_writable(each) and each.is_floating_point() and each.numel()]
+    is_small = sum(map(torch.numel, frozen)) <= MOST * sum(map(torch.numel, weights))
+    if not (frozen and is_small and (may_write or not held.isdisjoint(map(id, frozen)))):
+        return False
+    snapshot = Snapshot()
+    snapshot.add_attributes(callback)
+    for parameter in (*frozen, *weights):
+        snapshot.add_tensor(parameter)
+    with isolated(module), Patches() as patches:
+        patches.callback(snapshot.restore)
+        patches.override(trainer, global_step=0)  # so that a resumed fit decides alike
+        patches.set(trainer, "_loggers", [DummyLogger() for _ in trainer.loggers])
+        patches.set(callback, "log", module.log)
+        for parameter in frozen:  # a copy that equals the weights would not change
+            untracked(parameter).fill_(8)
+        batch: Any = None  # which the hook does not read
+        with suppress(Exception):
+            callback.on_train_batch_end(trainer, module, {"loss": torch.zeros((), device=module.device)}, batch, 0)
+        return any(bool((parameter != 8).any()) for parameter in frozen)
