@@ -286,5 +286,5 @@ def show_own_values(federation: Federation, client: int, names: Sequence[str], p
     patches.set(own, "numbers", lambda: numbers)
     patches.wrap(own, "_all_of", lambda all_of, name: [shown[name], *all_of(name)] if name in shown else all_of(name))
     if federation.bank.bound is None and not federation.consensus.is_stale:
-        own.unite(means, numbers)
+        own.unite(means, numbers, {})
         own.show()

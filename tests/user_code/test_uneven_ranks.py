@@ -54,8 +54,31 @@ class Scored(LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 
 
-def history(devices, cohort_size):
-    generator, module = torch.Generator().manual_seed(0), Scored()
+class Unguarded(Scored):
+    """Its hook fails on an empty list, after it has changed the rate. A flag tells it to renew a cached value."""
+
+    is_stale, cached = False, 0.0
+
+    def on_train_batch_end(self, *_):
+        self.is_stale = True
+
+    def on_validation_start(self):
+        if self.is_stale:
+            self.is_stale, self.cached = False, self.weight.sum().item()
+
+    def validation_step(self, x):
+        self.log("validation", self.cached)
+
+    def on_train_epoch_end(self):
+        self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.5
+        self.log("epoch number", float(self.current_epoch), sync_dist=True)
+        self.log("count", float(len(torch.cat(self.seen))), reduce_fx="sum", sync_dist=True)
+        self.log("largest", torch.cat(self.seen).max(), reduce_fx="max", sync_dist=True)
+        self.seen.clear()
+
+
+def history(kind, devices, cohort_size):
+    generator, module = torch.Generator().manual_seed(0), kind()
     *clients, validation = (DataLoader(torch.randn(size, 2, generator=generator), 4) for size in (16, 12, 6, 9))
     trainer = silent_trainer(FedAvgStrategy(cohort_size=cohort_size), devices=devices, max_epochs=6)
     trainer.log_every_n_steps, trainer.logger, steps = 2, DummyLogger(), {}
@@ -66,9 +89,9 @@ def history(devices, cohort_size):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("cohort_size", [1, 2, 3])
-def test_two_ranks_log_what_one_does(cohort_size):
-    expected = history(1, cohort_size)
+@pytest.mark.parametrize(("kind", "cohort_size"), [(Scored, 1), (Scored, 3), (Unguarded, 1), (Unguarded, 2)])
+def test_two_ranks_log_what_one_does(kind, cohort_size):
+    expected = history(kind, 1, cohort_size)
     assert len(expected[0]) > 5 and len(expected[-1]) == 7
-    for found in run_ranks(2, history, 2, cohort_size):
+    for found in run_ranks(2, history, kind, 2, cohort_size):
         assert found == [pytest.approx(each) for each in expected]

@@ -138,5 +138,5 @@ def check_monitors(federation: Federation, trainer: Trainer) -> None:
             raise ValueError(
                 f"the monitored metric {name!r} differs between ranks ({values}; None: not logged), so they would "
                 "save and stop at different times: log it in `validation_step`, where it is reduced over ranks, or "
-                f"with {'on_step=False, on_epoch=True' if federation.ranks.are_sites else 'sync_dist=True'}."
+                f"with on_step=False, on_epoch=True{'' if federation.ranks.are_sites else ', or with sync_dist=True'}."
             )

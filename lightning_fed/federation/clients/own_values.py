@@ -42,6 +42,8 @@ from lightning_fed.federation.clients.weight_copies import WeightCopies
 from lightning_fed.module_state.installed_hooks import InstalledHooks
 from lightning_fed.module_state.weight_views import warn_of_weight_views
 
+FLAGS = bool, str
+
 
 class OwnValues:
     """The per-client values of a module. While no client is bound, it has the initial or the combined values.
@@ -184,6 +186,10 @@ class OwnValues:
         """The clients whose values this rank holds."""
         return sorted(self._of)
 
+    def results(self) -> dict[str, Place]:
+        """The places in which this rank has gathered some."""
+        return {name: place for name, place in self.places.items() if self._results.are_in(name)}
+
     def running_state(self) -> list[str]:
         """The names of the per-client values, other than collections of results."""
         return [name.removesuffix(CONTENTS) for name in self.places if name not in self._results]
@@ -315,17 +321,23 @@ class OwnValues:
             numbers[path].append(number)
         return dict(numbers)
 
-    def unite(self, means: dict[str, Tensor], numbers: dict[str, list[float]]) -> None:
+    def flags(self) -> dict[str, Any]:
+        """The first client's of each that some client of this rank has changed."""
+        firsts = ((name, self._changed_first(name)[0]) for name in self.saved_names())
+        return {name: first for name, first in firsts if type(first) in FLAGS and not equal(first, self._begin[name])}
+
+    def unite(self, means: dict[str, Tensor], numbers: dict[str, list[float]], flags: dict[str, Any]) -> None:
         """Combine the clients' values: means of numbers, gathered results, and otherwise the first client's.
 
         Args:
             means: of frozen parameters and :meth:`weight_copies`.
             numbers: the :meth:`numbers` of all ranks.
+            flags: likewise the :meth:`flags`, so that a rank whose clients were idle shows them too.
         """
         self._shown, self._overwritten, self._numbers = {}, {}, numbers
         combined, copies = {*self._combined()}, WeightCopies(self._module, self.detector.common)
         for name, place in self.places.items():
-            values = self._changed_first(name)
+            values = [flags[name]] if name in flags else self._changed_first(name)
             if name in means:
                 self._of_all[name] = means[name].to(place.get())
             else:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import torch
@@ -65,7 +66,7 @@ class Consensus:
             has_any = federation.may_have_own_values
             means = self.means_of_frozen() if has_any else {}
             self.weight_copies = [*means]
-            bank.own.unite(means, numbers_of_all(federation) if has_any else {})
+            bank.own.unite(means, *(values_of_all(federation) if has_any else ({}, {})))
             bank.own.show()
             if not is_settled:
                 settle_norms(federation, ends_epoch)
@@ -196,13 +197,14 @@ def warn_of_last_model(federation: Federation, what: str, way_out: str) -> None:
         )
 
 
-def numbers_of_all(federation: Federation) -> dict[str, list[float]]:
-    """What clients have in attributes that are numbers, by name; ranks whose clients were idle learn of all values."""
+def values_of_all(federation: Federation) -> tuple[dict[str, list[float]], dict[str, Any]]:
+    """What clients have in attributes that are numbers, and the first flags; idle ranks learn of all values."""
     ranks, numbers = federation.ranks, defaultdict[str, list[float]](list)
-    own = federation.bank.own
+    own, flags = federation.bank.own, dict[str, Any]()
     mine = own.numbers() if federation.layout.replica_of_rank(ranks.global_rank) == 0 else {}
-    for names, of_rank in ranks.site.gather_plain([own.saved_names(), mine]):
+    for names, of_rank, theirs in ranks.site.gather_plain([own.saved_names(), mine, own.flags()]):
         own.add_named(names)
+        flags = theirs | flags
         for name, values in of_rank.items():
             numbers[name] += values
-    return dict(numbers)
+    return dict(numbers), flags

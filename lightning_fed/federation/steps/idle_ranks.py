@@ -35,11 +35,12 @@ class IdleRanks:
         self._epoch_without_synced_logs: int | None = None
 
     def share_logs(self) -> None:
-        """Before a step's values reach the logger; a collective call, but only once per epoch without ``sync_dist``."""
+        """Before a step's values reach the logger, or an epoch's monitors; collective, once if none is synced."""
         trainer: Any = self._local.module.trainer
-        every, number = trainer.log_every_n_steps, trainer.fit_loop.epoch_loop._batches_that_stepped + 1
-        is_due = every and number % every == 0 and self._epoch_without_synced_logs != trainer.current_epoch
-        if is_due and not self._local.logs.share_step(self._federation.ranks.gather_plain):
+        every, loop = trainer.log_every_n_steps, trainer.fit_loop.epoch_loop
+        is_due = (every and (loop._batches_that_stepped + 1) % every == 0) or loop.batch_progress.is_last_batch
+        may_have_any = self._epoch_without_synced_logs != trainer.current_epoch
+        if is_due and may_have_any and not self._local.logs.share_step(self._federation.ranks.gather_plain):
             self._epoch_without_synced_logs = trainer.current_epoch
 
     def follow(self, joint: JointBatch, counters: Sequence[Entries]) -> None:

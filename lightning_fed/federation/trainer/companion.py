@@ -75,9 +75,9 @@ class Companion(EngineCallback):
                 trainer._logger_connector, "on_epoch_end", partial(compare_hook_logs, self.federation, trainer)
             )
         if self.federation.ranks.site.world_size > 1:
-            from lightning_fed.federation.rounds.uneven_ranks import allow_uneven_ranks
+            from lightning_fed.federation.trainer.uneven_ranks import allow_uneven_ranks
 
-            allow_uneven_ranks(self.federation.ranks.site, pl_module, patches)
+            allow_uneven_ranks(self.fit, pl_module)
         patches.hide_from_copies(pl_module)
         look_on_all_disks(self.federation.ranks, trainer, patches)
         note_original_parameters(pl_module)
@@ -200,6 +200,8 @@ class Companion(EngineCallback):
                 "Trainer steps), which continues in the next epoch: a round cannot end early with fault tolerance or "
                 "with several phases. End fits by max_epochs."
             )
+            if federation.sources is not None:  # a hook may have ended the epoch before a step that was read
+                federation.sources.close(federation.round, federation.joint_index)
         else:
             cut_round(federation, is_last=trainer.should_stop or 0 < trainer.max_steps <= trainer.global_step)
         self.fit.between_steps.end_epoch()

@@ -16,15 +16,17 @@ from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.clients.logs import LogEntry, merge_logs
 from lightning_fed.federation.exchange.ranks import Ranks
+from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
+from lightning_fed.federation.trainer.borrowed_results import run_with_results
 
 HOOK = "on_train_epoch_end"
 
 
-def allow_uneven_ranks(ranks: Ranks, module: LightningModule, patches: Patches) -> None:
-    patches.set(Metric, "_sync_dist", partialmethod(sync_metric, Metric._sync_dist, ranks))
+def allow_uneven_ranks(fit: Fit, module: LightningModule) -> None:
+    fit.patches.set(Metric, "_sync_dist", partialmethod(sync_metric, Metric._sync_dist, fit.federation.ranks.site))
     if is_in_use(HOOK, module):
-        patches.wrap(module, HOOK, partial(share_hook_logs, ranks, module))
+        fit.patches.wrap(module, HOOK, partial(share_hook_logs, fit, module))
 
 
 def sync_metric(
@@ -61,7 +63,7 @@ def are_uneven(metric: Metric, lists: dict[str, Any], ranks: Ranks) -> bool:
     return all(answers) and any(answer != calls for answer in answers)
 
 
-def share_hook_logs(ranks: Ranks, module: LightningModule, hook: Callable[[], None]) -> None:
+def share_hook_logs(fit: Fit, module: LightningModule, hook: Callable[[], None]) -> None:
     """Run the hook. If a rank without results has left out a logged name, reduce that over the other ranks."""
     if module._current_fx_name != HOOK:  # another hook calls it
         return hook()
@@ -69,17 +71,23 @@ def share_hook_logs(ranks: Ranks, module: LightningModule, hook: Callable[[], No
     if module.trainer.progress_bar_callback is not None:  # which has computed metrics on the first rank only
         results.metrics(on_step=False)
     earlier = {key for key, each in results.items() if not each.has_reset}
-    hook()
+    ranks, has_borrowed = fit.federation.ranks.site, False
+    if ranks.world_size == fit.federation.ranks.world_size:
+        has_borrowed = run_with_results(fit.joint_step.local, hook)
+    else:
+        hook()
     new = [each for key, each in results.items() if key not in earlier and not each.has_reset]
     with Patches() as hidden:
         for each in new:
             hidden.set(each, "has_reset", True)
         results.metrics(on_step=False)  # in case only the first rank has a progress bar
     logged = {each.meta.name: each for each in new if each.is_tensor and not each.meta.sync.rank_zero_only}
+    for name in [*logged] if has_borrowed else ():
+        del logged[name], results[f"{HOOK}.{name}"]
     answers = ranks.gather_plain({name: [each.meta.sync.should, plain_entry(each)] for name, each in logged.items()})
     for name in dict.fromkeys(chain(*answers)):
         synced, entries = zip(*(answer[name] for answer in answers if name in answer))
-        if len(entries) < len(answers) and (any(synced) or name not in answers[0]):
+        if len(entries) < len(answers) and (any(synced) or name not in answers[0] or name not in logged):
             entry = merge_logs({name: LogEntry.from_plain(plain)} for plain in entries)[name]
             results.pop(f"{HOOK}.{name}", None)
             value = entry.result().to(module.device, torch.float32)

@@ -1,0 +1,81 @@
+"""Lends collected outputs to a rank without a sampled client, whose ``on_train_epoch_end`` fails on empty lists."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import torch.distributed as dist
+
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.clients.plain_form import restored, to_plain
+from lightning_fed.federation.clients.values import equal
+from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.module_state.snapshot import Snapshot
+
+
+def run_with_results(local: LocalStep, hook: Callable[[], None]) -> bool:
+    """Run the hook; a collective call. Returns whether that took another rank's results.
+
+    They serve only a second attempt, since a hook that works without them may add up those of all ranks.
+    """
+    bank, results = local.bank, results_of_another_rank(local)
+    if not results:
+        hook()
+        return False
+    snapshot, calls, was_written = Snapshot(), collective_calls(), bank.is_written()
+    snapshot.add(local.module)
+    undo = snapshot.restore, bank.training.entries.restorer(), local.schedulers.snapshot()
+    try:
+        hook()
+    except Exception:
+        if calls is None or collective_calls() != calls or bank.is_written() != was_written:
+            raise
+    else:
+        return False
+    for restore in undo:
+        restore()
+    run_again(local, hook, results)
+    if collective_calls() != calls:
+        rank_zero_warn(
+            "A rank had no sampled client, so its on_train_epoch_end ran with another rank's outputs, which the hook's "
+            "collective calls count twice. Log in training_step with on_epoch=True, or update a metric there."
+        )
+    return True
+
+
+def results_of_another_rank(local: LocalStep) -> dict[str, Any]:
+    """Those of the first rank that has any, as plain values; nothing if this one has its own. A collective call."""
+    ranks, own = local.federation.ranks, local.bank.own
+    have = ranks.gather_plain(bool(places := own.results()))
+    if all(have) or not any(have):
+        return {}
+    lent = {}
+    for name, place in places.items() if ranks.global_rank == have.index(True) else ():
+        with suppress(TypeError):
+            lent[name] = to_plain(place.get(), {})
+    lent = ranks.gather_files(lent)
+    return {} if places else lent
+
+
+def run_again(local: LocalStep, hook: Callable[[], None], results: dict[str, Any]) -> None:
+    """What the hook does not clear is taken back afterwards."""
+    own = local.bank.own
+    own.add_named(results)
+    places = [own.places[name] for name in results if name in own.places]
+    before = [place.get() for place in places]
+    for place in places:
+        place.put(restored(results[place.name], {}, False, local.device))
+    lent = [place.get() for place in places]
+    hook()
+    for place, earlier, value in zip(places, before, lent):
+        if equal(place.get(), value):
+            place.put(earlier)
+
+
+def collective_calls() -> int | None:
+    """Their number so far, if the backend counts them."""
+    with suppress(AttributeError, RuntimeError):
+        return int(dist.group.WORLD._get_sequence_number_for_group())  # type: ignore[union-attr]
+    return None
