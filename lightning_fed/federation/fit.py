@@ -70,6 +70,7 @@ class Fit:
         """Give each client its optimizer state, and create what runs the local steps."""
         federation, trainer = self.federation, module.trainer
         check_training(federation, module)
+        federation.bank.frozen_after_fit = None
         keep_gradients = not module.automatic_optimization or trainer.accumulate_grad_batches > 1
         federation.bank.training.use(
             trainer.optimizers, getattr(trainer.precision_plugin, "scaler", None), keep_gradients
@@ -128,7 +129,7 @@ class Fit:
         self.between_steps.check()
         hooks.callbacks.check_unchanged(batch)
         take_over_written(federation, self.begin_algorithm)
-        self._take_new_optimizers()
+        self.take_new_optimizers()
         self.joint_step.follow_callbacks()
         self._follow_changes()
         if batch_idx == 0:
@@ -145,7 +146,7 @@ class Fit:
             hooks.callbacks.after_transfer(batch)
         return batch
 
-    def _take_new_optimizers(self) -> None:
+    def take_new_optimizers(self) -> None:
         """Each client has its own, also if user code trains with others later on (``trainer.optimizers = [...]``)."""
         bank, module = self.federation.bank, self.joint_step.module
         listed = module.trainer.optimizers

@@ -306,6 +306,18 @@ PROGRAMS = {
         "resume",
         {"strategy": "fedavg", "finetuning": True, "optimizer": "lookahead"},
     ),
+    "TorchScript": ("alone", {"strategy": "fedavg", "layer": "scripted", "sam": "callback"}),
+    "TorchScript that assigns a buffer": ("apart", {"strategy": "fedavg", "layer": "scripted_scale", "unequal": 15}),
+    "the same, vectorized": ("vectorized", {"strategy": "fedavg", "layer": "scripted_scale"}),
+    "a layer that the strategy unfreezes": (
+        "resume",
+        {"strategy": "fedpeft", "encoder": "frozen", "save": "after_fit"},
+    ),
+    "an epoch that ends within a phase": ("runs", {"strategy": "hyperfl", "data": "loaders", "ends_epoch": True}),
+    "the clients' values of steps and epochs": (
+        "alone",
+        {"strategy": "fedavg", "evaluate": "clients", "logger": True, "logs_steps": True},
+    ),
     "Grokfast with new optimizers": ("alone", {"strategy": "fedavg", "grokfast": True, "reconfigures": True}),
     "a step that writes into EControl's one model": (
         "alone",

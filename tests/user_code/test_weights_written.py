@@ -449,3 +449,51 @@ def test_an_epoch_hook_may_replace_a_parameter_that_no_optimizer_holds() -> None
 
     module = fit(FedAvgStrategy(num_clients=N), seeded(Standardized))
     assert seen == {(0, 1.0), (1, 2.0)} and module.statistics["mean"].item() == 2
+
+
+class WithTeacher(Plain):
+    def __init__(self) -> None:
+        super().__init__()
+        self.teacher = copy.deepcopy(self.net).requires_grad_(False)
+
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        return super().training_step(batch, batch_idx) + (self.net(batch[0]) - self.teacher(batch[0])).square().mean()
+
+
+class UpdatesTeacher(pl.Callback):
+    def on_train_batch_end(self, trainer: Any, module: Any, *_: Any) -> None:
+        for slow, fast in zip(module.teacher.parameters(), module.net.parameters()):
+            slow.data.lerp_(fast.data, 0.5)
+
+
+class UpdatesItself(WithTeacher):
+    def on_train_batch_end(self, *_: Any) -> None:
+        UpdatesTeacher().on_train_batch_end(None, self)
+
+
+@pytest.mark.parametrize("name", ["fedavg", "gossip"])
+def test_a_callback_updates_each_clients_teacher_as_the_module_would(name: str) -> None:
+    found = fit(STRATEGIES[name](), seeded(WithTeacher), callbacks=[UpdatesTeacher()])
+    assert torch.equal(vector(found), vector(fit(STRATEGIES[name](), seeded(UpdatesItself))))
+
+
+def test_a_callback_that_only_reads_a_teacher_runs_once_per_trainer_step() -> None:
+    class Sums(pl.Callback):
+        def __init__(self) -> None:
+            self.calls = torch.zeros(())
+
+        def on_train_batch_end(self, trainer: Any, module: Any, *_: Any) -> None:
+            self.calls.add_(bool([*module.teacher.parameters()]))
+
+    module = fit(STRATEGIES["gossip"](), seeded(WithTeacher), callbacks=[sums := Sums()])
+    assert sums.calls == module.global_step
+
+
+@pytest.mark.parametrize(("interval", "warns"), [(2, True), (1.0, False)])
+def test_a_validation_that_writes_into_the_last_rounds_model_warns(interval: Any, warns: bool, recwarn: Any) -> None:
+    class Writes(Plain):
+        def validation_step(self, batch: Any, batch_idx: int) -> None:
+            next(self.parameters()).data.mul_(0.5)
+
+    fit(STRATEGIES["fedavg"](), seeded(Writes), val_check_interval=interval)
+    assert any("replace what clients have trained" in str(each.message) for each in recwarn) == warns

@@ -300,7 +300,7 @@ def header_of(federation: Federation, settings: Mapping[str, Any], disk: Disk) -
         "sent_bytes": federation.exchange.sent_bytes.tolist(),
         "server_bytes": federation.exchange.server_bytes,
         "clock": clock.state() if clock is not None else None,
-        "frozen": [name for name, tensor in bank.named_parameters() if not tensor.requires_grad],
+        "frozen": bank.frozen_names(),
         "track_running_stats": {name: norm.track_running_stats for name, norm in norm_layers(bank.module).items()},
         "layers": {name: [(layer.name, list(layer.shape)) for layer in layers] for name, layers in all_layers.items()},
         "written": federation.consensus.written(),

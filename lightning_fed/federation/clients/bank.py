@@ -87,6 +87,7 @@ class ClientBank:
         self._kinds = [ModuleBuffers(module, kind, left_out=shared, shapes=buffer_shapes) for kind in (True, False)]
         self._module_buffers = [kind for kind in self._kinds if kind.tensors]
         self.unfrozen: list[str] = []
+        self.frozen_after_fit: list[str] | None = None
         self.reshapes_buffers = False
         self._of_probes = {id(parameter) for probe in probes for parameter in probe.parameters()}
         trainable = trainable_parameters(module, with_frozen)
@@ -183,6 +184,11 @@ class ClientBank:
     def named_parameters(self) -> Iterable[tuple[str, nn.Parameter]]:
         """Those in rows, in their order there."""
         return zip(self.rows.names, self.parameters)
+
+    def frozen_names(self) -> list[str]:
+        """Of the parameters in rows; after a fit as at its end, since a strategy then undoes what it has set."""
+        now = [name for name, parameter in self.named_parameters() if not parameter.requires_grad]
+        return now if self.frozen_after_fit is None else self.frozen_after_fit
 
     def columns(self, patterns: Sequence[str]) -> list[slice]:
         """Where the shared parameters that some patterns name are in a row; neighbours are one slice.
@@ -452,6 +458,7 @@ class ClientBank:
         """Turn the module back into an ordinary one, holding the consensus model in storage of its own."""
         self.bind_consensus()
         self.own.add_up()
+        self.frozen_after_fit = self.frozen_names()
         for rows in self.matrices:
             rows.release()
         self.training.detach()

@@ -349,6 +349,13 @@ class ClientLogs:
         self._shared_values = shared
         return any(has_names for has_names, _ in answers)
 
+    def take_step_of(self, other: ClientLogs, client: int) -> None:
+        """Count the step values that another object has caught as those of a client."""
+        caught, other._step_values = other._step_values, {}
+        for name, (values, entry) in caught.items():
+            if values[-1].numel() == 1:
+                self._step_values.setdefault(name, ({}, entry))[0][client] = values[-1]
+
     def publish_step(self) -> None:
         """Log this joint step's values: means over the clients of this rank, unless they were shared."""
         step, self.resumed_step = self.resumed_step, {}

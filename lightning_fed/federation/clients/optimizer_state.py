@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.values import ABSENT, equal, named_tensors
 from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.objects import added_attributes
@@ -178,12 +179,13 @@ class GroupEntries:
                 begin.update({key: old.get(key, ABSENT) for key in changed if key not in begin})
                 replaced |= {key for key in changed if index == ATTRIBUTES}
         written = {name for name, _ in hidden_state(*owners) - hidden} - replaced
-        if self._are_shared and written:
-            raise ValueError(
-                f"The optimizer {type(optimizer).__name__} keeps tensors in `{min(written)}`, outside of its `state`, "
-                "so the clients of a rank would share them. Use another optimizer, or one client per rank. "
-                "If it averages weights, use Lightning's EMAWeightAveraging callback instead."
-            )
+        if not written:
+            return
+        problem = f"The optimizer {type(optimizer).__name__} keeps tensors in `{min(written)}`, outside of its `state`"
+        fix = "Use another optimizer. If it averages weights, use Lightning's EMAWeightAveraging callback instead."
+        if self._are_shared:
+            raise ValueError(f"{problem}, so the clients of a rank would share them. {fix}")
+        rank_zero_warn(f"{problem}, so checkpoints omit them, and each rank has those of its own client. {fix}")
 
     def as_user(self, code: Callable[..., Any], /, *args: Any) -> Any:
         """Run a closure or a hook inside :meth:`watch`. The numbers that it writes are not the optimizer's state."""

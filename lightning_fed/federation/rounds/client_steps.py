@@ -13,7 +13,7 @@ from torch import Tensor
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.algorithm import Algorithm
-from lightning_fed.federation.clients.logs import ClientLogs
+from lightning_fed.federation.clients.logs import ClientLogs, forked
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.sources.loaders import batch_size_of
@@ -50,6 +50,11 @@ class ClientSteps:
                 self.client = client
                 with self._shown(client), self._logging(client, step.args[0], suffix):
                     output = self._call(step, client)
+        if self.federation.policy.evaluate != "both":
+            together = ClientLogs(self.module, on_step=False, on_epoch=True)
+            for client in clients:
+                together.take_step_of(self._logs[client], client)
+            together.publish_step()
         return output
 
     def run(self, client: int, step: partial[Any], suffix: str = "") -> None:
@@ -91,11 +96,13 @@ class ClientSteps:
     def take_values(self) -> list[tuple[int, str, float, float, str]]:
         """The client, name, value, weight and reduction of what this rank's clients have logged since the last call."""
         self.end_loader()
+        forks = self.federation.policy.evaluate != "both"  # else the consensus model has Lightning's second name
         values = [
-            (client, name, float(value), float(entry.weight), entry.reduction)
+            (client, each, float(value), float(entry.weight), entry.reduction)
             for client, logs in self._logs.items()
             for name, entry in logs.entries.items()
             if entry.metric_attribute is None and (value := entry.result()).numel() == 1
+            for each in ([name, forked(name, "epoch")] if forks and entry.also_on_step else [name])
         ]
         self._logs = {}
         self.metrics.clear()

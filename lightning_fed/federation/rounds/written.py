@@ -10,7 +10,9 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.rounds.consensus import has_model_per_round
 
 
 @torch.no_grad()
@@ -85,6 +87,12 @@ def spread(federation: Federation, written: list[Tensor]) -> None:
         changed = new != old.to(new)
         if not bool(changed.any()):
             continue
+        if federation.joint_index and has_model_per_round(algorithm):
+            rank_zero_warn(
+                "Validation within a round has changed weights or buffers of the previous round's model, and these "
+                "values replace what clients have trained since. Validate once an epoch. If a layer initializes "
+                "itself in its first call, run that call before the fit."
+            )
         rows.overwrite(new, changed)
         changed, new = changed.to(rows.matrix.device), new.to(rows.matrix.device)
         if rows is bank.buffers:

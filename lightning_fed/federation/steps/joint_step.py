@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from functools import partial
-from typing import Any
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -28,10 +28,12 @@ from lightning_fed.federation.steps.direct_calls import Outcome, backpropagate, 
 from lightning_fed.federation.steps.hooks_in_use import START
 from lightning_fed.federation.steps.last_batches import LastBatches
 from lightning_fed.federation.steps.local_step import LocalStep
-from lightning_fed.federation.steps.manual_optimization import ManualSteps
 from lightning_fed.federation.steps.module_hooks import ModuleHooks
 from lightning_fed.federation.steps.phase_settings import PhaseSettings
 from lightning_fed.federation.steps.vectorizable import VectorizationHint
+
+if TYPE_CHECKING:
+    from lightning_fed.federation.steps.manual_optimization import ManualSteps
 
 Run = Callable[..., Any]
 COUNTERS = "ready", "completed"  # of optimizer steps; the latter is `global_step`
@@ -53,7 +55,7 @@ class JointStep:
         self._phases = PhaseSettings(federation, module)
         self._result = ClosureResult(closure_loss=None)
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
-        self.manual, self._manual_steps = manual_steps_for(self.local), [1] * 4  # see `run_manual`
+        self._manual_steps = [1] * 4  # see `run_manual`
         self._is_first_step, self._last_batches = True, LastBatches(self.local)
         self._idle_ranks, self._seen_counts = None, set[int]()
         if federation.ranks.site.world_size == federation.ranks.world_size > 1:
@@ -254,6 +256,13 @@ class JointStep:
             )
         return self._outcome[0]
 
+    @cached_property
+    def manual(self) -> ManualSteps:
+        from lightning_fed.federation.steps.deferred_steps import DeferredSteps
+        from lightning_fed.federation.steps.manual_optimization import ManualSteps
+
+        return (DeferredSteps if self.federation.algorithm.gathers_gradients else ManualSteps)(self.local)
+
     def run_manual(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Manual optimization: the user's ``training_step`` does everything, once for each client."""
         counters = [(owner, name) for owner, names in self._manual_counters() for name in names]
@@ -337,14 +346,6 @@ class JointStep:
         if trainer.max_epochs is None or not 0 <= trainer.max_epochs <= trainer.current_epoch + 1:
             return False
         return joint.round + 1 >= federation.epoch_start + federation.sampler.rounds_per_epoch
-
-
-def manual_steps_for(local: LocalStep) -> ManualSteps:
-    if not local.federation.algorithm.gathers_gradients:
-        return ManualSteps(local)
-    from lightning_fed.federation.steps.deferred_steps import DeferredSteps
-
-    return DeferredSteps(local)
 
 
 def mean_result(outcomes: list[Outcome]) -> ClosureResult:

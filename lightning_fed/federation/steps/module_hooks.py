@@ -103,7 +103,7 @@ class ModuleHooks:
         local.part = local.joint = None  # no step follows
         if (results := self.module.trainer._results) is not None:
             results.batch = None  # else the epoch's hooks would infer a batch size from a placeholder
-        total = self.module.trainer.fit_loop.epoch_loop.batch_progress.total
+        total: Any = self.module.trainer.fit_loop.epoch_loop.batch_progress.total
         total.started += 1  # else Lightning would take later checkpoints for ones from within a batch
         total.completed += 1
         return -1

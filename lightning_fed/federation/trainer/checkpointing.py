@@ -263,6 +263,7 @@ class Checkpointing:
             plain.load_state_dict(saved)
             for group, settings in zip(optimizer.param_groups, plain.param_groups):
                 group.update(settings)
+        self.fit.take_new_optimizers()  # which on_fit_start may have wrapped
         self.federation.bank.training.share_groups()
         if self.resume is not None:
             restore_training(self.resume, self.federation.bank, keeps_states)
