@@ -82,9 +82,15 @@ def test_a_hook_that_logs_a_value_of_its_rank_gets_a_warning():
     assert "logs 'mean', which differs between ranks" in heard and "'same'" not in heard
 
 
-def test_the_error_of_an_idle_ranks_hook_names_the_cause():
+class WaitsFirst(LogsList):
+    def on_train_epoch_end(self):
+        self.all_gather(torch.zeros(1))
+        super().on_train_epoch_end()
+
+
+def test_the_error_of_an_idle_ranks_hook_that_cannot_be_repeated_names_the_cause():
     with pytest.raises(AssertionError, match="This rank had no client"):
-        run_ranks(2, fit, LogsList, {"cohort_size": 1})
+        run_ranks(2, fit, WaitsFirst, {"cohort_size": 1})
 
 
 @pytest.mark.parametrize("kind", [ReadsWorldSize, Net])

@@ -162,10 +162,8 @@ def test_a_batch_is_of_the_users_own_type_in_every_hook(collate: Any) -> None:
     "callback",
     [
         Clips("on_train_batch_start"),
-        Clips("on_train_batch_end"),
         Prunes(),
         DisturbsOnce(),
-        Teaches(),
         ForgetsMomentum(),
     ],
     ids=lambda callback: type(callback).__name__,
@@ -173,6 +171,14 @@ def test_a_batch_is_of_the_users_own_type_in_every_hook(collate: Any) -> None:
 def test_what_would_change_one_client_of_several_is_refused(callback: pl.Callback) -> None:
     with pytest.raises(ValueError, match=r"so only one client.* was changed"):
         fit(FedAvgStrategy(num_clients=4), callback, clients(4))
+
+
+@pytest.mark.parametrize("make", [Teaches, lambda: Clips("on_train_batch_end")], ids=["Teaches", "Clips"])
+def test_what_changes_a_teacher_runs_for_each_client(make: Any) -> None:
+    declared = make()
+    declared.runs_per_client = True
+    found, expected = (fit(FedAvgStrategy(num_clients=4), each, clients(4)) for each in (make(), declared))
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
 
 class Compares(pl.Callback):

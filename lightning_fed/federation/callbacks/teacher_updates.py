@@ -17,7 +17,7 @@ from lightning_fed.second_pass import isolated
 
 def updates_teacher(callback: Callback, module: LightningModule, may_write: bool) -> bool:
     """Only a hook that may write, or whose callback holds such parameters, gets an extra call, which is then undone."""
-    weights, trainer = trained(module), module.trainer
+    weights = trained(module)
     shapes = {weight.shape for weight in weights}
     frozen = [each for each in module.parameters() if not each.requires_grad and each.shape in shapes]
     held = {id(tensor) for value in vars(callback).values() for tensor in weights_in(value, opens=False)}
@@ -25,7 +25,7 @@ def updates_teacher(callback: Callback, module: LightningModule, may_write: bool
     is_small = sum(map(torch.numel, frozen)) <= MOST * sum(map(torch.numel, weights))
     if not (frozen and is_small and (may_write or not held.isdisjoint(map(id, frozen)))):
         return False
-    snapshot = Snapshot()
+    snapshot, trainer = Snapshot(), module.trainer
     snapshot.add_attributes(callback)
     for parameter in (*frozen, *weights):
         snapshot.add_tensor(parameter)
