@@ -5,6 +5,7 @@ import warnings
 import pytest
 import torch
 from federations import silent_trainer
+from lightning.pytorch import Callback
 from module_zoo import FEATURES, Net
 from ranks import run_ranks
 from torch.utils.data import DataLoader, TensorDataset
@@ -110,3 +111,21 @@ def test_an_idle_rank_keeps_a_rate_of_its_own():
 
 def test_a_stop_at_the_last_minibatch_ends_the_epoch_on_both_ranks():
     assert [steps for _, _, steps in run_ranks(2, fit, StopsAtLastBatch, {})] == [3, 3]
+
+
+class ReadsBatches(Callback):
+    def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+        assert len(batch[0])
+
+
+class WatchedOnOneRank(Net):
+    def configure_callbacks(self):
+        return [ReadsBatches()] * (self.global_rank == 0)
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.01)
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+
+
+def test_only_one_rank_may_have_a_hook_that_follows_the_schedulers():
+    assert [steps for _, _, steps in run_ranks(2, fit, WatchedOnOneRank, {})] == [6, 6]

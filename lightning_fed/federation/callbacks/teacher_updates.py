@@ -19,11 +19,12 @@ def updates_teacher(callback: Callback, module: LightningModule, may_write: bool
     """Only a hook that may write, or whose callback holds such parameters, gets an extra call, which is then undone."""
     weights = trained(module)
     shapes = {weight.shape for weight in weights}
-    frozen = [each for each in module.parameters() if not each.requires_grad and each.shape in shapes]
+    frozen = [each for each in module.parameters() if not each.requires_grad]
     held = {id(tensor) for value in vars(callback).values() for tensor in weights_in(value, opens=False)}
     frozen = [each for each in frozen if is_writable(each) and each.is_floating_point() and each.numel()]
     is_small = sum(map(torch.numel, frozen)) <= MOST * sum(map(torch.numel, weights))
-    if not (frozen and is_small and (may_write or not held.isdisjoint(map(id, frozen)))):
+    is_copy = is_small and any(each.shape in shapes for each in frozen)
+    if not (is_copy and (may_write or not held.isdisjoint(map(id, frozen)))):
         return False
     snapshot, trainer = Snapshot(), module.trainer
     snapshot.add_attributes(callback)

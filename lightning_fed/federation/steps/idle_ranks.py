@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -33,6 +34,7 @@ class IdleRanks:
         self._first_rates: list[float] = []  # likewise
         self._was_stopping = self._stops_later = False
         self._epoch_without_synced_logs: int | None = None
+        self._repeat: Callable[[], bool] | None = None
 
     def share_logs(self) -> None:
         """Before a step's values reach the logger, or an epoch's monitors; collective, once if none is synced."""
@@ -43,16 +45,22 @@ class IdleRanks:
         if is_due and may_have_any and not self._local.logs.share_step(self._federation.ranks.gather_plain):
             self._epoch_without_synced_logs = trainer.current_epoch
 
-    def follow(self, joint: JointBatch, counters: Sequence[Entries]) -> None:
-        """A joint step is over; a collective call."""
+    def follow(self, joint: JointBatch, counters: Sequence[Entries], has_later_rates: bool) -> None:
+        """A joint step is over, whose hooks may have set rates that apply after the schedulers; a collective call."""
         done, stops, is_manual = joint.index + 1, self._stops, not self._local.module.automatic_optimization
         is_due = done == self._end or (done >= min(stops) and is_manual)
         if min(stops) <= joint.index < max(stops):
             self._postpone_stop(done)
         if min(stops) < max(stops) and is_due:
-            self._copy(done, counters)
+            self._repeat = partial(self._copy, done, [], False) if self._copy(done, counters, has_later_rates) else None
         if is_manual and joint.is_last_of_round and self._local.gradient_step is None:  # else all must step alike
             self._compare(counters)
+
+    def after_schedulers(self) -> None:
+        """Copy again if some rank has announced later rates; a collective call."""
+        repeat, self._repeat = self._repeat, None
+        if repeat is not None:
+            repeat()
 
     def _postpone_stop(self, done: int) -> None:
         """An idle rank learns only at the end of the phase that a step has asked to stop."""
@@ -74,17 +82,19 @@ class IdleRanks:
         for (place, _), first in zip(counters, answers[0]):
             place.update(first)
 
-    def _copy(self, done: int, counters: Sequence[Entries]) -> None:
+    def _copy(self, done: int, counters: Sequence[Entries], has_later_rates: bool) -> bool:
+        """Returns whether any rank has later rates."""
         federation, local, stops = self._federation, self._local, self._stops
         kinds = counters, local.bank.training.entries.hyperparameters(), local.schedulers.attributes()
         rates = [*federation.position.applied_rates.state().items()]
         mine = [*map(numbers_in, kinds)], self._first_rates, rates, local.flags.changes()
         leads = federation.ranks.global_rank == federation.layout.ranks_of(stops.index(max(stops))).start
-        requests, answers = zip(*federation.ranks.gather_plain([self._stops_later, mine if leads else None]))
+        message = [self._stops_later, has_later_rates, mine if leads else None]
+        requests, later, answers = zip(*federation.ranks.gather_plain(message))
         if any(requests):
             local.module.trainer.should_stop, self._stops_later = True, False
         if not done >= stops[federation.exchange.host] < max(stops):
-            return
+            return any(later)
         numbers, first_rates, rates, flags = next(filter(None, answers))
         local.flags.load(flags)
         if first_rates == self._first_rates:
@@ -93,6 +103,7 @@ class IdleRanks:
             del numbers[1:]
         for (place, _), theirs in chain(*map(zip, kinds, numbers)):
             place.update({key: tuple(new) if type(place.get(key)) is tuple else new for key, new in theirs.items()})
+        return any(later)
 
     def begin_step(self, start: Callable[..., int | None], *args: Any) -> int | None:
         """Run ``on_train_batch_start``; raise a ValueError if it ends the epoch, which an idle rank cannot know."""

@@ -319,7 +319,7 @@ class JointStep:
         self.local.schedulers.end_step(is_typical=not self._last_batches.end_step(joint))
         self.hooks.end_step()
         if self._idle_ranks is not None:
-            self._idle_ranks.follow(joint, self._manual_counters())
+            self._idle_ranks.follow(joint, self._manual_counters(), self.hooks.schedulers.is_pending)
         for watched in self.hooks.callbacks.watched.values():
             watched.decide()
         self.federation.consensus.invalidate()
@@ -332,9 +332,8 @@ class JointStep:
     def end_batch(self) -> None:
         """Lightning has stepped the schedulers, and callbacks follow."""
         self.hooks.schedulers.end_batch()
-        if self._idle_ranks is not None and self.hooks.schedulers.applies:  # hooks' rates have come after that
-            self._idle_ranks.follow(self.federation.position.joint_batch, [])
         if self._idle_ranks is not None:
+            self._idle_ranks.after_schedulers()
             self._idle_ranks.share_logs()
         with self.hooks.named("training_step"):  # callbacks may log the same names in this hook
             self.local.logs.publish_step()

@@ -21,7 +21,6 @@ from lightning_fed.federation.plan.sources.loaders import batch_size_of
 from lightning_fed.federation.steps.backward import Backward
 from lightning_fed.federation.steps.direct_calls import direct_step, is_plain_sgd
 from lightning_fed.federation.steps.flat_step import FlatStep, flat_step
-from lightning_fed.federation.steps.gradient_rows import GradientRows
 from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback, hooks_of_a_step, precision_context_is_empty
 from lightning_fed.federation.steps.optimizer_trials import parameters_of
 from lightning_fed.federation.steps.scheduler_steps import SchedulerSteps
@@ -256,6 +255,8 @@ class LocalStep:
         """The same for one client or a vectorized group; ``part`` is the minibatch of one of them."""
         if not self._corrections:
             return
+        from lightning_fed.federation.steps.gradient_rows import GradientRows
+
         rows = GradientRows(self.bank, optimizer, len(clients), self._pending_loss_scale(optimizer))
         step = part.index // self.module.trainer.accumulate_grad_batches
         phase = self.federation.algorithm.phases[self.joint.phase if self.joint is not None else 0]

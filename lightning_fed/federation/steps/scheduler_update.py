@@ -33,7 +33,11 @@ class SchedulerUpdate:
         patches.set(self._loop, "update_lr_schedulers", self._when_due)
 
     @property
-    def applies(self) -> bool:
+    def is_pending(self) -> bool:
+        """Whether the update of this joint step was made early, and has yet to take effect."""
+        return self._final is not None
+
+    def _applies(self) -> bool:
         """User code that steps a scheduler may change more than numbers in it and in the optimizer, so it waits."""
         local, module = self._local, self._local.module
         if not (local.sees_ends and module.automatic_optimization and module.trainer.lr_scheduler_configs):
@@ -47,7 +51,7 @@ class SchedulerUpdate:
     @contextmanager
     def shown(self) -> Iterator[None]:
         """A context for a client's hooks."""
-        before = self._snapshot() if self.applies else None
+        before = self._snapshot() if self._applies() else None
         if before is not None and self._updated is None:
             self._update_early()
         if before is None or self._updated is None:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import torch.distributed as dist
 
-from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.clients.placement import host_mask
 from lightning_fed.federation.clients.plain_form import restored, to_plain
 from lightning_fed.federation.clients.values import equal
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.module_state.snapshot import Snapshot
+from lightning_fed.second_pass import without_metrics
 
 
 def run_with_results(local: LocalStep, hook: Callable[[], None]) -> bool:
@@ -36,11 +38,13 @@ def run_with_results(local: LocalStep, hook: Callable[[], None]) -> bool:
         return False
     for restore in undo:
         restore()
-    run_again(local, hook, results)
+    with without_metrics(local.module, nullcontext()):  # the other rank updates them with these outputs
+        run_again(local, hook, results)
     if collective_calls() != calls:
-        rank_zero_warn(
+        warnings.warn(
             "A rank had no sampled client, so its on_train_epoch_end ran with another rank's outputs, which the hook's "
-            "collective calls count twice. Log in training_step with on_epoch=True, or update a metric there."
+            "collective calls may count twice. Log in training_step with on_epoch=True, or update a metric there.",
+            stacklevel=1,
         )
     return True
 
@@ -54,7 +58,7 @@ def results_of_another_rank(local: LocalStep) -> dict[str, Any]:
     lent = {}
     for name, place in places.items() if ranks.global_rank == have.index(True) else ():
         with suppress(TypeError):
-            lent[name] = to_plain(place.get(), {})
+            lent[name] = to_plain(place.get(), {}), host_mask(place.get())
     lent = ranks.gather_files(lent)
     return {} if places else lent
 
@@ -66,7 +70,8 @@ def run_again(local: LocalStep, hook: Callable[[], None], results: dict[str, Any
     places = [own.places[name] for name in results if name in own.places]
     before = [place.get() for place in places]
     for place in places:
-        place.put(restored(results[place.name], {}, False, local.device))
+        plain, on_host = results[place.name]
+        place.put(restored(plain, {}, on_host, local.device))
     lent = [place.get() for place in places]
     hook()
     for place, earlier, value in zip(places, before, lent):
