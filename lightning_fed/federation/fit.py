@@ -87,7 +87,6 @@ class Fit:
         local, is_private = self.joint_step.local, federation.is_private
         local.follow_changes = self._follow_changes
         federation.bank.reshapes_buffers = not is_private  # no noise would protect a client's own
-        federation.bank.own.hooks.follow(self.patches)
         self.patches.set(federation, "agree_on_rows", self.growing_rows.agree)
         self.patches.hide_from_copies(trainer.precision_plugin)
         self.patches.wrap(trainer.precision_plugin, "_after_closure", local.after_closure)

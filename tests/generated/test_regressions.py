@@ -318,6 +318,15 @@ PROGRAMS = {
         "alone",
         {"strategy": "fedavg", "evaluate": "clients", "logger": True, "logs_steps": True},
     ),
+    "a hook that an idle client installs after the fit": (
+        "evaluated",
+        {"strategy": "fedavg", "clients": 3, "evaluate": "both", "cohort_size": 2, "lazy_hook": True},
+    ),
+    "an epoch that ends while a client is bound": (
+        "resume",
+        {"strategy": "econtrol", "averaging": "ema", "best": True, "monitor": "GradientWeightAlignment"}
+        | {"snapshot": True, "ends_epoch": True},
+    ),
     "Grokfast with new optimizers": ("alone", {"strategy": "fedavg", "grokfast": True, "reconfigures": True}),
     "a step that writes into EControl's one model": (
         "alone",

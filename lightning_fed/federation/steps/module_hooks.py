@@ -101,6 +101,8 @@ class ModuleHooks:
         if not any(answers):
             return None
         local.part = local.joint = None  # no step follows
+        local.bank.end_step()  # what the epoch's hooks change is no client's
+        local.federation.consensus.invalidate()
         if (results := self.module.trainer._results) is not None:
             results.batch = None  # else the epoch's hooks would infer a batch size from a placeholder
         total: Any = self.module.trainer.fit_loop.epoch_loop.batch_progress.total
