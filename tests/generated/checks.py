@@ -308,6 +308,7 @@ class Trial:
         if any(text.startswith(("Fine-tuning counts", "Fine-tuning also")) for text in expected.warnings):
             raise Skipped("the fit has warned that evaluation moves its schedule, its end or the module's state")
         validates = "early_stopping" in p or p.get("scheduler") == "plateau"
+        validates |= "accumulates" in p  # Lightning drops a module's accumulated gradients before it validates
         if not validates:
             p = without(p, *VALIDATION, *["evaluate"] * (p.get("evaluate") != "personal"))
         compare_weights(fit(p, records=False, validates=validates), expected.weights, 0)

@@ -327,6 +327,12 @@ PROGRAMS = {
         {"strategy": "econtrol", "averaging": "ema", "best": True, "monitor": "GradientWeightAlignment"}
         | {"snapshot": True, "ends_epoch": True},
     ),
+    "a short window during fine-tuning": (
+        "rewritten",
+        {"strategy": "fedavg-ft", "unequal": 48, "scheduler": "warm_up", "accumulate_grad_batches": 3}
+        | {"rewrite": "optimizer_step"},
+    ),
+    "a reset after resuming": ("resume", {"strategy": "modest", "save": "shorter_fit", "carries": True}),
     "Grokfast with new optimizers": ("alone", {"strategy": "fedavg", "grokfast": True, "reconfigures": True}),
     "a step that writes into EControl's one model": (
         "alone",

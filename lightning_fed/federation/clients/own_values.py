@@ -291,7 +291,8 @@ class OwnValues:
     def _changed_first(self, name: str) -> list[Any]:
         """If hooks saw an idle client's value, resetting it would change nothing and reach no other client."""
         values, begin = self._all_of(name), self._begin[name]
-        first = next((number for number, value in enumerate(values) if not equal(value, begin)), 0)
+        numbers = sorted(range(len(values)), key=lambda number: values[number] is None)  # which a reset may have left
+        first = next((number for number in numbers if not equal(values[number], begin)), 0)
         return values[first:] + values[:first] or [begin]
 
     def _combined(self) -> list[str]:

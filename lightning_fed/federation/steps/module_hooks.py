@@ -204,7 +204,9 @@ class ModuleHooks:
             self._own["optimizer_step"](*self._arguments, closure)
         finally:
             self.is_stepping = False
-        self._next_rates = [] if self._ends_window() else rates_of(self.local.bank)
+        after = rates_of(self.local.bank)
+        is_unchanged = [rate for _, rate in after] == [rate for _, rate in before]  # which may be those of a phase
+        self._next_rates = [] if is_unchanged or self._ends_window() else after
         set_rates(before if self._next_rates else [])
 
     def end_step(self) -> None:
