@@ -16,7 +16,7 @@ import pytest
 from elastic_ranks import DEADLINE, wait_until
 from ranks import SEARCH_PATH, context
 
-from lightning_fed.cli.launch import main, parse
+from lightning_fed.cli.launch import Launcher, main, parse
 
 ROOT = Path(__file__).parents[1]
 
@@ -421,3 +421,17 @@ def test_an_interrupt_ends_the_ranks_for_which_rank_0_waits(
     main_process.communicate(timeout=DEADLINE)
     assert sorted(done(tmp_path)) == ["0"]
     wait_until(lambda: not descendants(tmp_path))
+
+
+@pytest.mark.integration
+def test_a_signal_reaches_a_rank_that_is_just_starting(monkeypatch: pytest.MonkeyPatch) -> None:
+    popen, started = subprocess.Popen, []
+
+    def start_and_signal(*args, **kwargs):
+        started.append(popen(*args, **kwargs))
+        signal.raise_signal(signal.SIGTERM)
+        return started[0]
+
+    monkeypatch.setattr(subprocess, "Popen", start_and_signal)
+    Launcher(["sleep", "60"], range(1), 1, None, 0, grace_period=5).run()
+    assert started[0].returncode == -signal.SIGTERM

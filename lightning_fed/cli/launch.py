@@ -108,6 +108,7 @@ class Launcher:
         self.succeeded: list[int] = []
         self.failure_code = 1  # of the launcher, if too few ranks succeed
         self._patience = float("inf")  # when ranks that have been asked to end are killed
+        self._last_signal: tuple[int, list[subprocess.Popen]] | None = None  # and the ranks that have got it
 
     def run(self) -> int:
         """Run the ranks to their end; returns how many ended well."""
@@ -163,7 +164,10 @@ class Launcher:
         if self.interrupted:
             return
         # A session of its own: an interrupt from the keyboard reaches it once, through the launcher.
-        self.running[rank] = subprocess.Popen(self.command, env=self._environment(rank), start_new_session=True)
+        process = subprocess.Popen(self.command, env=self._environment(rank), start_new_session=True)
+        self.running[rank] = process
+        if self._last_signal is not None and process not in self._last_signal[1]:  # it came while the rank started
+            process.send_signal(self._last_signal[0])
 
     def _environment(self, rank: int) -> dict[str, str]:
         """What torchrun sets, as far as Lightning and torch read it, and where the store is."""
@@ -188,6 +192,7 @@ class Launcher:
         """Tell the ranks of a signal; the second time they are killed."""
         self._patience = 0.0 if self.interrupted else time.monotonic() + self.grace_period
         self.failure_code = STATUS if number == signal.SIGINT else 1
+        self._last_signal = number, [*self.running.values()]
         for process in self.running.values():
             process.send_signal(number)
 
