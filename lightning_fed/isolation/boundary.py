@@ -284,7 +284,11 @@ def show_own_values(federation: Federation, client: int, names: Sequence[str], p
             if path in own._results and collection:
                 own._results._gathered[path] = [*collection]
     patches.set(own, "numbers", lambda: numbers)
-    patches.wrap(own, "_all_of", lambda all_of, name: [shown[name], *all_of(name)] if name in shown else all_of(name))
+
+    def shown_first(all_of: Callable[..., list[Any]], name: str, *stop: float) -> list[Any]:
+        return [shown[name], *all_of(name, *stop)] if name in shown else all_of(name, *stop)
+
+    patches.wrap(own, "_all_of", shown_first)
     if federation.bank.bound is None and not federation.consensus.is_stale:
         own.unite(means, numbers, {})
         own.show()
