@@ -497,3 +497,17 @@ def test_a_validation_that_writes_into_the_last_rounds_model_warns(interval: Any
 
     fit(STRATEGIES["fedavg"](), seeded(Writes), val_check_interval=interval)
     assert any("replace what clients have trained" in str(each.message) for each in recwarn) == warns
+
+
+def test_trying_out_a_hook_leaves_no_trace_in_the_callbacks_own_average() -> None:
+    class Averages(pl.Callback):
+        def __init__(self, module: nn.Module) -> None:
+            self.average = copy.deepcopy(module).requires_grad_(False)
+
+        def on_train_batch_end(self, trainer: Any, module: Any, *_: Any) -> None:
+            for slow, fast in zip(self.average.parameters(), module.parameters()):
+                slow.data.lerp_(fast.data, 0.1)
+
+    callback = Averages(module := seeded(WithTeacher))
+    fit(STRATEGIES["gossip"](), module, callbacks=[callback])
+    assert torch.equal(vector(callback.average.teacher), vector(module.teacher))

@@ -28,7 +28,7 @@ def updates_teacher(callback: Callback, module: LightningModule, may_write: bool
         return False
     snapshot, trainer = Snapshot(), module.trainer
     snapshot.add_attributes(callback)
-    for parameter in (*frozen, *weights):
+    for parameter in {*frozen, *weights, *snapshot.parameters}:  # the callback may keep a model of its own
         snapshot.add_tensor(parameter)
     with isolated(module), Patches() as patches:
         patches.callback(snapshot.restore)
