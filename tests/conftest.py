@@ -68,6 +68,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
+    from lightning_fed.isolation.sandbox import keep_autograd_forkable  # only after the environment is set
+
     # Ranks fork from a server that has done the slow imports. Set after collection: benchmarks set a list on import.
     multiprocessing.set_forkserver_preload(
         [
@@ -86,6 +88,7 @@ def pytest_collection_finish() -> None:
     )
     # A pytest-xdist worker runs from this file name, for which inspect.stack() would search all modules at each call.
     inspect.modulesbyfile["<string>"] = "__main__"
+    keep_autograd_forkable()  # a worker's first test may compile
     freeze_live_objects()
 
 

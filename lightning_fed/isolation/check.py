@@ -22,7 +22,7 @@ from lightning_fed.isolation.differences import Outcome
 from lightning_fed.isolation.leftovers import Leftovers
 from lightning_fed.isolation.repeat import feeds_with_workers, next_phase, strategy_of
 from lightning_fed.isolation.samples import Samples
-from lightning_fed.isolation.sandbox import is_forked
+from lightning_fed.isolation.sandbox import is_forked, keep_autograd_forkable
 from lightning_fed.isolation.segment import Segment, Settings
 
 FIRST_ROUNDS = 10  # after which one client is repeated per round, unless some have not had their turn
@@ -67,6 +67,7 @@ class IsolationCheck(EngineCallback):
         if (problem := obstacle(trainer)) is not None:
             raise ValueError(f"IsolationCheck {problem}")
         self.compared = {}
+        keep_autograd_forkable()
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if samples_one_client(strategy_of(trainer)):

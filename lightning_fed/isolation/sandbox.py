@@ -59,6 +59,18 @@ class Result:
     has_stalled: bool = False
 
 
+@torch.inference_mode(False)
+@torch.enable_grad()
+def keep_autograd_forkable() -> None:
+    """Call before anything is compiled.
+
+    The first backward pass starts a thread for each device, after which forked processes cannot differentiate. Without
+    a GPU, ``torch.compile`` in a CUDA build registers a placeholder device, which would get such a thread too.
+    """
+    if not torch.accelerator.is_available():
+        torch.zeros((), device="cpu", requires_grad=True).backward()
+
+
 def run_forked(work: Callable[[Send], None], timeout: float) -> Result:
     """Call ``work(send)`` in a forked process, wait for it, and restore the files that it has changed.
 

@@ -122,8 +122,9 @@ def receive(pipe: Connection, rank: int) -> Any:
         raise RankFailed(f"rank {rank} exited without reporting an error.") from None
     if CANNOT_DIFFERENTIATE in message.get("error", ""):
         raise RankFailed(
-            "torch cannot train in forks of this process, because it has already trained with a GPU visible. Set "
-            "CUDA_VISIBLE_DEVICES='', or call check_algorithm before any other training."
+            "torch cannot train in forks of this process, because it has already trained with a GPU visible, or "
+            "first with torch.compile. Set CUDA_VISIBLE_DEVICES='' in the first case, or call check_algorithm before "
+            "any other training."
         )
     if "error" in message:
         raise RankFailed(f"on rank {rank}:\n{message['error']}")

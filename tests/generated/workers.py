@@ -19,6 +19,7 @@ from lightning.pytorch.trainer.connectors import callback_connector
 from lightning.pytorch.trainer.connectors.logger_connector.result import _ResultCollection
 from lightning.pytorch.utilities import rank_zero_only
 
+from lightning_fed.isolation.sandbox import keep_autograd_forkable
 from tests.generated.checks import Trial
 from tests.generated.fits import fit
 from tests.generated.verdicts import Outcome, Verdict
@@ -89,6 +90,7 @@ def serve(pipe, verbose):
 def prepare_process(verbose):
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
     torch.set_num_threads(1)
+    keep_autograd_forkable()
     gc.freeze()  # a collection would copy every inherited page
     gc.set_threshold(200_000)
     callback_connector._load_external_callbacks = lambda group: []  # scans all installed packages

@@ -172,3 +172,13 @@ def test_the_command_checks_a_config_and_writes_nothing(tmp_path, caplog):
     assert not any(tmp_path.iterdir())
     with pytest.raises(ValueError, match=r"the callback's attribute Rescaling\.steps"):
         cli.main([*arguments, "--trainer.callbacks+=leaking_programs.Rescaling"])
+
+
+def check_compiled_network():
+    (module := Net()).compile(backend="eager")
+    return checked(module, max_epochs=2)
+
+
+@integration
+def test_a_process_that_compiles_before_its_first_backward_pass():
+    assert run_ranks(1, check_compiled_network) == [{0: 3, 1: 3, 2: 6}]
