@@ -354,6 +354,10 @@ PROGRAMS = {
         "resume",
         {"strategy": "heterofl", "clients": 3, "batchnorm": True, "freezes_in_step": True},
     ),
+    "random numbers of an epoch hook after reloading and resuming": (
+        "resume",
+        {"strategy": "fedavg", "reload_dataloaders_every_n_epochs": 1, "save": "after_fit", "draws": True},
+    ),
 }
 
 

@@ -27,7 +27,10 @@ def seed_hooks(trainer: Trainer, federation: Federation, patches: Patches) -> No
             return run()
 
     def start_epoch(run: Callable[[], None]) -> Any:
-        return seeded(run, Stream.EPOCH_START, trainer.current_epoch) if trainer.current_epoch else run()
+        if not trainer.current_epoch:
+            return run()
+        seeded(loop.setup_data, Stream.RELOAD, trainer.current_epoch)  # which a resumed fit may have done already
+        return seeded(run, Stream.EPOCH_START, trainer.current_epoch)
 
     def load(request: Callable[[], Any]) -> Any:
         period = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
