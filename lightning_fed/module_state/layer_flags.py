@@ -47,12 +47,13 @@ class LayerFlags:
     def begin_step(self) -> None:
         self._at_step, self._after_forward, self._in_steps = self.read(), [], {}
 
-    def run_alone(self, client: int, step: Callable[[], Any]) -> Any:
+    def run_alone(self, client: int, step: Callable[[], Any], is_repeated: bool) -> Any:
         """Run a client's ``training_step`` without what other clients' have changed in this joint step.
 
-        It does see a parameter that they have unfrozen in time for their own gradient.
+        It does see a parameter that they have unfrozen in time for their own gradient. A second pass does not see the
+        changes of the first either.
         """
-        hidden = {name: flag for name, (flag, clients) in self._in_steps.items() if client not in clients}
+        hidden = {name: flag for name, (flag, by) in self._in_steps.items() if is_repeated or client not in by}
         for name, flag in hidden.items():
             setattr(*self._places[name], not flag)
         before = self.read()

@@ -192,6 +192,10 @@ class Snapshot:
             self._versions.append((tensor, tensor._version, name, copies))
         self._tensors.append((tensor, data, Tensor.clone(data) if copies else None, tensor.requires_grad))
 
+    def discard(self, ids: Collection[int]) -> None:
+        """Do not restore the tensors with these ids."""
+        self._tensors = [saved for saved in self._tensors if id(saved[0]) not in ids]
+
     def add_memory_of(self, earlier: Snapshot) -> None:
         """Save what restoring an earlier snapshot overwrites, which may have passed to another owner since."""
         known = {data.data_ptr() for _, data, _, _ in self._tensors}

@@ -86,6 +86,13 @@ class Replay:
         self._unsettled = recording, [*map(mark, self._dense)]
         return recording
 
+    def adopt(self, recording: Recording, earlier: Replay) -> None:
+        """Take over the recording of a step that has made further weights trainable."""
+        copies = dict(zip(earlier._dense, recording.weights or ()))
+        recording.weights = [copies.get(weight, now) for weight, now in zip(self._dense, self.copy_weights())]
+        recording.state.discard(self._skip)
+        self._unsettled = recording, [*map(mark, self._dense)]
+
     def settle(self) -> None:
         """The first pass is over, and the weights are not yet perturbed."""
         self._learn()

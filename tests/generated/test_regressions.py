@@ -358,6 +358,11 @@ PROGRAMS = {
         "resume",
         {"strategy": "fedavg", "reload_dataloaders_every_n_epochs": 1, "save": "after_fit", "draws": True},
     ),
+    "SAM in the step that unfreezes a layer and changes other state": (
+        "alone",
+        {"strategy": "fedavg", "encoder": "unfrozen_later", "sam": "callback", "thaws": True}
+        | {"ramp": True, "baseline": True, "batchnorm": True, "renorms": True},
+    ),
 }
 
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
-from lightning_fed._lightning.patches import Patches
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.plan.randomness import seed_generators
@@ -45,6 +44,7 @@ class Backward:
         has_replicas: other ranks wait for this one's gradient, also if its step returns no loss.
         part: the current minibatch, and ``seed`` that of its random numbers.
         was_called: the module backpropagates through Lightning.
+        is_second: the second pass of automatic optimization is running.
     """
 
     def __init__(self, federation: Federation, module: LightningModule) -> None:
@@ -58,6 +58,7 @@ class Backward:
         self._first: FirstPass | None = None
         self._windows: dict[int, list[FirstPass]] = {}  # by client, the minibatches that await their second pass
         self.manual: ManualReplay | None = None
+        self.is_second = False
 
     def begin_step(self, begins_window: bool) -> None:
         """Look for the rule, which a callback may have added."""
@@ -92,7 +93,7 @@ class Backward:
             self.manual = None
         if self._replay is not replay:  # the step has unfrozen parameters
             self._replay = Replay(self._module, self._bank.parameters)
-            self._first = self._first._replace(recording=replace(self._replay.record(batch), random=recording.random))
+            self._replay.adopt(recording, replay)
         if is_manual or self.has_replicas or output is not None:
             return output
         self._replay.settle()  # no backward pass follows; else what hooks write next would count as the step's
@@ -182,7 +183,7 @@ class Backward:
             self.manual.repeat(type(self.rule).__name__)
         for step, recording, seed, weight in window if self.manual is None else ():
             assert self._replay is not None
-            with self._replay.rewound(recording):
+            with self._replay.rewound(recording), Patch(self, "is_second", True):
                 if recording.random is None:
                     seed_generators(seed, self._federation.ranks.device)
                 self.evaluate(step, weight)

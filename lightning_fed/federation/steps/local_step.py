@@ -206,7 +206,7 @@ class LocalStep:
         if self.part is None or not self.federation.position.previous_step:  # the first step sets up the module
             output = step(*args, **kwargs)
         else:
-            output = self.flags.run_alone(self.part.client, partial(step, *args, **kwargs))
+            output = self.flags.run_alone(self.part.client, partial(step, *args, **kwargs), self.passes.is_second)
         if not self.passes.is_repeating():
             self.passes.manual = None  # the step is over, so rows may grow
         self.follow_changes()
