@@ -47,11 +47,11 @@ class LayerFlags:
     def begin_step(self) -> None:
         self._at_step, self._after_forward, self._in_steps = self.read(), [], {}
 
-    def run_alone(self, client: int, step: Callable[[], Any], is_repeated: bool) -> Any:
+    def run_alone(self, client: int, step: Callable[[], Any], is_repeated: bool, is_first: bool) -> Any:
         """Run a client's ``training_step`` without what other clients' have changed in this joint step.
 
         It does see a parameter that they have unfrozen in time for their own gradient. A second pass does not see the
-        changes of the first either.
+        changes of the first either. A fit's first step sets up the module, so only its late unfreezing is hidden.
         """
         hidden = {name: flag for name, (flag, by) in self._in_steps.items() if is_repeated or client not in by}
         for name, flag in hidden.items():
@@ -65,7 +65,8 @@ class LayerFlags:
         if after != before:
             trained = leaves_of(output)
             for (name, (owner, _)), first, old, new in zip(self._places.items(), self._at_step, before, after):
-                is_in_time = new and isinstance(owner, Tensor) and (owner in trained or owner.grad is not None)
+                is_unfrozen = new and isinstance(owner, Tensor)
+                is_in_time = (owner in trained or owner.grad is not None) if is_unfrozen else is_first
                 if first == old != new and not is_in_time:
                     self._in_steps.setdefault(name, (new, set()))[1].add(client)
         return output

@@ -6,7 +6,7 @@ weights, and repeat the step inside :meth:`Replay.rewound`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -36,6 +36,7 @@ class Recording:
         weights: a copy of these, if steps write them.
         random: of the global generators, unless the caller seeds them.
         updates: the update count of each non-differentiable metric.
+        trainable: each weight's ``requires_grad``.
     """
 
     batch: Any
@@ -43,6 +44,7 @@ class Recording:
     weights: list[Tensor] | None
     random: dict[str, Any] | None
     updates: list[int]
+    trainable: dict[Tensor, bool]
 
 
 class Replay:
@@ -82,15 +84,17 @@ class Replay:
             None if self._writes_weights is False else self.copy_weights(),
             random_state(self.module) if with_random else None,
             [metric._update_count for metric in self._scores],
+            {weight: weight.requires_grad for weight in self.weights},
         )
         self._unsettled = recording, [*map(mark, self._dense)]
         return recording
 
     def adopt(self, recording: Recording, earlier: Replay) -> None:
-        """Take over the recording of a step that has made further weights trainable."""
+        """Take over a recording from before other weights became trainable."""
         copies = dict(zip(earlier._dense, recording.weights or ()))
         recording.weights = [copies.get(weight, now) for weight, now in zip(self._dense, self.copy_weights())]
         recording.state.discard(self._skip)
+        recording.trainable = dict.fromkeys(self.weights, False) | recording.trainable
         self._unsettled = recording, [*map(mark, self._dense)]
 
     def settle(self) -> None:
@@ -123,6 +127,8 @@ class Replay:
         with ExitStack() as stack:
             stack.callback(present.restore)
             recording.state.restore()
+            stack.callback(set_trainable, [(weight, weight.requires_grad) for weight in recording.trainable])
+            set_trainable(recording.trainable.items())
             if recording.weights is not None:
                 set_weights(recording.weights)
             if recording.random is not None:
@@ -172,6 +178,12 @@ class Replay:
             self._writes_weights = not all(map(torch.equal, self._dense, recording.weights or ()))
         if not self._writes_weights:
             recording.weights = None
+
+
+def set_trainable(flags: Iterable[tuple[Tensor, bool]]) -> None:
+    for weight, flag in flags:
+        if weight.requires_grad != flag:
+            weight.requires_grad_(flag)
 
 
 def backward_with_hooks(module: LightningModule, loss: Tensor) -> None:

@@ -5,7 +5,7 @@ from functools import cached_property
 
 import torch
 
-from lightning_fed import AsynchronousStrategy, OverlappedStrategy
+from lightning_fed import AsynchronousStrategy, FedLExStrategy, OverlappedStrategy
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation import selection
 from tests.generated import schedule
@@ -31,7 +31,8 @@ NOT_ALONE = (
     *("robust", "attack", "compressor", "weight_rule", "cohort_rule", "federation_monitor", "isolation", "monitor"),
     *("shuffle", "dropout", "random_hook", "draws", "augment", "sampler", "averaging", "precision", "overfit_batches"),
 )
-DELAYED = AsynchronousStrategy, OverlappedStrategy  # SWA may average only the untrained model of their first round
+# SWA may average only the untrained model of their first round.
+DELAYED = AsynchronousStrategy, OverlappedStrategy, FedLExStrategy
 # EControl has whole accumulation windows, and takes zero for a missing gradient.
 UNLIKE_ECONTROL = {"accumulate_grad_batches", "branch", "skips", "schedules_decay", "limit_train_batches"}
 # These read or write the model of all clients, or count the steps of the largest.
@@ -380,6 +381,8 @@ class Trial:
         run = fit(p | federation, records=False, then=use_after_fit)
         if any(text.startswith("optimizer_zero_grad keeps") for text in run.warnings):
             raise Skipped("the fit has warned that it does not step parameters without a gradient")
+        if any("so this one step is inexact" in text for text in run.warnings):
+            raise Skipped("SAM has warned that a layer was unfrozen within an accumulation window")
         plain.bytes = run.bytes
         self.same_as(plain, run, 1e-8)
         compare_outputs(run.outputs, plain.outputs)

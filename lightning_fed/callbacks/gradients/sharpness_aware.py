@@ -261,19 +261,25 @@ class SharpnessAware(GradientCallback, EngineCallback):
         assert self._first_training_step is not None
         if not self._is_due(trainer):
             return self._first_training_step(*args)
-        weights = [parameter for parameter in self._names if parameter.requires_grad]
-        if self._replay is None or [*map(id, weights)] != [*map(id, self._replay.weights)]:
-            self._replay = Replay(module, weights)
-            for earlier in self._window:
-                earlier.recording.weights = None  # copies of other parameters
-        recording = self._replay.record(args)
+        recording = self._current_replay(module).record(args)
         # Only the forward pass asks DDP whether gradients are going to be reduced.
         with self._unsynced(trainer.strategy) if self._is_per_rank(trainer) else nullcontext():
             output = self._first_training_step(*args)
         loss = loss_of(output, trainer.accumulate_grad_batches)
         if loss is not None:
             self._window.append(MicroBatch(recording, loss.detach()))
+        self._current_replay(module)
         return output
+
+    def _current_replay(self, module: LightningModule) -> Replay:
+        """One for all weights that have been trainable so far, since hooks and steps may unfreeze further ones."""
+        earlier = self._replay = self._replay or Replay(module, [each for each in self._names if each.requires_grad])
+        known = {*map(id, earlier.weights)}
+        if unfrozen := [each for each in self._names if each.requires_grad and id(each) not in known]:
+            self._replay = Replay(module, [*earlier.weights, *unfrozen])
+            for micro_batch in self._window:
+                self._replay.adopt(micro_batch.recording, earlier)
+        return self._replay
 
     def _first_backward(self, module: LightningModule, backward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         options = first_pass_options(module, self._window[-1].recording.batch) if self._window else {}

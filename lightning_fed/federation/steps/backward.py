@@ -216,7 +216,6 @@ class ManualReplay:
         self._replay, self._step, self._recording, self._module = replay, step, recording, replay.module
         self._progress = self._module.trainer.fit_loop.epoch_loop.manual_optimization.optim_step_progress.total
         self._global_step = self._progress.completed
-        self._flags = [weight.requires_grad for weight in replay.weights]
         self._results: list[tuple[list[Tensor], dict[str, Any]]] = []
         self._passes = self._repeated_passes = 0
         self.is_repeating = False
@@ -253,8 +252,6 @@ class ManualReplay:
             self._set_weights = undo.enter_context(self._replay.rewound(self._recording))
             self._remaining, self._repeated_passes, self.is_repeating = iter(self._results), 0, True
             self._progress.completed = self._global_step
-            for weight, flag in zip(self._replay.weights, self._flags):
-                weight.requires_grad_(flag)
             for wrapper in self._module.trainer.strategy._lightning_optimizers:  # which would call hooks
                 undo.set(wrapper, "step", self._replay_counted_step)
             self._step()

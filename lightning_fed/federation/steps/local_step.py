@@ -203,10 +203,11 @@ class LocalStep:
 
     def _aligned_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self.bank.rows.align()  # an algorithm or DP-SGD may have read the row
-        if self.part is None or not self.federation.position.previous_step:  # the first step sets up the module
+        if self.part is None:
             output = step(*args, **kwargs)
         else:
-            output = self.flags.run_alone(self.part.client, partial(step, *args, **kwargs), self.passes.is_second)
+            run, is_first = partial(step, *args, **kwargs), not self.federation.position.previous_step
+            output = self.flags.run_alone(self.part.client, run, self.passes.is_second, is_first)
         if not self.passes.is_repeating():
             self.passes.manual = None  # the step is over, so rows may grow
         self.follow_changes()
