@@ -419,6 +419,8 @@ class Trial:
             run = fit(self.p | {"rewritten": self.p.get("rewrite")}, records=False)
         except Refused as refusal:
             raise Skipped("the rewritten program is refused", *refusal.args) from refusal
+        if "uses_next_rate" in self.p and any("before the scheduler's step" in text for text in run.warnings):
+            raise Skipped("the rewritten program has warned that its hook sees the earlier rate")
         compare_weights(run, expected.weights, 1e-8 if "precision" not in self.p else 0.01)
 
     def traced(self):

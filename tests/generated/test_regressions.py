@@ -12,6 +12,7 @@ from tests.generated.verdicts import Outcome
 
 UNEQUAL = {"strategy": "fedavg", "clients": 3, "unequal": 15}  # with 2, 2 and 4 minibatches
 BY_HAND = UNEQUAL | {"two_optimizers": "together"}
+OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 PROGRAMS = {
     "asynchronous clients that keep their models, on two ranks": ("ranks", {"strategy": "fedbuff", "evaluate": "both"}),
     "EControl with personalized parameters": ("reference", {"strategy": "econtrol", "own_parameters": "*head.bias"}),
@@ -448,6 +449,9 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"keeps_gradients": True}, "optimizer_zero_grad keeps", False),
         ({"teacher": True, "cohort_size": 2}, "keeps its own 'teacher.", True),
         ({"teacher": True}, "keeps its own", False),
+        (OWN_SCHEDULER_STEP | {"uses_next_rate": True}, "before the scheduler's step", True),
+        (OWN_SCHEDULER_STEP | {"clamps": True, "projects": True}, "before the scheduler's step", False),
+        ({"scheduler": "epochs", "uses_next_rate": True}, "before the scheduler's step", False),
         ({"shadow": True, "cohort_size": 2}, "keeps its own", False),
     ],
 )

@@ -85,7 +85,7 @@ class RateCallback:
         return [*stores_in(self._name, self._callback, skipped)]
 
     def _groups(self) -> list[dict[str, Any]]:
-        optimizers = self._local.module.trainer.optimizers
+        optimizers = self._local.module.trainer.strategy.optimizers
         return [group for optimizer in optimizers for group in optimizer.param_groups if "lr" in group]
 
     def _renew_rates(self) -> list[tuple[dict[str, Any], Any, tuple[int, ...]]]:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 
 import torch
 
-from lightning_fed._lightning.patches import Patches
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
 
@@ -27,9 +27,10 @@ class SchedulerUpdate:
         self._updated: Restore | None = None
         self._final: Restore | None = None  # with what a client's hooks have changed
         self.ends_early: Callable[[], bool] = bool
+        self._is_outdated: bool | None = None  # hooks see the earlier rate; None until they first do
 
     def install(self, patches: Patches) -> None:
-        self._update = self._loop.update_lr_schedulers
+        self._update, self._patches = self._loop.update_lr_schedulers, patches
         patches.set(self._loop, "update_lr_schedulers", self._when_due)
 
     @property
@@ -37,24 +38,40 @@ class SchedulerUpdate:
         """Whether the update of this joint step was made early, and has yet to take effect."""
         return self._final is not None
 
-    def _applies(self) -> bool:
-        """User code that steps a scheduler may change more than numbers in it and in the optimizer, so it waits."""
-        local, module = self._local, self._local.module
-        if not (local.sees_ends and module.automatic_optimization and module.trainer.lr_scheduler_configs):
-            return False
-        if local.federation.phases[local.federation.position.joint_batch.phase].after_mix:  # which has its own rates
-            return False
+    def _is_due(self) -> bool:
+        """Whether Lightning may step a scheduler after this batch."""
+        module, federation = self._local.module, self._local.federation
+        if not module.automatic_optimization or federation.phases[federation.position.joint_batch.phase].after_mix:
+            return False  # such a phase has its own rates
+        intervals = {config.interval for config in module.trainer.lr_scheduler_configs}
+        return "step" in intervals or bool(intervals and self._loop._num_ready_batches_reached())
+
+    def _must_wait(self) -> bool:
+        """User code that steps a scheduler may change more than numbers in it and in the optimizer."""
+        module = self._local.module
         groups = (group for optimizer in module.trainer.optimizers for group in optimizer.param_groups)
         has_tensors = any(torch.is_tensor(group.get("lr")) for group in groups)
-        return local.schedulers.are_of_torch() and not (has_tensors or is_in_use("lr_scheduler_step", module))
+        return has_tensors or is_in_use("lr_scheduler_step", module) or not self._local.schedulers.are_of_torch()
+
+    def shown(self) -> AbstractContextManager[None]:
+        """A context for a client's hooks."""
+        if not self._is_due():
+            return nullcontext()
+        if not self._must_wait():
+            return self._early()
+        if self._is_outdated is None:
+            from lightning_fed.step_watchers.rate_reads import watch_rate_reads
+
+            self._is_outdated = False
+            watch_rate_reads(self._local.module.trainer, partial(getattr, self, "_is_outdated"), self._patches)
+        return Patch(self, "_is_outdated", True)
 
     @contextmanager
-    def shown(self) -> Iterator[None]:
-        """A context for a client's hooks."""
-        before = self._snapshot() if self._applies() else None
-        if before is not None and self._updated is None:
+    def _early(self) -> Iterator[None]:
+        before = self._snapshot()
+        if self._updated is None:
             self._update_early()
-        if before is None or self._updated is None:
+        if self._updated is None:
             yield
             return
         self._updated()
