@@ -3,7 +3,7 @@
 import pytest
 import torch
 from federations import silent_trainer
-from lightning.pytorch import LightningModule
+from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch.loggers.logger import DummyLogger
 from ranks import run_ranks
 from torch.utils.data import DataLoader
@@ -95,3 +95,31 @@ def test_two_ranks_log_what_one_does(kind, cohort_size):
     assert len(expected[0]) > 5 and len(expected[-1]) == 7
     for found in run_ranks(2, history, kind, 2, cohort_size):
         assert found == [pytest.approx(each) for each in expected]
+
+
+class Constant(Scored):
+    def training_step(self, x):
+        loss = 3 + 0 * self.weight.sum()
+        if not self.automatic_optimization:
+            self.manual_backward(loss)
+            self.optimizers().step()
+        return loss
+
+
+def losses_of_callback(is_automatic, cohort_size):
+    class ReadsLoss(Callback):
+        def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+            losses.append(float(outputs["loss"]))
+
+    losses, module = [], Constant()
+    module.automatic_optimization = is_automatic
+    trainer = silent_trainer(FedAvgStrategy(cohort_size=cohort_size), devices=2, max_epochs=2, callbacks=[ReadsLoss()])
+    trainer.fit(module, ClientLoaders([DataLoader(torch.ones(size, 2)) for size in (2, 3)]))
+    return losses, trainer.global_step
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("is_automatic", "cohort_size"), [(True, 1), (False, 1), (False, 2)])
+def test_a_callback_finds_a_loss_on_an_idle_rank(is_automatic, cohort_size):
+    for losses, steps in run_ranks(2, losses_of_callback, is_automatic, cohort_size):
+        assert steps >= 4 and losses == [3] * steps

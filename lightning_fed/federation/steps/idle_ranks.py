@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any
 
 import numpy as np
+import torch
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.applied_rates import AppliedRates
@@ -17,6 +18,16 @@ from lightning_fed.federation.steps.client_rates import rates_of
 from lightning_fed.federation.steps.local_step import LocalStep
 
 Entries = tuple[dict[str, Any], Sequence[str]]  # a dictionary, and some of its keys
+
+
+class NoOutputs(dict[str, Any]):
+    """Those of an idle rank's step: empty, but a callback that does not check for that gets an earlier step's."""
+
+    def __init__(self, earlier: Mapping[str, Any]) -> None:
+        self._earlier = earlier
+
+    def __missing__(self, key: str) -> Any:
+        return self._earlier[key]
 
 
 class IdleRanks:
@@ -35,6 +46,18 @@ class IdleRanks:
         self._was_stopping = self._stops_later = False
         self._epoch_without_synced_logs: int | None = None
         self._repeat: Callable[[], bool] | None = None
+        self._outputs: dict[str, Any] | None = None
+
+    def with_outputs(self, run: Callable[..., dict[str, Any]], *args: Any) -> dict[str, Any]:
+        """Run a Trainer step. A rank that is idle in the fit's first one borrows the scalar outputs of another."""
+        outputs, index, is_first = run(*args), self._federation.position.joint_batch.index, self._outputs is None
+        own = {name: each.detach() if torch.is_tensor(each) else each for name, each in outputs.items()}
+        self._outputs = own or self._outputs or {}
+        if is_first and index >= min(self._stops):
+            scalars = {name: each.item() for name, each in own.items() if torch.is_tensor(each) and each.numel() == 1}
+            lent: dict[str, float] = next(filter(None, self._federation.ranks.gather_plain(scalars)), {})
+            self._outputs = own or {name: torch.tensor(each, device=self._local.device) for name, each in lent.items()}
+        return outputs if outputs or index < self._stops[self._federation.exchange.host] else NoOutputs(self._outputs)
 
     def share_logs(self) -> None:
         """Before a step's values reach the logger, or an epoch's monitors; collective, once if none is synced."""

@@ -74,9 +74,12 @@ class JointStep:
         self.hooks.install(begin, patches)
         if self.federation.num_clients > 1:
             self._last_batches.install(patches)
+        loop = self._trainer.fit_loop.epoch_loop
         if self._idle_ranks is not None:
             patches.wrap(self.module, START, self._idle_ranks.begin_step)
-        patches.wrap(self._trainer.fit_loop.epoch_loop.automatic_optimization, "_training_step", self._may_skip)
+            for optimization in (loop.automatic_optimization, loop.manual_optimization):
+                patches.wrap(optimization, "run", self._idle_ranks.with_outputs)
+        patches.wrap(loop.automatic_optimization, "_training_step", self._may_skip)
 
     def _may_skip(self, step: Callable[[Any], ClosureResult], kwargs: Any) -> ClosureResult:
         """Lightning forbids returning None on several ranks, which only those of one client would wait for."""
