@@ -17,13 +17,12 @@ from torchmetrics import Metric
 
 from lightning_fed._lightning import Callback, LightningModule, is_overridden, rank_zero_warn
 from lightning_fed.module_state.checksums import mark
+from lightning_fed.module_state.frozen_parameters import MAX_FROZEN_RATIO, copied_frozen
 from lightning_fed.module_state.objects import added_attributes
 from lightning_fed.module_state.snapshot import Snapshot, Usage, is_writable, untracked
 from lightning_fed.second_pass import frozen, random_state, restore_random_state, unlogged
 
 BACKWARD_HOOKS = "on_before_backward", "on_after_backward"
-# Frozen parameters are copied up to this multiple of the trainable ones, which covers a teacher but not a LoRA base.
-MAX_FROZEN_RATIO = 4
 
 
 @dataclass
@@ -69,7 +68,8 @@ class Replay:
         ]
         self._skip, self._usage = {*map(id, weights), *map(id, self._scores)}, Usage()
         self._dense = [*filter(is_writable, weights)]
-        self._max_frozen = MAX_FROZEN_RATIO * sum(weight.numel() for weight in self._dense)
+        size = sum(weight.numel() for weight in self._dense)
+        self._max_frozen, self._copied = MAX_FROZEN_RATIO * size, copied_frozen(module, weights, size)
         self._writes_weights: bool | None = None if module.automatic_optimization else True  # None: not known yet
         self._unsettled: tuple[Recording, list[tuple[int, ...]]] | None = None
         self._unperturbed: list[Tensor] = []
@@ -159,7 +159,8 @@ class Replay:
             snapshot.add_dict(vars(config.scheduler))
         is_large = sum(map(Tensor.numel, filter(is_writable, snapshot.parameters))) > self._max_frozen
         for parameter in snapshot.parameters:
-            snapshot.add_tensor(parameter, id(parameter) if is_large else None, expect_constant=is_large)
+            is_base = is_large and parameter not in self._copied
+            snapshot.add_tensor(parameter, id(parameter) if is_base else None, expect_constant=is_base)
         return snapshot
 
     def _learn(self) -> None:

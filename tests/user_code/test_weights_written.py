@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from lightning_fed import (
     ADPSGDStrategy,
     ChocoStrategy,
+    DFedSAMStrategy,
     DSGTStrategy,
     EControlStrategy,
     FedAsyncStrategy,
@@ -511,3 +512,32 @@ def test_trying_out_a_hook_leaves_no_trace_in_the_callbacks_own_average() -> Non
     callback = Averages(module := seeded(WithTeacher))
     fit(STRATEGIES["gossip"](), module, callbacks=[callback])
     assert torch.equal(vector(callback.average.teacher), vector(module.teacher))
+
+
+def test_nor_in_an_average_that_a_closure_keeps() -> None:
+    module = seeded(WithTeacher)
+    average = {name: each.detach().clone() for name, each in module.named_parameters()}
+
+    class Averages(pl.Callback):
+        def on_train_batch_end(self, trainer: Any, module: Any, *_: Any) -> None:
+            for name, fast in module.named_parameters():
+                average[name].lerp_(fast.data, 0.1)
+
+    fit(STRATEGIES["gossip"](), module, callbacks=[Averages()])
+    assert all(torch.equal(average[name], each) for name, each in module.teacher.named_parameters("teacher"))
+
+
+class UpdatesInStep(WithTeacher):
+    def training_step(self, batch: Any, batch_idx: int) -> Any:
+        UpdatesTeacher().on_train_batch_end(None, self)
+        return super().training_step(batch, batch_idx)
+
+
+@pytest.mark.parametrize("kind", [WithTeacher, UpdatesItself, UpdatesInStep])
+def test_a_large_frozen_base_does_not_affect_a_teacher(kind: type) -> None:
+    small, large = seeded(kind), seeded(kind)
+    large.base = nn.Linear(200, 200).requires_grad_(False)
+    for module in (small, large):
+        fit(DFedSAMStrategy(num_clients=N), module, callbacks=[UpdatesTeacher()] * (kind is WithTeacher))
+    del large.base
+    assert torch.equal(vector(large), vector(small))

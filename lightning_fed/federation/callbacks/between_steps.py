@@ -16,11 +16,11 @@ from torch.utils._pytree import tree_leaves
 from lightning_fed._lightning import Callback, LightningModule, WeightAveraging
 from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.callbacks.weights_kept_aside import WeightsKeptAside
-from lightning_fed.federation.clients.leaf_watcher import MOST
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.steps.hooks_in_use import shows_batches
 from lightning_fed.module_state.checksums import Checksum, mark
+from lightning_fed.module_state.frozen_parameters import MAX_FROZEN_RATIO
 from lightning_fed.module_state.tensor_subclasses import is_sharded
 
 FIRST_STEPS = 3  # of an epoch, in which what callbacks keep of one step is compared with that of the next
@@ -133,7 +133,7 @@ class BetweenSteps:
     def _frozen(self) -> list[Tensor]:
         """Frozen parameters that may be a client's own, such as a momentum teacher; not a large backbone."""
         frozen = [value.detach().flatten() for value in self._others() if isinstance(value, nn.Parameter)]
-        return frozen if sum(map(len, frozen)) <= MOST * self.federation.bank.rows.width else []
+        return frozen if sum(map(len, frozen)) <= MAX_FROZEN_RATIO * self.federation.bank.rows.width else []
 
     def _marks(self) -> list[tuple[int, ...]]:
         """Numbers that differ if what a client has outside of rows was written into, or replaced."""

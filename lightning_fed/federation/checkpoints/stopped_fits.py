@@ -30,9 +30,9 @@ from lightning_fed.federation.checkpoints.saving import (
     last_step_name,
 )
 from lightning_fed.federation.checkpoints.single_file import is_private
-from lightning_fed.federation.clients.leaf_watcher import MOST
 from lightning_fed.federation.clients.values import equal
 from lightning_fed.federation.federation import Federation
+from lightning_fed.module_state.frozen_parameters import copied_frozen
 
 OF_FINAL_HEADER = ("settings", "blocks", "hosts")  # depend on where the checkpoint is saved
 
@@ -117,11 +117,10 @@ def copy_last_step(
 def frozen_weights(federation: Federation) -> dict[str, Tensor]:
     """Those outside the rows, which an epoch hook or the aggregation may change; not a large backbone."""
     bank = federation.bank
-    in_rows = {*bank.parameters}
-    frozen = {name: each for name, each in bank.module.named_parameters() if each not in in_rows}
-    is_small = sum(map(Tensor.numel, frozen.values())) <= MOST * bank.rows.width
-    keeps = is_small or federation.algorithm._writes_frozen_weights
-    return {name: each.detach().to("cpu", copy=True) for name, each in frozen.items() if keeps}
+    kept = copied_frozen(bank.module, bank.parameters, bank.rows.width)
+    if federation.algorithm._writes_frozen_weights:
+        kept.update({*bank.module.parameters()} - {*bank.parameters})
+    return {name: each.detach().to("cpu", copy=True) for name, each in bank.module.named_parameters() if each in kept}
 
 
 def trainer_state(trainer: Trainer) -> dict[str, Any]:

@@ -55,7 +55,7 @@ class ChangeDetector:
         self._children = [(parent, *child) for parent in self._parts for child in parent.named_children()]
         weights = ((part, *each) for part in self._parts for each in part.named_parameters(recurse=False))
         self._weights = [each for each in weights if id(each[2]) in row_ids]
-        self.leaves = LeafWatcher([each for each in module.parameters() if id(each) not in row_ids], width)
+        self.leaves = LeafWatcher(module, self.in_rows, width)
         self.common: dict[int, str] = {}
         self.scan()
 

@@ -16,8 +16,7 @@ from lightning_fed.federation.clients.places import Place
 from lightning_fed.federation.clients.values import SMALL_BYTES, copied, equal
 from lightning_fed.federation.clients.write_tracker import WriteTracker, is_plain
 from lightning_fed.module_state.checksums import checksum, mark
-
-MOST = 4  # times the numbers of a row: so many frozen ones are copied to find, and undo, a change in them
+from lightning_fed.module_state.frozen_parameters import MAX_FROZEN_RATIO, copied_frozen
 
 
 @dataclass(eq=False, slots=True)
@@ -68,13 +67,14 @@ class LeafWatcher:
     """Keeps a baseline of each, and compares with it only where a cheaper test cannot rule out a change.
 
     Args:
-        frozen: the module's parameters outside the rows.
+        module: the user's.
+        in_rows: its tensors that are in rows.
         width: numbers in a row.
     """
 
-    def __init__(self, frozen: Sequence[Tensor], width: int) -> None:
-        self._frozen, self._limit = {id(parameter): parameter for parameter in frozen}, MOST * width
-        self._copies_frozen = sum(parameter.numel() for parameter in frozen) <= self._limit
+    def __init__(self, module: nn.Module, in_rows: Sequence[Tensor], width: int) -> None:
+        self._frozen = {id(parameter): parameter for parameter in {*module.parameters()}.difference(in_rows)}
+        self._copied, self._limit = copied_frozen(module, in_rows, width), MAX_FROZEN_RATIO * width
         self.watches: dict[int, Watch] = {}
         self._tracker = WriteTracker()
         self._trusts_tracker = False  # the first turn compares values, which also finds writes by custom kernels
@@ -87,7 +87,7 @@ class LeafWatcher:
         earlier, self.watches = self.watches, {}
         for place, leaf in leaves:
             if id(leaf) not in self.watches:
-                has_copy = self._copies_frozen if id(leaf) in self._frozen else id(leaf) not in too_many
+                has_copy = leaf in self._copied if id(leaf) in self._frozen else id(leaf) not in too_many
                 self.watches[id(leaf)] = earlier.get(id(leaf)) or Watch(leaf, has_copy)
                 self.watches[id(leaf)].places = []
             self.watches[id(leaf)].places.append(place)
