@@ -84,6 +84,7 @@ class VectorizedJointStep(JointStep):
         if vectorized.compiled is not None:
             full_size = min(full_size, len(self.federation.exchange.share_of(self.federation.cohort)))
         groups, reason = [[number] for number in range(len(parts))], None
+        of_last: list[Any] = []  # the gradients that callbacks would find after sequential steps
         try:
             groups = vectorized.groups(joint, clients_per_step)
             while groups:
@@ -95,6 +96,8 @@ class VectorizedJointStep(JointStep):
                 is_full = len(groups[0]) == full_size
                 with self._profiler.profile(self._action):
                     result = vectorized.run(joint, groups[0], optimizer, of_group, lightning, is_full)
+                if groups[0][-1] == len(parts) - 1:
+                    of_last = result.gradients_of(-1)
                 outcomes.append(self._end_group(result, [parts[number] for number in groups.pop(0)]))
         except CannotVectorize as error:
             reason = str(error)
@@ -104,6 +107,9 @@ class VectorizedJointStep(JointStep):
             rest = [parts[number] for number in sorted(chain(*groups))]
             outcomes += self._run_one_by_one(joint, rest, optimizer, closure, step, lightning)
             self._stop_vectorizing(reason)  # only now, since the step's own error needs no warning
+        if of_last and self.bank.bound != parts[-1].client:
+            self.bank.put_away()
+            self.bank.training.show_spent(of_last)
         return outcomes
 
     def _unstack_module(self, parts: Sequence[ClientBatch]) -> None:
@@ -111,11 +117,13 @@ class VectorizedJointStep(JointStep):
             self.bank.show(parts[-1].client)
 
     def _end_group(self, result: GroupResult, parts: Sequence[ClientBatch]) -> Outcome:
-        losses, _, deferred = result
+        losses, deferred = result.losses, result.deferred
         for number, part in enumerate(parts if deferred or self.local.sees_ends else ()):
             with self.local.turn(part):
                 for finish in deferred:
                     finish(number)
+                if part.steps_optimizer:
+                    self.bank.training.show_spent(result.gradients_of(number))
                 if self.local.sees_ends:
                     self.local.flags.after_forward()
                     self.hooks.end({} if losses is None else {"loss": losses[number], **result.extra_of(number)}, part)

@@ -38,6 +38,10 @@ class GroupResult(NamedTuple):
     losses: Tensor | None
     extra: dict[str, Any]
     deferred: list[Callable[[int], None]]
+    gradients: list[tuple[Tensor, Tensor | None]]  # by parameter, if hooks may read them
+
+    def gradients_of(self, number: int) -> list[tuple[Tensor, Tensor | None]]:
+        return [(parameter, None if stacked is None else stacked[number]) for parameter, stacked in self.gradients]
 
     def extra_of(self, number: int) -> dict[str, Any]:
         return map_tensors(lambda each: each[number].detach(), self.extra)
@@ -126,7 +130,8 @@ class VectorizedStep:
                 passes.metrics.undo()
                 deferred.append(partial(self._replay, passes.metrics))
             step_one = steps and first.fused.groups is None and self._update.step(optimizer, parts, losses, lightning)
-        return GroupResult(losses, first.extra, [*deferred, *([step_one] if step_one else [])])
+            gradients = [(each, each.grad) for each in self.bank.parameters if local.shows_gradients and not step_one]
+        return GroupResult(losses, first.extra, [*deferred, *([step_one] if step_one else [])], [*gradients])
 
     @contextmanager
     def _bound(self, clients: Sequence[int], steps: bool) -> Iterator[None]:

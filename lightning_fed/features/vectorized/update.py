@@ -52,7 +52,8 @@ class GroupUpdate:
             local.gradient_step.gather(clients)
             return None
         local.call_entrywise(optimizer)
-        if self._compiled is None or not self._compiled.step_optimizer(optimizer):
+        shows_clipped = local.shows_gradients and local.module.trainer.gradient_clip_val  # a graph clips copies
+        if self._compiled is None or shows_clipped or not self._compiled.step_optimizer(optimizer):
             self._clip(optimizer)
             local.direct_step(optimizer, may_flatten=False)(closure=lambda: None)
         return None
@@ -79,7 +80,6 @@ class GroupUpdate:
         for parameter, gradient in zip(self._local.bank.parameters, gradients):
             parameter.grad = None if gradient is None else gradient[number].clone()
         lightning(lambda: losses[number])
-        self._training.clear_gradients()
 
     @torch.no_grad()
     def _clip(self, optimizer: Optimizer) -> None:

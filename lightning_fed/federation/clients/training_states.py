@@ -93,6 +93,7 @@ class TrainingStates:
         self._of_other_models: dict[str, dict[int, list[OptimizerState]]] = defaultdict(dict)
         self._gradients: dict[int, list[Tensor | None]] = {}
         self._scales: dict[int, tuple[Tensor, Tensor]] = {}
+        self._are_spent = False  # the parameters' gradients have been applied, and remain only for hooks to read
 
     def replace(self, optimizers: list[Optimizer], names: Mapping[Tensor, str]) -> None:
         """Use these optimizers from now on. Clients keep their states in those that stay, and those of callbacks.
@@ -164,14 +165,15 @@ class TrainingStates:
                 parameter.grad = gradient if gradient is None else gradient.to(parameter.device)
         elif client != self._last:  # until now, hooks could read the gradients of the client that trained last
             self.clear_gradients()
-        self._last = client
+        self._last, self._are_spent = client, False
         if self.scaler is not None:
             self._bind_scale(self.scaler, client)
 
     def put_away(self, client: int) -> None:
         """Keep what the bound client has now."""
         if self.keep_gradients:
-            self._gradients[client] = self.offloaded([parameter.grad for parameter in self.parameters])
+            self._gradients[client] = self.offloaded(self._accumulated())
+        if self.keep_gradients and not self._are_spent:
             self.clear_gradients()
         self.keep(client)
         if self._placement.offloads:
@@ -216,6 +218,20 @@ class TrainingStates:
                         entries[name] = value.to(device)
             # Callbacks keep their per-client state under a name.
             state.update({key: moved(state[key], device) for key in state if isinstance(key, str) and key != ADDED})
+
+    def _accumulated(self) -> list[Tensor | None]:
+        return [None if self._are_spent else parameter.grad for parameter in self.parameters]
+
+    def show_spent(self, gradients: Iterable[tuple[Tensor, Tensor | None]] = ()) -> None:
+        """Let hooks read the gradients of a step that is over, by default the present ones. No client keeps them."""
+        self._are_spent = True
+        for parameter, gradient in gradients:
+            parameter.grad = gradient
+
+    def drop_spent(self) -> None:
+        if self._are_spent:
+            self._are_spent = False
+            self.clear_gradients()
 
     def clear_gradients(self) -> None:
         """Forget the gradients of the bound client."""
@@ -327,7 +343,7 @@ class TrainingStates:
             self._put_entries(self.of(client))
         gradients = self._gradients.get(client)
         if is_bound and self.keep_gradients:
-            gradients = [parameter.grad for parameter in self.parameters]
+            gradients = self._accumulated()
         others = {
             model: [*map(numbered, self.optimizers, of_clients[client])]
             for model, of_clients in sorted(self._of_other_models.items())

@@ -93,7 +93,7 @@ class DeferredSteps(ManualSteps):
                 for group, earlier in zip(optimizer.param_groups, self._hyperparameters.get(optimizer, ())):
                     undo.callback(group.update, {key: group[key] for key in earlier})
                     group.update(earlier)
-            self.local.gradient_step.step(None, self._step_optimizers)
+            self.local.gradient_step.step(None, self._step_optimizers, self.local.shows_gradients)
 
     def _step_optimizers(self, closure: Callable[[], Any]) -> None:
         for optimizer in self.module.trainer.optimizers:

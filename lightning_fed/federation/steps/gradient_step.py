@@ -29,6 +29,7 @@ class GradientStep:
 
     Attributes:
         row: keeps apart what the clients' turns write into their one model.
+        applied: by client, the parameters and the directions of its latest step, until hooks have seen them.
     """
 
     def __init__(self, federation: Federation) -> None:
@@ -38,6 +39,7 @@ class GradientStep:
         self._used: set[Tensor] = set()  # the parameters that have got a gradient since the last step
         self._trainable: set[Tensor] | None = None  # before the first sequential `training_step` since then
         self.row = CommonRow(self.bank)
+        self.applied: dict[int, list[tuple[Tensor, Tensor | None]]] = {}
 
     def note_trainable(self) -> None:
         """A ``training_step`` begins. What it unfreezes too late for a gradient must not be stepped along zero."""
@@ -80,12 +82,13 @@ class GradientStep:
             out_MP.div_(scaler._scale.to(out_MP.device))  # which is a single client's
 
     @torch.no_grad()
-    def step(self, loss: Tensor | None, lightning: Callable[[Callable[[], Tensor | None]], None]) -> None:
+    def step(self, loss: Tensor | None, lightning: Callable[..., None], shows_gradients: bool) -> None:
         """Step every client's optimizer, or the one optimizer of the one model that all clients share.
 
         Args:
             loss: what the closure returns.
             lightning: steps the optimizer of the bound client with such a closure, the way Lightning does.
+            shows_gradients: whether to fill :attr:`applied`.
         """
         self.bank.put_away()  # the algorithm may change rows
         trainable = self.bank.parameters if self._trainable is None else self._trainable
@@ -105,7 +108,16 @@ class GradientStep:
             self.bank.rows.align()
             with torch.enable_grad():
                 lightning(lambda: loss)
+            if shows_gradients:
+                gradients = self.bank.training.offloaded([parameter.grad for parameter in self.bank.parameters])
+                self.applied[client] = [*zip(self.bank.parameters, gradients)]
             self.bank.training.clear_gradients()
+
+    def show(self, client: int) -> None:
+        """Let hooks read a client's directions as gradients."""
+        if applied := self.applied.get(self.bank.clients[0] if self.bank.one_model else client):
+            device = self.bank.placement.compute
+            self.bank.training.show_spent((each, step if step is None else step.to(device)) for each, step in applied)
 
     def _directions(self) -> Tensor | None:
         """What the algorithm makes of the gradients of what clients share; those of their own parameters stay."""

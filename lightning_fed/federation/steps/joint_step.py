@@ -139,7 +139,7 @@ class JointStep:
             gradient_step.row.end()
         if gradient_step is not None and joint.is_last_of_round:
             self.local.part = None
-            gradient_step.step(result.loss, lightning)
+            gradient_step.step(result.loss, lightning, self.local.shows_gradients)
         self._finish(joint)
         if isinstance(closure, Closure):
             closure._result = result
@@ -215,7 +215,7 @@ class JointStep:
                     local.before_optimizer_step(optimizer)
                     gradient_step.gather([part.client])
                 elif part.steps_optimizer and self.bank.training.keep_gradients:
-                    self.bank.training.clear_gradients()
+                    self.bank.training.show_spent()
                 if has_hooks:
                     self.bank.rows.align()  # the flat step works on the row
                     loss, extra = outcomes[-1]

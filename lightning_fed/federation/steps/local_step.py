@@ -45,6 +45,7 @@ class LocalStep:
         flat: the flat step of the last optimizer, if it has one.
         follow_changes: to call between user code and a step.
         sees_ends: a hook runs after each client's step.
+        shows_gradients: user code runs after a step, for each client or once, and may read its gradients.
     """
 
     def __init__(self, federation: Federation, module: LightningModule) -> None:
@@ -78,7 +79,7 @@ class LocalStep:
         self._tried: Optimizer | None = None
         self.flat: FlatStep | None = None
         self.follow_changes: Callable[[], object] = int  # does nothing, and can be pickled
-        self.flags, self.sees_ends = LayerFlags(module), False
+        self.flags, self.sees_ends, self.shows_gradients = LayerFlags(module), False, False
         self.before_turn: Callable[[ClientBatch], object] = id
 
     def find_hooks(self, callbacks: list[Any]) -> None:
@@ -102,6 +103,7 @@ class LocalStep:
     def move_to(self, joint: JointBatch, batch_idx: int) -> None:
         self.joint, self.batch_idx = joint, batch_idx
         self.step_arguments = (batch_idx,) if self.takes_batch_idx else ()
+        self.bank.training.drop_spent()
         self.bank.sync()  # a client that stays bound must round like one that is bound again
 
     def rows_changed(self) -> None:

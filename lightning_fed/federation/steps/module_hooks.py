@@ -7,13 +7,13 @@ projection) then belongs to the client whose step it was.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from torch import Tensor
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed._lightning.patches import Patches
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.steps.callback_hooks import CallbackHooks
@@ -145,7 +145,7 @@ class ModuleHooks:
             self.local.flags.end_turn()
 
     def _call_end(self, outputs: Any, part: ClientBatch) -> None:
-        with self.named(END), self._counted(), self.schedulers.shown():
+        with self.named(END), self._counted(part), self.schedulers.shown():
             as_mapping = {"loss": outputs.detach()} if isinstance(outputs, Tensor) else {}
             self.callbacks.call(END, part, outputs if isinstance(outputs, Mapping) else as_mapping)
             if END in self._own:
@@ -154,19 +154,23 @@ class ModuleHooks:
     def end_after_exchange(self) -> None:
         """The joint step is over. If clients share one model, each hook finds it as that step has left it."""
         local, bank, (waiting, self._waiting) = self.local, self.local.bank, (self._waiting, [])
-        if not waiting or local.gradient_step is None:
+        if (exchanged := local.gradient_step) is None:
             return
-        local.settle()
-        bank.put_away()
-        (row := local.gradient_step.row).begin(len(waiting))
+        if waiting:
+            local.settle()
+            bank.put_away()
+        (row := exchanged.row).begin(len(waiting))
         for outputs, part in waiting:
             with local.turn(part):
                 seed_generators(derive_seed(Stream.BATCH_END, local.passes.seed), local.device)
                 local.flags.after_forward()
+                exchanged.show(part.client)
                 self._call_end(outputs, part)
                 local.flags.end_turn()
             row.end_turn()
         row.end()
+        exchanged.show(bank.clients[-1])
+        exchanged.applied.clear()
 
     @contextmanager
     def named(self, hook: str) -> Iterator[None]:
@@ -178,12 +182,15 @@ class ModuleHooks:
             self.module._current_fx_name = before
 
     @contextmanager
-    def _counted(self) -> Iterator[None]:
+    def _counted(self, part: ClientBatch) -> Iterator[None]:
         """``global_step`` counts the step that was just taken, which Lightning does after the last client's."""
-        steps = self.module.trainer.fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
-        before, steps.completed = steps.completed, steps.ready
+        loop = self.module.trainer.fit_loop
+        steps = loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
+        is_early = part.steps_optimizer and not self._ends_window()  # a small client's last window is shorter
+        before, steps.completed = steps.completed, steps.completed + 1 if is_early else steps.ready
         try:
-            yield
+            with Patch(loop, "_should_accumulate", bool) if is_early else nullcontext():
+                yield
         finally:
             steps.completed = before
 

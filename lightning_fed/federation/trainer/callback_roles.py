@@ -137,6 +137,7 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         has_readers |= reads_weights
         has_averages |= is_average
         has_writers |= hook.reads_weights and hook.may_write and not is_average
+    hooks.local.shows_gradients = hooks.local.sees_ends or any(hook.name == END and hook.names for hook in in_use)
     if federation.num_clients > 1:
         watch_rates(fit, module)
     # A write such as clipping may change nothing in the consensus model, and would silently miss the clients.

@@ -40,7 +40,7 @@ def fusion_for(local: LocalStep, tensors: Sequence[Tensor], optimizer: Optimizer
             return Fusion()
         ball, rho = rule.p, rule.rho
     needs_gradients = local.changes_gradients or local.gradient_step is not None or local.bank.training.keep_gradients
-    if needs_gradients or getattr(direct_step(optimizer), "func", None) is not step_plain_sgd:
+    if needs_gradients or local.shows_gradients or getattr(direct_step(optimizer), "func", None) is not step_plain_sgd:
         return Fusion(ball, scalars=(rho,))
     groups = optimizer.param_groups
     group_of = {id(parameter): number for number, group in enumerate(groups) for parameter in group["params"]}
