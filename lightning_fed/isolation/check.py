@@ -69,6 +69,13 @@ class IsolationCheck(EngineCallback):
         self.compared = {}
         keep_autograd_forkable()
 
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if (num_clients := strategy_of(trainer).num_clients) <= trainer.world_size:  # the data tells it after `setup`
+            raise ValueError(
+                f"IsolationCheck needs two clients in one process, but num_clients={num_clients} on "
+                f"{trainer.world_size} rank(s). Run it with more clients or fewer devices."
+            )
+
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if samples_one_client(strategy_of(trainer)):
             raise ValueError("IsolationCheck needs two clients per round. Run it with a cohort_size of at least 2.")
@@ -243,10 +250,5 @@ def obstacle(trainer: Trainer) -> str | None:
         return (
             "does not support fault tolerance, sites or several ranks per client. Run it once as a simulation with "
             "devices=1, and then remove it."
-        )
-    if federation.num_clients <= trainer.world_size:
-        return (
-            f"needs two clients in one process, but num_clients={federation.num_clients} on {trainer.world_size} "
-            "rank(s). Run it with more clients or fewer devices."
         )
     return None

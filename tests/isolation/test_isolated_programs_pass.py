@@ -182,3 +182,13 @@ def check_compiled_network():
 @integration
 def test_a_process_that_compiles_before_its_first_backward_pass():
     assert run_ranks(1, check_compiled_network) == [{0: 3, 1: 3, 2: 6}]
+
+
+@integration
+def test_a_number_of_clients_that_a_hook_tells():
+    class WithData(Net):
+        def train_dataloader(self):
+            return loader()
+
+    silent_trainer(fed.FedAvgStrategy(), callbacks=[check := IsolationCheck(2)], max_epochs=1).fit(WithData())
+    assert check.compared == BOTH
