@@ -19,7 +19,6 @@ from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
 from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.requeue import agree_with_requeues
-from lightning_fed.federation.checkpoints.restoring import restore_training
 from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.saving import (
@@ -266,6 +265,8 @@ class Checkpointing:
         self.fit.take_new_optimizers()  # which on_fit_start may have wrapped
         self.federation.bank.training.share_groups()
         if self.resume is not None:
+            from lightning_fed.federation.checkpoints.restoring import restore_training
+
             restore_training(self.resume, self.federation.bank, keeps_states)
             self.fit.running.published = checkpoint[METRICS_KEY]
             for logged in self.resume.logged:

@@ -11,7 +11,6 @@ from torch import Tensor
 from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, _optimizers_to_device, rank_zero_warn
 from lightning_fed.federation.callbacks.probes import early_probes, probe_tensors
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
-from lightning_fed.federation.checkpoints.restoring import restore_clients
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checks.runtime_checks import new_parameters
 from lightning_fed.federation.checks.settings import rows_include_frozen
@@ -220,6 +219,8 @@ class ClientSetup:
         compare_optimizers(self.federation, trainer.optimizers, uses_rates)
 
     def _restore_clients(self, strategy: StrategyHooks, saved: FederationCheckpoint, fitting: bool) -> None:
+        from lightning_fed.federation.checkpoints.restoring import restore_clients
+
         self._buffer_shapes = saved.buffer_shapes
         strategy._begin(strategy._connected_module)
         restore_clients(saved, self.federation, fitting, self.fit.begin_algorithm)
