@@ -541,3 +541,28 @@ def test_a_large_frozen_base_does_not_affect_a_teacher(kind: type) -> None:
         fit(DFedSAMStrategy(num_clients=N), module, callbacks=[UpdatesTeacher()] * (kind is WithTeacher))
     del large.base
     assert torch.equal(vector(large), vector(small))
+
+
+FLAGS = {
+    "bool": lambda: False,
+    "integer buffer": lambda: nn.Buffer(torch.tensor(0)),
+    "parameter": lambda: nn.Parameter(torch.tensor(0), requires_grad=False),
+    "float buffer": lambda: nn.Buffer(torch.tensor(0.0)),
+}
+
+
+@pytest.mark.parametrize("cohort_size", [1, N])
+@pytest.mark.parametrize("flag", FLAGS)
+def test_a_late_client_that_initializes_trained_weights_warns(flag: str, cohort_size: int, recwarn: Any) -> None:
+    class Initializes(Plain):
+        def training_step(self, batch: Any, batch_idx: int) -> Any:
+            if not self.is_ready:
+                next(self.net.parameters()).data.fill_(batch[0].mean())
+                self.is_ready = flag == "bool" or self.is_ready.fill_(1)
+            return super().training_step(batch, batch_idx)
+
+    (module := seeded(Initializes)).is_ready = FLAGS[flag]()
+    fit(FedAvgStrategy(num_clients=N, cohort_size=cohort_size, seed=0), module, max_epochs=4)
+    heard = " ".join(str(each.message) for each in recwarn)
+    assert ("has set its own 'is_ready'" in heard) == (cohort_size < N and flag != "float buffer")
+    assert "lags behind" not in heard

@@ -22,6 +22,7 @@ from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.module_state.objects import closure_of, walk
 from lightning_fed.module_state.weight_views import watch_weight_views
 from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
+from lightning_fed.step_watchers.late_initialization import watch_late_initialization
 from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
 from lightning_fed.step_watchers.sample_order import watch_sample_order
 
@@ -59,6 +60,8 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
 
             watch_collectives(hooks.local, patches)
             watch_world_size(trainer, lambda: hooks.local.part is not None, patches)
+        if module.automatic_optimization and federation.sharding.size == 1:
+            watch_late_initialization(hooks.local, patches)
         if federation.sources is None:
             watch_sample_order(trainer, partial(training_sets, trainer), patches)
         if len(federation.exchange.clients) > 1 and module.automatic_optimization and not module._compiler_ctx:

@@ -65,7 +65,7 @@ class Consensus:
         if is_new:
             has_any = federation.may_have_own_values
             means = self.means_of_frozen() if has_any else {}
-            self.weight_copies = [*means]
+            self.weight_copies = [name for name, mean in means.items() if mean.numel() > 1]  # not flags
             bank.own.unite(means, *(values_of_all(federation) if has_any else ({}, {})))
             bank.own.show()
             if not is_settled:
