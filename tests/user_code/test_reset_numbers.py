@@ -4,6 +4,7 @@ import warnings
 from collections import Counter
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from federations import FastClassifier, clients, silent_trainer
@@ -108,3 +109,37 @@ def test_a_reset_reaches_all_clients_although_the_first_has_not_changed_the_valu
 
     silent_trainer(FedAvgStrategy(num_clients=3), max_epochs=3).fit(Carrying(norm=False), DataLoader(clients(3), 8))
     assert found == [None] * 9
+
+
+def matrix():
+    return SimpleNamespace(samples=np.zeros((2, 2)))
+
+
+def integers():
+    return torch.nn.Buffer(torch.zeros(3, dtype=torch.long))
+
+
+@pytest.mark.parametrize(
+    ("make", "count", "reset", "warns"),
+    [
+        (matrix, in_attribute, lambda module: module.counts.samples.fill(0), True),
+        (matrix, in_attribute, lambda module: setattr(module, "counts", matrix()), True),
+        (lambda: torch.zeros(2), in_list, lambda module: module.counts.zero_(), True),
+        (integers, in_list, lambda module: module.counts.zero_(), True),
+        (lambda: torch.zeros(2), lambda own, _: own.counts.normal_(), lambda own: own.counts.zero_(), False),
+    ],
+    ids=["array", "new array", "tensor", "buffer", "recurrent state"],
+)
+def test_an_array_of_counts(make, count, reset, warns):
+    assert any("only the first client's" in text for text in warnings_of(make, count, reset)) == warns
+
+
+def test_zeroing_an_integer_buffer_reaches_entries_in_which_the_first_client_has_not_counted():
+    seen = {0: [], 1: []}
+
+    def count(module, size):
+        module.counts[int(module.trainer.strategy.client_id)] += 1
+        seen[module.current_epoch].append(int(module.counts.sum()))
+
+    warnings_of(integers, count, lambda module: module.counts.zero_(), epochs=2)
+    assert seen[0] and sorted(seen[0]) == sorted(seen[1])

@@ -25,7 +25,7 @@ from lightning_fed.federation.clients.hook_values import HookValues
 from lightning_fed.federation.clients.placement import host_mask, moved
 from lightning_fed.federation.clients.places import CONTENTS, Place, detached_places
 from lightning_fed.federation.clients.plain_form import MissingObject, is_short_data, restored, to_plain
-from lightning_fed.federation.clients.reset_numbers import ResetNumbers
+from lightning_fed.federation.clients.reset_numbers import ResetNumbers, warn_of_reset_counts
 from lightning_fed.federation.clients.results import Results
 from lightning_fed.federation.clients.shared_writes import SharedWrites
 from lightning_fed.federation.clients.united_values import Union, as_numbers, counters_in
@@ -252,10 +252,12 @@ class OwnValues:
         """What a client that is not bound has in a place; for None, the initial value."""
         return ({} if client is None else self._of.get(client, {})).get(name, self._begin[name])
 
-    def _note_resets(self, name: str, after: dict[str, Any]) -> None:
-        """A hook has changed a place, whose numbers are now ``after``."""
+    def _note_resets(self, name: str, after: dict[str, Any], now: Any = None) -> None:
+        """A hook has changed a place to ``now``, whose numbers are ``after``."""
         if self._client is None and name in self._shown and not name.startswith(OUTSIDE):
             self._resets.note(self.places[name], self._numbers_in(name, self._shown[name]), self._numbers, after)
+            if len(self._of) > 1 and name not in self._results and not equal(self._shown[name], self._begin[name]):
+                warn_of_reset_counts(name, self._shown[name], now)
 
     def verify_tracking(self) -> None:
         """At the end of an epoch, check the values that were assumed to be unchanged; see :class:`LeafWatcher`."""
@@ -386,7 +388,7 @@ class OwnValues:
             if self.places[name].is_registered and self._undoes_write(name, before, now):
                 continue
             after = {path: number for path, number, _ in self._numbers_in(name, now)}
-            self._note_resets(name, after)
+            self._note_resets(name, after, now)
             for values in (*self._of.values(), self._of_all, self._begin):
                 if name in values or values is not self._of_all:
                     values[name] = self._union.rebased(values.get(name, self._begin[name]), before, now)

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
+
+import numpy as np
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.places import CONTENTS, Place
@@ -52,6 +57,25 @@ class ResetNumbers:
             "and not their total. If it needs figures of all clients, use torchmetrics.SumMetric for a count or "
             "torchmetrics.MeanMetric for an average, as an attribute of the module."
         )
+
+
+def warn_of_reset_counts(name: str, before: Any, after: Any) -> None:
+    """Warn if a hook has zeroed or dropped an array of counts, such as a confusion matrix."""
+    if has_counts(before) and not has_counts(after):
+        rank_zero_warn(
+            f"An epoch hook resets {name.removesuffix(CONTENTS)}. Each client counts in its own array, and the hook "
+            "saw only the first client's. For figures of all clients, use a torchmetrics object such as "
+            "ConfusionMatrix, as an attribute of the module."
+        )
+
+
+def has_counts(value: Any) -> bool:
+    """Whether it is or holds an array of whole numbers that are not all zero."""
+    for array in tree_leaves(value):
+        with suppress(TypeError, RuntimeError):  # text, or complex or sparse numbers
+            if isinstance(array, (Tensor, np.ndarray)) and (array > 0).any() and not (array % 1).any():
+                return not is_number(array)
+    return False
 
 
 def expression(path: str) -> str:

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.clients.reset_numbers import warn_of_reset_counts
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.consensus import has_model_per_round
 
@@ -106,5 +107,12 @@ def spread_counters(federation: Federation, written: Tensor) -> None:
     bank, before = federation.bank, federation.consensus.counters()
     changed = written != before.to(written)
     if bool(changed.any()):
+        sizes = [layer.size for layer in bank.counter_layers]
+        parts = (each.split(sizes) for each in (changed, before, written))
+        for layer, mask, old, new in zip(bank.counter_layers, *parts):
+            if len(new) > 1 and mask.any() and not new.any():  # a reset, also where only other clients have counted
+                mask.fill_(True)
+                if federation.round and federation.num_clients > 1:
+                    warn_of_reset_counts(layer.name, old, new)
         for client in bank.clients:
             bank.set_counters(client, torch.where(changed, written, bank.counters_of(client).to(written)))
