@@ -562,7 +562,7 @@ def test_a_late_client_that_initializes_trained_weights_warns(flag: str, cohort_
             return super().training_step(batch, batch_idx)
 
     (module := seeded(Initializes)).is_ready = FLAGS[flag]()
-    fit(FedAvgStrategy(num_clients=N, cohort_size=cohort_size, seed=0), module, max_epochs=4)
+    fit(FedAvgStrategy(num_clients=N, cohort_size=cohort_size, seed=0), module)
     heard = " ".join(str(each.message) for each in recwarn)
     assert ("has set its own 'is_ready'" in heard) == (cohort_size < N and flag != "float buffer")
     assert "lags behind" not in heard
