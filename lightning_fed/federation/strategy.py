@@ -338,7 +338,9 @@ class FederatedStrategy(Algorithm, StrategyHooks):
             return
         # Lightning would put in a sampler that splits every client's data over the ranks, and shuffles training data
         # whatever the loader says; see `process_dataloader`.
-        model.trainer._accelerator_connector.use_distributed_sampler = False
+        flags = vars(model.trainer._accelerator_connector)
+        flags.setdefault("given_use_distributed_sampler", flags["use_distributed_sampler"])
+        flags["use_distributed_sampler"] = False
         if model.trainer.state.fn == TrainerFn.FITTING:
             self.optimizers = []  # those of an earlier fit
         self._select_features()

@@ -129,3 +129,46 @@ class WatchedOnOneRank(Net):
 
 def test_only_one_rank_may_have_a_hook_that_follows_the_schedulers():
     assert [steps for _, _, steps in run_ranks(2, fit, WatchedOnOneRank, {})] == [6, 6]
+
+
+class ScalesRate(Net):
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01 * self.trainer.num_devices)
+
+
+class WritesOutputs(LogsList):
+    def on_train_epoch_end(self):
+        self.net[0].bias.data.fill_(self.outputs[0])
+
+
+class WritesConstant(Net):
+    def on_train_epoch_end(self):
+        self.net[0].bias.data.fill_(1)
+
+
+@pytest.mark.parametrize("kind", [ScalesRate, WritesOutputs, WritesConstant])
+def test_a_rate_or_a_write_that_depends_on_the_ranks_gets_a_warning(kind):
+    heard = " ".join(heard for _, heard, _ in run_ranks(2, fit, kind, {}))
+    assert ("configure_optimizers reads trainer.num_devices" in heard) == (kind is ScalesRate)
+    assert ("different weights or buffers" in heard) == (kind is WritesOutputs)
+
+
+def warns_of_sharding(flag):
+    class Validates(Net):
+        def validation_step(self, batch):
+            pass
+
+        def on_validation_epoch_end(self):
+            pass
+
+    trainer = silent_trainer(FedAvgStrategy(), 2, use_distributed_sampler=flag)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for _ in range(2):
+            trainer.validate(Validates(), DataLoader(torch.ones(4)), verbose=False)
+    return any("despite use_distributed_sampler" in str(each.message) for each in caught)
+
+
+@pytest.mark.parametrize("flag", [False, True])
+def test_a_hook_that_expects_all_validation_data_gets_a_warning(flag):
+    assert run_ranks(2, warns_of_sharding, flag)[0] != flag

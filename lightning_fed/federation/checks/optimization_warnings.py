@@ -59,7 +59,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             from lightning_fed.step_watchers.collectives import watch_collectives
 
             watch_collectives(hooks.local, patches)
-            watch_world_size(trainer, lambda: hooks.local.part is not None, patches)
+            watch_world_size(trainer, "A training step or its hook", lambda: hooks.local.part is not None, patches)
         if module.automatic_optimization and federation.sharding.size == 1 and not federation.is_private:
             watch_late_initialization(hooks.local, patches)
         if federation.sources is None:

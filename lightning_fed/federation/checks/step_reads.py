@@ -52,16 +52,20 @@ def watch_step_reads(trainer: Trainer, steps: int, pooled: int, is_sized: Callab
     own.wrap(loop, "on_advance_end", after_batch)
 
 
-def watch_world_size(trainer: Trainer, is_in_turn: Callable[[], bool], patches: Patches) -> None:
-    """Warn if user code reads it in a client's turn."""
+def watch_world_size(trainer: Trainer, reader: str, applies: Callable[[], bool], patches: Patches) -> None:
+    """Warn if user code reads it, or ``num_devices``, while ``applies()``; ``reader`` names that code."""
+    base = type(trainer)
 
-    def world_size(self: Trainer) -> Any:
-        if not torch.compiler.is_compiling() and is_in_turn() and is_users(sys._getframe(1).f_globals.get("__name__")):
+    def read(name: str, self: Trainer) -> Any:
+        if not torch.compiler.is_compiling() and applies() and is_users(sys._getframe(2).f_globals.get("__name__")):
             rank_zero_warn(
-                "A training step or its hook reads trainer.world_size. Ranks train different clients, and gradients "
-                "are not averaged over them as under DDP, so do not divide work or scale values by it."
+                f"{reader} reads trainer.{name}. Ranks train different clients, and gradients are not averaged over "
+                "them as under DDP, so do not divide work or scale values by it."
             )
-        return base.world_size.fget(self)
+        return getattr(base, name).fget(self)
 
-    base: Any = type(trainer)
-    patches.override(trainer, world_size=property(world_size))
+    patches.override(
+        trainer,
+        world_size=property(lambda self: read("world_size", self)),
+        num_devices=property(lambda self: read("num_devices", self)),
+    )

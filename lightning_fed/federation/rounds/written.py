@@ -5,6 +5,7 @@ A hook may load weights before the first round, or prune, project or replace the
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 
 import torch
@@ -33,7 +34,7 @@ def take_over_written(federation: Federation, begin: Callable[[], None]) -> None
     federation.consensus.hide()
     bank.own.detector.adopt_snapshots(for_good=True)
     bank.absorb()
-    is_written = federation.ranks.gather_plain(bank.is_written())
+    is_written = federation.ranks.gather_plain(has_written := bank.is_written())
     if not any(is_written):
         return
     is_first = federation.round == federation.joint_index == 0
@@ -44,7 +45,14 @@ def take_over_written(federation: Federation, begin: Callable[[], None]) -> None
         )
     if len(is_written) > 1:
         for vector in federation.consensus.exchanged_part(bank.consensus):  # the weights of rank 0, as under DDP
-            vector.copy_(exchange.broadcast(vector))
+            first = exchange.broadcast(vector)
+            if has_written and not torch.allclose(vector, first.to(vector), 1e-4, 1e-6, equal_nan=True):
+                warnings.warn(
+                    "A hook or a validation step has written different weights or buffers on different ranks, and all "
+                    "clients get those of rank 0. If they depend on data, they cover only that rank's part.",
+                    stacklevel=1,
+                )
+            vector.copy_(first)
     if is_first:
         for rows, vector in zip((bank.rows, bank.buffers), bank.consensus):
             rows.overwrite(vector)

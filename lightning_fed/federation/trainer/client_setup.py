@@ -9,11 +9,13 @@ import numpy as np
 from torch import Tensor
 
 from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, _optimizers_to_device, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.callbacks.probes import early_probes, probe_tensors
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checks.runtime_checks import new_parameters
 from lightning_fed.federation.checks.settings import rows_include_frozen
+from lightning_fed.federation.checks.step_reads import watch_world_size
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.exported import is_exported_unchanged
 from lightning_fed.federation.clients.parameters import trainable_parameters
@@ -160,7 +162,9 @@ class ClientSetup:
 
     def _setup_training(self, strategy: StrategyHooks, module: LightningModule) -> None:
         federation, trainer = self.federation, module.trainer
-        with self._auxiliary.hidden(module):
+        with self._auxiliary.hidden(module), Patches() as patches:
+            if federation.layout.num_hosts > 1 and not federation.ranks.are_sites:
+                watch_world_size(trainer, "configure_optimizers", lambda: True, patches)
             strategy.setup_optimizers(trainer)
         join_auxiliary(module, strategy.optimizers)
         if new_parameters(federation, module) and self._checkpointing.resume is None and self._can_broadcast:

@@ -38,6 +38,7 @@ from lightning_fed.federation.rounds.evaluation_data import (
     divide_minibatches,
     has_plain_order,
     shard_for_evaluation,
+    warn_of_unwanted_sharding,
 )
 
 
@@ -85,8 +86,12 @@ class DataLoading:
         if isinstance(dataloader, DataLoader) and has_plain_order(dataloader):
             if len({*site.gather_plain(len(dataloader.dataset))}) > 1:  # type: ignore[arg-type]
                 return dataloader  # the user has divided the samples
-            return shard_for_evaluation(dataloader, site.world_size, site.global_rank, evaluate)
-        return divide_minibatches(dataloader, federation)
+            share = shard_for_evaluation(dataloader, site.world_size, site.global_rank, evaluate)
+        else:
+            share = divide_minibatches(dataloader, federation)
+        if share is not dataloader:
+            warn_of_unwanted_sharding(dataloader, trainer)
+        return share
 
     def _training_loader(self, dataloader: Any, trainer: Trainer) -> object:
         """Plan the rounds for the user's data, and return the loader of joint steps."""
