@@ -309,9 +309,12 @@ class OwnValues:
         return [name for name, place in self.places.items() if not place.is_frozen and id(place.owner) not in buffers]
 
     def _numbers_in(self, name: str, value: Any) -> Iterator[tuple[str, Any, Any]]:
+        return self._union.numbers_in(name, value, self._initial(name))
+
+    def _initial(self, name: str) -> Any:
+        """What a client finds at first, which may be an attribute of the class."""
         place, begin = self.places[name], self._begin[name]
-        begin = getattr(type(place.owner), place.key or "", ABSENT) if begin is ABSENT else begin
-        return self._union.numbers_in(name, value, begin)
+        return getattr(type(place.owner), place.key or "", ABSENT) if begin is ABSENT else begin
 
     def _all_numbers_in(self, name: str) -> Iterator[tuple[str, Any, Any]]:
         return (each for own in self._all_of(name) for each in self._numbers_in(name, own))
@@ -450,10 +453,9 @@ class OwnValues:
             if is_results and type(value) is not deque and not place.in_plain_object and not is_short_data(value):
                 continue
             # A callback's `state_dict` or the module's extra state has the mean, which idle clients must not get.
-            if type(self._begin[name]) in (int, float) or (
-                name.startswith(OUTSIDE) and self._begin[name] is not ABSENT
-            ):
-                state[INITIAL + name] = to_plain(self._begin[name], {})
+            is_outside = name.startswith(OUTSIDE) and self._begin[name] is not ABSENT
+            if type(initial := self._initial(name)) in (int, float, bool) or is_outside:
+                state[INITIAL + name] = to_plain(initial, {})
             try:
                 state[name] = to_plain(value, self.detector.graph.references)
             except TypeError as error:
@@ -504,13 +506,14 @@ class OwnValues:
             self._pending[client] = waiting, on_host, device
 
     def initial_tensors(self) -> dict[str, Tensor]:
-        """The frozen parameters of a client that has not trained; the module's own checkpoint has their mean."""
-        return {name: self._begin[name].cpu() for name, place in self.places.items() if place.is_frozen}
+        """The frozen parameters and buffers of a client that has not trained; ``state_dict`` has those of others."""
+        found = {name: self._begin[name] for name, place in self.places.items() if place.is_in_state_dict}
+        return {name: value.cpu() for name, value in found.items() if isinstance(value, Tensor)}
 
     def load_initial_tensors(self, tensors: dict[str, Tensor]) -> None:
         """Inverse of :meth:`initial_tensors`. Hooks go on seeing the mean that the module has loaded."""
         self.add_named(tensors)
-        for name in (name for name, place in self.places.items() if place.is_frozen):
+        for name in self.initial_tensors():
             mean = self._of_all.setdefault(name, self._begin[name])
             self._begin[name] = tensors.get(name, mean).to(mean, copy=True)
 

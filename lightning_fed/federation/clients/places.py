@@ -59,6 +59,10 @@ class Place:
         return not isinstance(self.owner, nn.Module)
 
     @property
+    def is_in_state_dict(self) -> bool:
+        return self.is_frozen or (self.is_registered and self.key not in self.owner._non_persistent_buffers_set)
+
+    @property
     def stored(self) -> Any:
         """The object itself, also of a parameter or a collection."""
         return self.store if self.key is None else self.store.get(self.key, ABSENT)

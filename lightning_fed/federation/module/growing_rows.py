@@ -150,8 +150,7 @@ def reshaped_buffers(bank: ClientBank) -> dict[str, list[int]]:
 
 def unmixed_buffers(bank: ClientBank) -> list[str]:
     """The persistent float buffers that steps have created or reshaped, and that the rows therefore lack."""
-    buffers = [each for each in bank.own.places.values() if each.is_registered and not each.is_frozen]
-    names = [each.name for each in buffers if each.key not in each.owner._non_persistent_buffers_set]
+    names = [each.name for each in bank.own.places.values() if each.is_in_state_dict and not each.is_frozen]
     values = [(name, bank.own.value_of(client, name)) for name in names for client in bank.present]
     floats = [(name, value) for name, value in values if torch.is_tensor(value) and value.is_floating_point()]
     return [name for name, value in floats if value.shape != getattr(bank.own.value_of(None, name), "shape", None)]
