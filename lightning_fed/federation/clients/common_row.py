@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import torch
 from torch import Tensor
 
@@ -38,6 +41,17 @@ class CommonRow:
         rows, self._rows = self._rows, []
         if len(rows) > 1:
             self._show(rows[1])
+
+    @contextmanager
+    def common_step(self) -> Iterator[None]:
+        """The optimizer steps once, as the first client. What its hooks change beside the weights reaches all."""
+        bank = self._bank
+        before = [rows.matrix[0].clone() for rows in (bank.buffers, bank.counters)]
+        with bank.own.on_behalf_of(bank.clients[0], bank.clients[1:]):
+            yield
+            bank.put_away()
+        for matrix, first in zip((bank.buffers.matrix, bank.counters.matrix), before):
+            matrix.copy_(torch.where(matrix[0] == first, matrix, matrix[0]))
 
     def _row(self) -> Tensor:
         self._bank.rows.take_over()

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from copy import copy
 from functools import reduce
 from math import inf
 from operator import add
@@ -127,6 +128,18 @@ class OwnValues:
             if self.has_turn and not place.is_registered:
                 self._results.begin_turn(name, place.stored)
         self.hooks.rebind()
+
+    @contextmanager
+    def on_behalf_of(self, first: int, others: Collection[int]) -> Iterator[None]:
+        """Inside, one client takes a turn and is put away. Its changes reach the others, as those of a hook do."""
+        earlier = {name: self.value_of(first, name) for name in self.places}
+        for name, value in earlier.items():
+            earlier[name] = copy(value) if name in self._results else copied(value, common=self.detector.common)
+        yield
+        for name in self.places:
+            if not equal(before := earlier.get(name, self._begin[name]), now := self.value_of(first, name)):
+                for other in others:
+                    self._of.setdefault(other, {})[name] = self._union.rebased(self.value_of(other, name), before, now)
 
     def begin_group(self) -> None:
         """A vectorized step is about to run: give the module the initial values, and take it as the baseline."""

@@ -6,6 +6,7 @@ Shapes: C = clients on this rank, P = trainable parameters.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 
 import torch
 from torch import Tensor
@@ -82,13 +83,16 @@ class GradientStep:
             out_MP.div_(scaler._scale.to(out_MP.device))  # which is a single client's
 
     @torch.no_grad()
-    def step(self, loss: Tensor | None, lightning: Callable[..., None], shows_gradients: bool) -> None:
+    def step(
+        self, loss: Tensor | None, lightning: Callable[..., None], shows_gradients: bool, has_hooks: bool = False
+    ) -> None:
         """Step every client's optimizer, or the one optimizer of the one model that all clients share.
 
         Args:
             loss: what the closure returns.
             lightning: steps the optimizer of the bound client with such a closure, the way Lightning does.
             shows_gradients: whether to fill :attr:`applied`.
+            has_hooks: whether user code may run in the step.
         """
         self.bank.put_away()  # the algorithm may change rows
         trainable = self.bank.parameters if self._trainable is None else self._trainable
@@ -101,17 +105,19 @@ class GradientStep:
             # The loss scaler skips a step along infinity, and lowers its scale.
             directions = self.gradients.new_full((1, 1), torch.inf).expand_as(self.gradients)
         self.bank.training.entries.begin_step()
-        for client in self.bank.clients[:1] if self.federation.algorithm.one_model else self.bank.clients:
-            self.bank.training.entries.begin_turn()
-            self.bank.bind_client(client)
-            self._put(directions[self.bank.slot(client)], used)
-            self.bank.rows.align()
-            with torch.enable_grad():
-                lightning(lambda: loss)
-            if shows_gradients:
-                gradients = self.bank.training.offloaded([parameter.grad for parameter in self.bank.parameters])
-                self.applied[client] = [*zip(self.bank.parameters, gradients)]
-            self.bank.training.clear_gradients()
+        is_common = self.bank.one_model and len(self.bank.clients) > 1
+        with self.row.common_step() if is_common and has_hooks else nullcontext():
+            for client in self.bank.clients[:1] if is_common else self.bank.clients:
+                self.bank.training.entries.begin_turn()
+                self.bank.bind_client(client)
+                self._put(directions[self.bank.slot(client)], used)
+                self.bank.rows.align()
+                with torch.enable_grad():
+                    lightning(lambda: loss)
+                if shows_gradients:
+                    gradients = self.bank.training.offloaded([parameter.grad for parameter in self.bank.parameters])
+                    self.applied[client] = [*zip(self.bank.parameters, gradients)]
+                self.bank.training.clear_gradients()
 
     def show(self, client: int) -> None:
         """Let hooks read a client's directions as gradients."""

@@ -139,7 +139,7 @@ class JointStep:
             gradient_step.row.end()
         if gradient_step is not None and joint.is_last_of_round:
             self.local.part = None
-            gradient_step.step(result.loss, lightning, self.local.shows_gradients)
+            gradient_step.step(result.loss, lightning, self.local.shows_gradients, bool(self.local.hooks_in_use))
         self._finish(joint)
         if isinstance(closure, Closure):
             closure._result = result
