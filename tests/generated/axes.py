@@ -12,6 +12,7 @@ from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
 from tests.generated.methods import MANUAL, METHODS
+from tests.generated.practices import PRACTICES
 from tests.generated.rewrites import REWRITES
 
 HEADLINE = ("fedavg", "dfedsam", "econtrol", "modest")
@@ -75,6 +76,7 @@ def draw(seed, number):
     draw_methods(p)
     if "cohort_size" in p:
         p.maybe("cohort_size", 0.15, 1)  # so that a rank is often idle
+    draw_practices(p)
     return dict(p)
 
 
@@ -305,3 +307,20 @@ def draw_methods(p):
             p.pop(key, None)
     if p["strategy"] == "fedins":  # which adds its pool to the head, so that an earlier copy no longer matches
         p.pop("averaged_model", None)
+
+
+def draw_practices(p):
+    """Less common parts of torch, torchmetrics and the Trainer, in a quarter of the programs."""
+    if p.rng.random() < 0.75:
+        return
+    p.flags(**dict.fromkeys(PRACTICES, 0.1))
+    if "swa" in p:  # which takes at most one scheduler, and no plateau
+        p.pop("second_scheduler", None)
+        p.pop("follows_loss", None)
+    if "pruning" in p:  # after which a bias is no parameter
+        p.pop("leaves_gradients", None)
+        p.pop("toggles", None)
+    if "updates_in_step" in p:  # whose teacher is not a submodule, and so cannot be told from the base
+        p.pop("large_base", None)
+    if p.get("optimizer") == "lookahead":  # which has no hooks
+        p.pop("hooks_optimizer", None)

@@ -34,7 +34,10 @@ NOT_ALONE = (
 # SWA may average only the untrained model of their first round.
 DELAYED = AsynchronousStrategy, OverlappedStrategy, FedLExStrategy
 # EControl has whole accumulation windows, and takes zero for a missing gradient.
-UNLIKE_ECONTROL = {"accumulate_grad_batches", "branch", "skips", "schedules_decay", "limit_train_batches"}
+UNLIKE_ECONTROL = {
+    *("accumulate_grad_batches", "limit_train_batches"),
+    *("branch", "skips", "schedules_decay", "drops_gradients"),
+}
 # These read or write the model of all clients, or count the steps of the largest.
 OF_ALL_CLIENTS = (
     *(
@@ -45,6 +48,7 @@ OF_ALL_CLIENTS = (
         "pruning",
         "restores_best",
         "reads_logs",
+        "follows_loss",
         "writes_vector",
         "early_stopping",
     ),
@@ -52,10 +56,11 @@ OF_ALL_CLIENTS = (
 )
 BY_LARGEST_CLIENT = {
     *("warm_up_by_hand", "reads_progress", "rate_by_step", "factor", "thaws"),
-    *("ends_epoch", "freezes_in_step", "decays_in_step"),
+    *("ends_epoch", "freezes_in_step", "decays_in_step", "on_new_step"),
 }
 FINAL_WRITES = {"shrinks", "writes_vector", "swa", "pruning"}  # after the last validation, and not to clients
 UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
+UNEQUAL_WEIGHTS = "The ranks' weights differ"
 OF_MODULE = ("train_", "val_", "test_", "lr-", "logit")
 PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
 # The keys with which a rewrite changes the result, as it does in plain Lightning.
@@ -104,6 +109,7 @@ def checks_for(p, rng=None):
         and not {"baseline", "lazy_loss", "branch", "skips", "augment", "sampler", "stream"} & {*p}
         and not {"penalty", "recomputes", "queue", "mixes", "many_logs"} & {*p}  # nor are these means over samples
         and not {"adversarial", "carries", "remembers", "counts_classes", "adapts", "hooks_gradients"} & {*p}
+        and not {"drops_gradients", "initializes", "extra_state", "caches", "rate_by_loss"} & {*p}
         and not has_statistics(p)
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
@@ -433,6 +439,8 @@ class Trial:
         run = self.on_two_ranks(self.without_side_effects | {"devices": 2, **options})
         if "skips" in self.p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
             raise Skipped("the fit has warned that global_step depends on the ranks")
+        if {"initializes", "rate_by_loss"} & {*self.p} and any(UNEQUAL_WEIGHTS in text for text in run.warnings):
+            raise Skipped("the fit has warned that its ranks drift apart")
         if any("has called a collective" in text for text in run.warnings):
             raise Wrong("warns of a collective")
         run.logged.pop("train_loss_step", None)  # covers only the rank's own clients

@@ -14,11 +14,13 @@ from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
 from tests.generated.methods import MANUAL, METHODS
+from tests.generated.practices import PRACTICES
 from tests.generated.problem import CLASSES, PER_STEP
 from tests.generated.rewrites import MIXINS
 
 # The fit's record. It is kept outside the module, where it would be a client's state.
 RECORD = ContextVar("record")
+DRAWN = PRACTICES | IDIOMS | HOOKS | EVALUATION | METHODS | MANUAL
 Step = namedtuple("Step", "x y generator_state loss")
 
 
@@ -139,7 +141,7 @@ class NoisyClassifier(Classifier):
 def module_of(p, records):
     kind = NoisyClassifier if "random_hook" in p else Classifier
     mixins = [mixin for key, mixin in MIXINS.items() if key == p.get("rewritten")]
-    mixins += [mixin for key, mixin in (IDIOMS | HOOKS | EVALUATION | METHODS | MANUAL).items() if key in p]
+    mixins += [mixin for key, mixin in DRAWN.items() if key in p]
     if mixins:
         kind = type(kind.__name__, (*mixins, kind), {})
     # Lightning converts to float64 only after it has loaded a checkpoint and set up WeightAveraging.

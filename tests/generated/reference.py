@@ -14,6 +14,7 @@ from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
 from tests.generated.learner import Learner, assign
 from tests.generated.methods import MANUAL, METHODS
+from tests.generated.practices import PRACTICES
 from tests.generated.problem import BATCH, PER_STEP
 from tests.generated.verdicts import Skipped, Wrong
 
@@ -25,7 +26,7 @@ def unsupported(p):
     if {"weight_rule", "cohort_rule", "gradient_callback"} & {*p}:
         return "another rule for weights, cohorts or gradients"
     of_callbacks = "swa", "pruning", "projects", "mixes", "finetuning"
-    of_module = *IDIOMS, *HOOKS, *METHODS, *MANUAL
+    of_module = *IDIOMS, *HOOKS, *METHODS, *MANUAL, *PRACTICES
     if {*of_module, *of_callbacks, "frequency", "param_groups", "augment", "stream", "sampler"} & {*p}:
         return "an idiom of the module, the loaders or the callbacks"
     if p.get("layer") in ("spectral_norm", "cumulative_norm"):

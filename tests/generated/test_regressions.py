@@ -364,6 +364,14 @@ PROGRAMS = {
         {"strategy": "fedavg", "encoder": "unfrozen_later", "sam": "callback", "thaws": True}
         | {"ramp": True, "baseline": True, "batchnorm": True, "renorms": True},
     ),
+    "a boolean buffer of clients that first train after resuming": (
+        "resume",
+        {"strategy": "fedavg", "cohort_size": 2, "initializes": True},
+    ),
+    "extra state that starts as an attribute of the class": ("resume", {"strategy": "modest", "extra_state": True}),
+    "state that the hooks of EControl's one step change": ("alone", {"strategy": "econtrol", "updates_in_step": True}),
+    "the same on other ranks": ("moved", {"strategy": "econtrol", "drops_gradients": True, "clips_by_history": True}),
+    "a hook after a short last window": ("apart", UNEQUAL | {"accumulate_grad_batches": 3, "once_per_update": True}),
 }
 
 
