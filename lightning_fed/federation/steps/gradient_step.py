@@ -18,6 +18,8 @@ from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.ends import restore_buffers
 
+STEP_HOOKS = "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"
+
 
 class GradientStep:
     """Gathers the clients' gradients, and steps the optimizers along what the algorithm makes of them.
@@ -92,7 +94,7 @@ class GradientStep:
             loss: what the closure returns.
             lightning: steps the optimizer of the bound client with such a closure, the way Lightning does.
             shows_gradients: whether to fill :attr:`applied`.
-            has_hooks: whether user code may run in the step.
+            has_hooks: whether Lightning's hooks run in the step.
         """
         self.bank.put_away()  # the algorithm may change rows
         trainable = self.bank.parameters if self._trainable is None else self._trainable
@@ -106,6 +108,7 @@ class GradientStep:
             directions = self.gradients.new_full((1, 1), torch.inf).expand_as(self.gradients)
         self.bank.training.entries.begin_step()
         is_common = self.bank.one_model and len(self.bank.clients) > 1
+        has_hooks |= any(getattr(each, name, None) for each in self.bank.training.optimizers for name in STEP_HOOKS)
         with self.row.common_step() if is_common and has_hooks else nullcontext():
             for client in self.bank.clients[:1] if is_common else self.bank.clients:
                 self.bank.training.entries.begin_turn()

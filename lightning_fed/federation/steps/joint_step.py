@@ -138,8 +138,9 @@ class JointStep:
         if gradient_step is not None:
             gradient_step.row.end()
         if gradient_step is not None and joint.is_last_of_round:
-            self.local.part = None
-            gradient_step.step(result.loss, lightning, self.local.shows_gradients, bool(self.local.hooks_in_use))
+            self.local.part, has_hooks = None, bool(self.local.hooks_in_use)
+            with self.local.logs.capture(joint.parts[0].batch) if has_hooks and joint.parts else nullcontext():
+                gradient_step.step(result.loss, lightning, self.local.shows_gradients, has_hooks)
         self._finish(joint)
         if isinstance(closure, Closure):
             closure._result = result
