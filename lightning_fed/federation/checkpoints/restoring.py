@@ -233,7 +233,7 @@ def restore_training(saved: FederationCheckpoint, bank: ClientBank, keeps_states
     while saved.states:
         rows, state = saved.states.pop()
         bank.load_states(rows, state if keeps_states else {**state, "optimizers": [], "other optimizers": {}})
-    bank.own.load_initial_tensors(saved.initial)
+    bank.own.load_initial_values(saved.initial, bank.placement.compute)
     bank.training.detach()  # from what Lightning's file has of the client that was bound
 
 
@@ -242,7 +242,7 @@ def restore_own_values(saved: FederationCheckpoint, bank: ClientBank) -> None:
     """Instead, to evaluate: what clients have changed in the module beside their rows."""
     for rows, state in saved.states:
         bank.load_own_values(rows, state)
-    bank.own.load_initial_tensors(saved.initial)
+    bank.own.load_initial_values(saved.initial, bank.placement.compute)
 
 
 def blocks(saved: FederationCheckpoint, federation: Federation) -> Iterator[tuple[int, int, dict[str, Any]]]:

@@ -78,7 +78,7 @@ class FederationCheckpoint:
             row in a state that several have together, and that state.
         logged: what ranks had logged in the epoch, as far as it falls to this one.
         positions: of this rank's data sources, by their first client.
-        initial: the frozen parameters of clients that have not trained, if training changes them.
+        initial: the per-client values of clients that have not trained.
         migrated: the files of a checkpoint of an earlier format, by name, in the current format.
         referenced: the stored weights, to which the client files may refer.
         weights_only: False if the user has allowed unpickling arbitrary objects.
@@ -101,7 +101,7 @@ class FederationCheckpoint:
     logged: list[dict[str, Any]] = field(default_factory=list)
     migrated: dict[str, dict[str, Any]] = field(default_factory=dict)
     positions: dict[int, dict[str, Any]] = field(default_factory=dict)
-    initial: dict[str, Tensor] = field(default_factory=dict)
+    initial: dict[str, Any] = field(default_factory=dict)
     referenced: dict[str, Tensor] = field(default_factory=dict)
     unaveraged: dict[str, Tensor] = field(default_factory=dict)
     weights_only: bool = True

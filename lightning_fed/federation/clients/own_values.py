@@ -44,6 +44,7 @@ from lightning_fed.module_state.installed_hooks import InstalledHooks
 from lightning_fed.module_state.weight_views import warn_of_weight_views
 
 FLAGS = bool, str
+NOBODY = -1  # in place of a client, for a saved state that has only initial values
 
 
 class OwnValues:
@@ -465,10 +466,6 @@ class OwnValues:
             place, is_results = self.places[name], name in self._results
             if is_results and type(value) is not deque and not place.in_plain_object and not is_short_data(value):
                 continue
-            # A callback's `state_dict` or the module's extra state has the mean, which idle clients must not get.
-            is_outside = name.startswith(OUTSIDE) and self._begin[name] is not ABSENT
-            if type(initial := self._initial(name)) in (int, float, bool) or is_outside:
-                state[INITIAL + name] = to_plain(initial, {})
             try:
                 state[name] = to_plain(value, self.detector.graph.references)
             except TypeError as error:
@@ -503,8 +500,8 @@ class OwnValues:
         """
         if not state:
             return
-        self.add_named(state)
-        own = self._of.setdefault(client, {})
+        self.add_named([name.removeprefix(INITIAL) for name in state])
+        own = {} if client == NOBODY else self._of.setdefault(client, {})
         aliases: dict[int, Any] = {}
         for name in (name for name in state if name in self.places):
             with suppress(MissingObject):
@@ -513,22 +510,33 @@ class OwnValues:
                 first = aliases.setdefault(id(self._begin[name]), own[name])
                 own[name] = first if is_leaf(self._begin[name]) and equal(first, own[name]) else own[name]
         for name in (name for name in self.places if INITIAL + name in state):
-            self._begin[name] = restored(state[INITIAL + name], {}, host_mask(self._begin[name]), device)
+            with suppress(MissingObject):
+                saved = restored(state[INITIAL + name], self.detector.graph.nodes, host_mask(self._begin[name]), device)
+                if not equal(saved, self._initial(name)):  # else it keeps its aliases
+                    self._begin[name] = saved
         waiting = {name: value for name, value in state.items() if name not in own}
         if not self.is_training:
             self._pending[client] = waiting, on_host, device
 
-    def initial_tensors(self) -> dict[str, Tensor]:
-        """The frozen parameters and buffers of a client that has not trained; ``state_dict`` has those of others."""
-        found = {name: self._begin[name] for name, place in self.places.items() if place.is_in_state_dict}
-        return {name: value.cpu() for name, value in found.items() if isinstance(value, Tensor)}
+    def initial_values(self) -> dict[str, Any]:
+        """Those of a client that has not trained, as plain values. What the module saves itself is that of others."""
+        values: dict[str, Any] = {name: self._begin[name].cpu() for name in self._in_state_dict()}
+        for name in (name for name in self.saved_names() if name not in values and self._initial(name) is not ABSENT):
+            with suppress(TypeError):
+                values[INITIAL + name] = to_plain(self._initial(name), self.detector.graph.references)
+        return values
 
-    def load_initial_tensors(self, tensors: dict[str, Tensor]) -> None:
-        """Inverse of :meth:`initial_tensors`. Hooks go on seeing the mean that the module has loaded."""
-        self.add_named(tensors)
-        for name in self.initial_tensors():
+    def _in_state_dict(self) -> list[str]:
+        return [name for name, at in self.places.items() if at.is_in_state_dict and torch.is_tensor(self._begin[name])]
+
+    def load_initial_values(self, values: dict[str, Any], device: torch.device) -> None:
+        """Inverse of :meth:`initial_values`. Hooks go on seeing the tensors that the module has loaded."""
+        self.add_named([name.removeprefix(INITIAL) for name in values])
+        for name in self._in_state_dict():
             mean = self._of_all.setdefault(name, self._begin[name])
-            self._begin[name] = tensors.get(name, mean).to(mean, copy=True)
+            self._begin[name] = values.get(name, mean).to(mean, copy=True)
+        if others := {name: value for name, value in values.items() if name.startswith(INITIAL)}:
+            self.load_state_of(NOBODY, others, {}, device)
 
     def saved_names(self) -> list[str]:
         """The places that mean the same in another process: neither results nor flags of hooks."""
@@ -542,7 +550,7 @@ class OwnValues:
         self._hide()
         self.detector.scan()
         memo: dict[int, Any] = {}
-        for name in (name for name in names if name not in self.places and not name.startswith(INITIAL)):
+        for name in (name for name in names if name not in self.places):
             trainer = getattr(self._module, "_trainer", None)
             if place := locate(name, trainer) if name.startswith(OUTSIDE) else self.detector.graph.locate(name):
                 is_temporary = place.is_frozen or place.key is None  # so its id must not get into the memo
@@ -563,7 +571,7 @@ class OwnValues:
         self._pending = {}
         numbers = self.numbers()  # for epoch hooks, whose writes must reach the clients
         for name in self.places.keys() - self._of_all.keys() if self._client is None else ():
-            if not self.places[name].is_registered:
+            if not self.places[name].is_in_state_dict:
                 self._of_all[name] = self._union.of(name, self._changed_first(name), numbers)
                 self._shown.pop(name, None)
         if self._client is None:
