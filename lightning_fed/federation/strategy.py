@@ -336,14 +336,10 @@ class FederatedStrategy(Algorithm, StrategyHooks):
         super().connect(model)
         if model._trainer is None:  # to save it, as `trainer.strategy.connect(module); trainer.save_checkpoint(path)`
             return
-        # Lightning would put in a sampler that splits every client's data over the ranks, and shuffles training data
-        # whatever the loader says; see `process_dataloader`.
-        flags = vars(model.trainer._accelerator_connector)
-        flags.setdefault("given_use_distributed_sampler", flags["use_distributed_sampler"])
-        flags["use_distributed_sampler"] = False
         if model.trainer.state.fn == TrainerFn.FITTING:
             self.optimizers = []  # those of an earlier fit
         self._select_features()
+        self._data_loading.take_over_sampling(model.trainer)
         self.federation.extensions = call_plugins("extensions", self, self.federation.policy)
         self.federation.class_for(Companion).accompany(model.trainer, self.fit)
 

@@ -179,8 +179,7 @@ def shard_for_evaluation(loader: DataLoader[Any], num_ranks: int, rank: int, eva
 def warn_of_unwanted_sharding(loader: Any, trainer: Trainer) -> None:
     """Ranks share a loader that under DDP each would read whole. Values that steps log are the same either way."""
     hook = f"on_{'test' if trainer.testing else 'validation'}_epoch_end"
-    is_wanted = vars(trainer._accelerator_connector).get("given_use_distributed_sampler", True)
-    is_wanted |= isinstance(getattr(loader, "sampler", None), DistributedSampler)
+    is_wanted = isinstance(getattr(loader, "sampler", None), DistributedSampler)
     if not is_wanted and is_overridden(hook, trainer.lightning_module):
         rank_zero_warn(
             f"Ranks share the evaluation data despite use_distributed_sampler=False, so {hook} sees only its rank's "

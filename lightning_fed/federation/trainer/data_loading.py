@@ -56,6 +56,7 @@ class DataLoading:
     """
 
     _fix_of_plans = OWN_DATA  # for ranks whose loaders lead to different rounds
+    _is_sharding_wanted = False
 
     def __init__(self, fit: Fit) -> None:
         self.fit, self.federation = fit, fit.federation
@@ -63,6 +64,11 @@ class DataLoading:
         self.resumed: FederationCheckpoint | None = None
         self._labels: np.ndarray | None = None
         self._order = ""  # of training samples, as the user's loader says
+
+    def take_over_sampling(self, trainer: Trainer) -> None:
+        """Lightning's sampler would split every client's data over the ranks, and shuffle whatever the loader says."""
+        self._is_sharding_wanted |= bool(trainer._accelerator_connector.use_distributed_sampler)
+        trainer._accelerator_connector.use_distributed_sampler = False
 
     def process(self, dataloader: object, trainer: Trainer) -> object:
         """Give a training loader the client-aware sampler, and let ranks share an evaluation loader's samples."""
@@ -89,7 +95,7 @@ class DataLoading:
             share = shard_for_evaluation(dataloader, site.world_size, site.global_rank, evaluate)
         else:
             share = divide_minibatches(dataloader, federation)
-        if share is not dataloader:
+        if share is not dataloader and not self._is_sharding_wanted:
             warn_of_unwanted_sharding(dataloader, trainer)
         return share
 
