@@ -273,6 +273,11 @@ class ClientBank:
             return self.counters.matrix[self.slot(client)]
         return self._idle_counters.get(client, self._initial_counters)
 
+    def first_counts(self, span: slice) -> list[int]:
+        """Some integers of the first client for which they are not all zero; none if there is no such client."""
+        parts = (self.counters_of(client)[span] for client in sorted({*self.present, *self._idle_counters}))
+        return next((part.tolist() for part in parts if part.any()), [])
+
     def working_rows(self, clients: Sequence[int]) -> tuple[Tensor, Tensor, Tensor]:
         """What clients train on together: ``[M, P]`` parameters, ``[M, B]`` float buffers, ``[M, I]`` integer buffers.
 

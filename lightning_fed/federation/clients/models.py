@@ -73,6 +73,13 @@ class ModelStore:
         """The parameters of each model that is not in the bank, ``[C, P]``."""
         return [rows for rows, *_ in self._stored.values()]
 
+    def overwrite_buffers(self, changed: Tensor, old: Tensor, new: Tensor) -> None:
+        """Pass a hook's write on to the inactive models. They keep float buffers that they have trained themselves."""
+        for _, buffers, counters in self._stored.values():
+            matrix = buffers if new.is_floating_point() else counters
+            follows = matrix is counters or torch.isclose(matrix, old.to(matrix))
+            matrix.copy_(torch.where(changed.to(matrix.device) & follows, new.to(matrix), matrix))
+
     def restart(self, client: int) -> None:
         """Replace a client's models that are not finite with its main model."""
         slot = self._bank.slot(client) if self._stored else 0

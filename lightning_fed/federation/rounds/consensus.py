@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -96,10 +97,18 @@ class Consensus:
         return sent.to(mean.device)
 
     def counters(self) -> Tensor:
-        """Its integer buffers: those of client 0."""
-        bank = self.federation.bank
+        """Its integer buffers: those of client 0, or where these are zero, of the first client that has counted."""
+        federation, bank = self.federation, self.federation.bank
         counters = bank.counters_of(0) if 0 in bank.clients else torch.zeros_like(bank.consensus[2])
-        return self.federation.exchange.sum(counters.clone()) if len(counters) else counters
+        counters = federation.exchange.sum(counters.clone()) if len(counters) else counters
+        ends = zip(bank.counter_layers, accumulate(layer.size for layer in bank.counter_layers))
+        spans = [slice(end - layer.size, end) for layer, end in ends if "num_batches_tracked" not in layer.name]
+        # Else an idle client's flag would make a layer initialize itself again, and a hook's reset would not show.
+        if not federation.is_private and (spans := [span for span in spans if not counters[span].any()]):
+            mine = [bank.first_counts(span) for span in spans]
+            for span, of_ranks in zip(spans, zip(*federation.ranks.gather_plain(mine))):
+                counters[span] = counters.new_tensor(next(filter(None, of_ranks), 0))
+        return counters
 
     def means_of_frozen(self) -> dict[str, Tensor]:
         """Of a momentum teacher or another average of the weights, over the clients that have one."""

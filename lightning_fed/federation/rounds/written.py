@@ -106,6 +106,7 @@ def spread(federation: Federation, written: list[Tensor]) -> None:
         changed, new = changed.to(rows.matrix.device), new.to(rows.matrix.device)
         if rows is bank.buffers:
             algorithm.overwrite_buffers(changed, new)
+            federation.state.models.overwrite_buffers(changed, old, new)
         else:
             algorithm.overwrite(changed[: bank.num_shared], new[: bank.num_shared])
 
@@ -122,5 +123,6 @@ def spread_counters(federation: Federation, written: Tensor) -> None:
                 mask.fill_(True)
                 if federation.round and federation.num_clients > 1:
                     warn_of_reset_counts(layer.name, old, new)
+        federation.state.models.overwrite_buffers(changed, before, written)
         for client in bank.clients:
             bank.set_counters(client, torch.where(changed, written, bank.counters_of(client).to(written)))
