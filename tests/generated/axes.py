@@ -40,6 +40,18 @@ NOT_DRAWN = {
     "needs FSDP, whose start takes longer than many programs": "shard_client",
     "its accountant takes longer than many programs (tests/privacy)": "privacy sample_privacy",
 }
+# The practices that are not drawn beside another choice. All but the last two pairs fail in plain Lightning too.
+EXCLUDES = {
+    "swa": "second_scheduler follows_loss adds_group",
+    "scheduler": "adds_group",
+    "second_scheduler": "adds_group",
+    "reconfigures": "adds_group",
+    "pruning": "leaves_gradients toggles extra_backward",
+    "mean": "updates_mask initializes",
+    "lookahead": "hooks_optimizer counts_in_hook",
+    "large_base": "updates_in_step multiplier",  # a frozen parameter that cannot be told from the base raises an error
+    "clustered": "reinitializes",  # they refuse the first write, which cannot be known in advance
+}
 
 
 class Draw(dict):
@@ -313,14 +325,7 @@ def draw_practices(p):
     """Less common parts of torch, torchmetrics and the Trainer, in a quarter of the programs."""
     if p.rng.random() < 0.75:
         return
-    p.flags(**dict.fromkeys(PRACTICES, 0.1))
-    if "swa" in p:  # which takes at most one scheduler, and no plateau
-        p.pop("second_scheduler", None)
-        p.pop("follows_loss", None)
-    if "pruning" in p:  # after which a bias is no parameter
-        p.pop("leaves_gradients", None)
-        p.pop("toggles", None)
-    if "updates_in_step" in p:  # whose teacher is not a submodule, and so cannot be told from the base
-        p.pop("large_base", None)
-    if p.get("optimizer") == "lookahead":  # which has no hooks
-        p.pop("hooks_optimizer", None)
+    p.flags(**dict.fromkeys(PRACTICES, 0.07))
+    present = {*p, p.get("optimizer"), p.get("averaging"), "clustered" * (p["strategy"] in CLUSTERED)}
+    for key in (key for cause in present & EXCLUDES.keys() for key in EXCLUDES[cause].split()):
+        p.pop(key, None)

@@ -10,6 +10,7 @@ from torchmetrics import MeanMetric, MetricCollection, MinMaxMetric
 from torchmetrics.classification import MulticlassPrecision, MulticlassRecall
 
 from tests.generated.problem import CLASSES
+from tests.generated.state import STATE
 
 
 def first_group(module):
@@ -257,18 +258,18 @@ class UpdatesInOptimizerStep:
         super().__init__(*args)
         self.target, self.updates = torch.nn.Parameter(torch.zeros(CLASSES), requires_grad=False), 0
         self.register_buffer("center", torch.zeros(CLASSES))
-        self.register_buffer("count", torch.tensor(0))
+        self.register_buffer("num_updates", torch.tensor(0))
 
     def optimizer_step(self, *args, **kwargs):
         super().optimizer_step(*args, **kwargs)
         for slow in (self.target, self.center):
             slow.data.lerp_(self.net.head.bias.data, 0.3)
         self.updates += 1
-        self.count += 1
+        self.num_updates += 1
 
     def regularized(self, loss, y):
         distance = (2 * self.net.head.bias - self.target - self.center).square().sum()
-        return super().regularized(loss, y) + distance / (2 + self.updates + self.count)
+        return super().regularized(loss, y) + distance / (2 + self.updates + self.num_updates)
 
 
 class HasLargeBase:
@@ -301,4 +302,5 @@ PRACTICES = {
     "logs_in_hooks": LogsInHooks,
     "updates_in_step": UpdatesInOptimizerStep,
     "large_base": HasLargeBase,
+    **STATE,
 }

@@ -13,7 +13,7 @@ class PassesHooksOn:
         super().on_train_batch_end(outputs, batch, batch_idx)
 
     def on_before_backward(self, loss):
-        pass
+        super().on_before_backward(loss)
 
     def on_before_optimizer_step(self, optimizer):
         super().on_before_optimizer_step(optimizer)

@@ -13,6 +13,7 @@ from tests.generated.verdicts import Outcome
 UNEQUAL = {"strategy": "fedavg", "clients": 3, "unequal": 15}  # with 2, 2 and 4 minibatches
 BY_HAND = UNEQUAL | {"two_optimizers": "together"}
 OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
+SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 PROGRAMS = {
     "asynchronous clients that keep their models, on two ranks": ("ranks", {"strategy": "fedbuff", "evaluate": "both"}),
     "EControl with personalized parameters": ("reference", {"strategy": "econtrol", "own_parameters": "*head.bias"}),
@@ -372,6 +373,15 @@ PROGRAMS = {
     "state that the hooks of EControl's one step change": ("alone", {"strategy": "econtrol", "updates_in_step": True}),
     "the same on other ranks": ("moved", {"strategy": "econtrol", "drops_gradients": True, "clips_by_history": True}),
     "a hook after a short last window": ("apart", UNEQUAL | {"accumulate_grad_batches": 3, "once_per_update": True}),
+    "an average that the module saves, with untrained clients": ("moved", SAMPLED | {"saves_average": True}),
+    "a reset of an integer buffer while the first client is idle": ("ranks", SAMPLED | {"resets_counter": True}),
+    "a reset of an unsaved buffer after resuming": ("resume", {"strategy": "fedavg", "resets_buffer": True}),
+    "torch's step hook under EControl": ("alone", {"strategy": "econtrol", "counts_in_hook": True}),
+    "logs of EControl's one step": (
+        "resume",
+        {"strategy": "econtrol", "max_epochs": 2, "save": "step", "save_at": 5, "logs_in_hooks": True},
+    ),
+    "buffers of personal models": ("runs", {"strategy": "ditto", "resets_counter": True, "schedules_buffer": True}),
 }
 
 
