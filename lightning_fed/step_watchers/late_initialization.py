@@ -31,7 +31,7 @@ def watch_late_initialization(local: Any, patches: Patches) -> None:
         changed = [name for name, flag in flags().items() if flag not in (None, earlier.get(name))]
         if changed and not all(map(torch.equal, before, before.values())):
             warnings.warn(
-                f"Client {part.client} first trains in round {federation.round}. Its step has set its own "
+                "The first step of a client that was not sampled before has set its own "
                 f"{changed[0]!r} and written into the trained weights. If a layer initializes itself from data, each "
                 "new client does so again: run one minibatch before the fit, or keep the flag in a float buffer.",
                 stacklevel=1,

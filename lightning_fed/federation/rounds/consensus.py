@@ -104,7 +104,7 @@ class Consensus:
         ends = zip(bank.counter_layers, accumulate(layer.size for layer in bank.counter_layers))
         spans = [slice(end - layer.size, end) for layer, end in ends if "num_batches_tracked" not in layer.name]
         # Else an idle client's flag would make a layer initialize itself again, and a hook's reset would not show.
-        if not federation.is_private and (spans := [span for span in spans if not counters[span].any()]):
+        if spans := [span for span in spans if not counters[span].any()]:
             mine = [bank.first_counts(span) for span in spans]
             for span, of_ranks in zip(spans, zip(*federation.ranks.gather_plain(mine))):
                 counters[span] = counters.new_tensor(next(filter(None, of_ranks), 0))

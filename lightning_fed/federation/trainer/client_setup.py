@@ -163,7 +163,7 @@ class ClientSetup:
     def _setup_training(self, strategy: StrategyHooks, module: LightningModule) -> None:
         federation, trainer = self.federation, module.trainer
         with self._auxiliary.hidden(module), Patches() as patches:
-            if federation.layout.num_hosts > 1 and not federation.ranks.are_sites:
+            if federation.layout.num_hosts == trainer.world_size > 1:
                 watch_world_size(trainer, "configure_optimizers", lambda: True, patches)
             strategy.setup_optimizers(trainer)
         join_auxiliary(module, strategy.optimizers)
