@@ -166,3 +166,9 @@ class ClusteredStrategy(PersonalizedStrategy):
 
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
         Algorithm.overwrite(self, changed, model)
+
+    def overwrite_buffers(self, changed: Tensor, buffers: Tensor) -> None:
+        """Clusters keep the statistics that they have trained themselves."""
+        is_common = torch.isclose(self.cluster_buffers, self.server_buffers)
+        self.cluster_buffers = torch.where(changed & is_common, buffers.to(self.cluster_buffers), self.cluster_buffers)
+        super().overwrite_buffers(changed, buffers)
