@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_leaves
 from torchmetrics import Metric
 
@@ -21,6 +22,7 @@ from lightning_fed._lightning import (
     isolate_rng,
 )
 from lightning_fed._lightning.patches import Patch
+from lightning_fed.module_state.frozen_parameters import copied_frozen
 from lightning_fed.module_state.snapshot import Snapshot
 
 
@@ -34,7 +36,7 @@ def isolated(module: LightningModule, *, attributes: bool = True, freezes_metric
 
     Args:
         module: the user's.
-        attributes: also restore everything else that can be reached from it, except the values of parameters.
+        attributes: also restore everything else that can be reached from it, except trainable weights and a large base.
         freezes_metrics: skip the updates of metrics instead of undoing them, which is faster; see :func:`frozen`.
     """
     state, parts = Snapshot(), [*module.modules()]
@@ -43,6 +45,10 @@ def isolated(module: LightningModule, *, attributes: bool = True, freezes_metric
         [module] if attributes else [*(part._buffers for part in parts), *([] if freezes_metrics else metrics)]
     ):
         state.add(value)
+    trained = [each for each in state.parameters if each.requires_grad]
+    if attributes and len(trained) < len(state.parameters) and not any(map(is_lazy, state.parameters)):
+        for parameter in copied_frozen(module, trained, sum(map(Tensor.numel, trained))):  # a step may update a teacher
+            state.add_tensor(parameter)
     with isolate_rng(include_cuda=on_gpu(module)), ExitStack() as stack:
         stack.callback(state.restore)
         for part in parts:
