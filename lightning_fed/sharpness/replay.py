@@ -173,11 +173,11 @@ class Replay:
                 f"A training step has written a tensor of shape {list(missed[0].shape)} that was assumed constant, so "
                 "SAM's second pass repeats the write in this one step. Register the tensor as a buffer to avoid this."
             )
-        if marks != [*map(mark, self._dense)]:
-            self._writes_weights = True
-        elif self._writes_weights is None:  # writes through `.data` show only in the values, which are compared once
-            self._writes_weights = not all(map(torch.equal, self._dense, recording.weights or ()))
-        if not self._writes_weights:
+        # Writes through `.data` show only in the values, which are copied again only if the first step writes.
+        has_written = not self.module.automatic_optimization or marks != [*map(mark, self._dense)]
+        has_written = has_written or not all(map(torch.equal, self._dense, recording.weights or ()))
+        self._writes_weights = self._writes_weights or has_written
+        if not has_written:
             recording.weights = None
 
 
