@@ -7,10 +7,11 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.plan.randomness import seed_generators
@@ -139,6 +140,9 @@ class Backward:
             if self._awaits_window(self.rule, accumulated):
                 self._windows[clients[0]] = window
                 return loss
+        if manual is None and self.rule._covers_window:
+            for parameter in self.untrained():  # SAM perturbs what the optimizer holds, as without a federation
+                parameter.grad = None
         # The rule restores the weights exactly, so graphs that a manual step still holds remain valid.
         with torch.autograd._unsafe_preserve_version_counter(tuple(bank.parameters) if manual else ()):
             self.rule.after_backward(LocalGradient(clients, bank.rows.bound, bank.parameters, recompute_at_row))
@@ -149,6 +153,11 @@ class Backward:
                 parameter.grad = earlier if parameter.grad is None else parameter.grad + earlier
         make_sparse(bank.training.optimizers)
         return loss
+
+    def untrained(self) -> list[nn.Parameter]:
+        """The parameters in rows that no optimizer holds."""
+        held = held_by(self._bank.training.optimizers)
+        return [parameter for parameter in self._bank.parameters if parameter not in held]
 
     def _awaits_window(self, rule: LocalRule, accumulated: list[Tensor | None]) -> bool:
         """Whether the second pass waits for further minibatches; ``accumulated`` is of some that it cannot repeat."""

@@ -155,7 +155,7 @@ class SharpnessAwareRule(LocalRule):
             for parameter, g in zip(gradient.parameters, plain):
                 parameter.grad = g
             return
-        found = [(parameter, g) for parameter, g in zip(gradient.parameters, plain) if parameter.grad is not None]
+        found = [(w, g) for w, g in zip(gradient.parameters, plain) if w.grad is not None and g is not None]
         finite = [torch.isfinite(p.grad).unsqueeze(-1).flatten(1).all(1) for p, _ in found]  # type: ignore[arg-type]
         bad = ~torch.stack(finite).all(0)
         self.fallbacks += int(bad.sum())

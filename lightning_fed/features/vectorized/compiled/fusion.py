@@ -36,7 +36,7 @@ def fusion_for(local: LocalStep, tensors: Sequence[Tensor], optimizer: Optimizer
     if (rule := local.passes.rule) is not None:
         if type(rule) is not SharpnessAwareRule:
             return Fusion()
-        if rule.adaptive or rule.moves is not None or rule.falls_back or rule.share != 1:
+        if rule.adaptive or rule.moves is not None or rule.falls_back or rule.share != 1 or local.passes.untrained():
             return Fusion()
         ball, rho = rule.p, rule.rho
     needs_gradients = local.changes_gradients or local.gradient_step is not None or local.bank.training.keep_gradients
