@@ -41,6 +41,7 @@ class GradientStep:
         self._layers, self.gradients = self.bank.layers, self._zeros()
         self._used: set[Tensor] = set()  # the parameters that have got a gradient since the last step
         self._trainable: set[Tensor] | None = None  # before the first sequential `training_step` since then
+        self._rates: dict[int, Callable[[], None]] = {}
         self.row = CommonRow(self.bank)
         self.applied: dict[int, list[tuple[Tensor, Tensor | None]]] = {}
 
@@ -69,6 +70,11 @@ class GradientStep:
         for first, stop in runs(slots):
             self._flatten(slice(first, stop), self.gradients[slots[first] : slots[first] + stop - first])
         self.bank.training.clear_gradients()
+
+    def keep_rates(self, client: int) -> None:
+        """A client's turn may have set the rates of its step."""
+        if not self.bank.one_model:
+            self._rates[client] = self.bank.training.entries.restorer()
 
     def _flatten(self, members: slice, out_MP: Tensor) -> None:
         """The unscaled gradients of some of those who are bound."""
@@ -100,6 +106,7 @@ class GradientStep:
         trainable = self.bank.parameters if self._trainable is None else self._trainable
         used = self._used | {parameter for parameter in trainable if parameter.requires_grad}
         directions, self._used, self._trainable = self._directions(), set(), None
+        rates, self._rates = self._rates, {}
         if directions is None:
             restore_buffers(self.federation)
             if self.bank.training.scaler is None:
@@ -111,7 +118,7 @@ class GradientStep:
         has_hooks |= any(getattr(each, name, None) for each in self.bank.training.optimizers for name in STEP_HOOKS)
         with self.row.common_step() if is_common and has_hooks else nullcontext():
             for client in self.bank.clients[:1] if is_common else self.bank.clients:
-                self.bank.training.entries.begin_turn()
+                rates.get(client, self.bank.training.entries.begin_turn)()
                 self.bank.bind_client(client)
                 self._put(directions[self.bank.slot(client)], used)
                 self.bank.rows.align()

@@ -215,6 +215,7 @@ class JointStep:
                 if part.steps_optimizer and gradient_step is not None:
                     local.before_optimizer_step(optimizer)
                     gradient_step.gather([part.client])
+                    gradient_step.keep_rates(part.client)
                 elif part.steps_optimizer and self.bank.training.keep_gradients:
                     self.bank.training.show_spent()
                 if has_hooks:
