@@ -110,7 +110,7 @@ def checks_for(p, rng=None):
         and not {"penalty", "recomputes", "queue", "mixes", "many_logs"} & {*p}  # nor are these means over samples
         and not {"adversarial", "carries", "remembers", "counts_classes", "adapts", "hooks_gradients"} & {*p}
         and not {"drops_gradients", "initializes", "extra_state", "caches", "rate_by_loss"} & {*p}
-        and not {"starts_from_none", "by_parameter", "observes"} & {*p}
+        and not {"starts_from_none", "by_parameter"} & {*p}
         and not has_statistics(p)
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
@@ -121,7 +121,8 @@ def checks_for(p, rng=None):
     }
     if "ends_epoch" in p and {"unequal", "per_client", "participation", "cohort_size", "cohort_fraction"} & {*p}:
         applies["ranks"] = False  # it raises an error if another rank is idle, which cannot be known in advance
-    if "stops_itself" in p and {"participation", "cohort_size", "cohort_fraction", "churn"} & {*p}:
+    is_sampled = {"participation", "cohort_size", "cohort_fraction", "churn"} & {*p}
+    if "stops_itself" in p and (is_sampled or issubclass(strategy_class(p), AsynchronousStrategy)):
         applies["ranks"] = False  # an idle rank postpones the stop to the end of the round, with a warning
     if "gathers" in p:  # on two ranks it warns, and may then hang
         applies["ranks"] = applies["replicas"] = False

@@ -4,7 +4,6 @@ from dataclasses import dataclass
 
 import numpy as np
 import torch
-from lightning.pytorch import Callback
 from torch import nn
 
 from tests.generated.problem import CLASSES
@@ -195,29 +194,15 @@ class AscendsMultiplier:
         return super().regularized(loss, y) * (1 + self.multiplier.sum())
 
 
-class Decays(Callback):
-    def on_before_optimizer_step(self, trainer, module, optimizer):
-        module.decay *= 0.9
+class LeavesLayerOut:
+    """It gets a gradient, but no optimizer holds it."""
 
-
-class HasOwnCallback:
-    decay = 1.0
-
-    def configure_callbacks(self):
-        return Decays()
-
-    def regularized(self, loss, y):
-        return super().regularized(loss, y) * self.decay
-
-
-class FakeQuantizes:
     def __init__(self, *args):
         super().__init__(*args)
-        self.observer = torch.ao.quantization.MovingAverageMinMaxObserver(0.3)
+        self.unheld = nn.Parameter(torch.ones(2))
 
     def regularized(self, loss, y):
-        self.observer(loss.detach())
-        return super().regularized(loss, y) / (1 + self.observer.max_val.abs())
+        return super().regularized(loss, y) * self.unheld.mean()
 
 
 class HooksAccumulation:
@@ -259,8 +244,7 @@ STATE = {
     "adds_group": AddsGroup,
     "updates_mask": UpdatesMask,
     "multiplier": AscendsMultiplier,
-    "own_callback": HasOwnCallback,
-    "observes": FakeQuantizes,
+    "unheld": LeavesLayerOut,
     "hooks_accumulation": HooksAccumulation,
     "counts_in_hook": CountsInOptimizerHook,
 }

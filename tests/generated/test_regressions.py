@@ -382,6 +382,18 @@ PROGRAMS = {
         {"strategy": "econtrol", "max_epochs": 2, "save": "step", "save_at": 5, "logs_in_hooks": True},
     ),
     "buffers of personal models": ("runs", {"strategy": "ditto", "resets_counter": True, "schedules_buffer": True}),
+    "buffers of clusters": ("runs", {"strategy": "ifca", "schedules_buffer": True}),
+    "a monitor beside a frozen parameter that steps change": (
+        "observers",
+        {"strategy": "fedavg", "monitor": "HealthMonitor", "multiplier": True},
+    ),
+    "SAM after a step that wrote weights once": (
+        "resume",
+        {"strategy": "dfedsam", "accumulate_grad_batches": 2, "uses_next_rate": True, "initializes": True},
+    ),
+    "SAM and a parameter outside the optimizer": ("alone", {"strategy": "fedavg", "sam": "callback", "unheld": True}),
+    "the same in a graph": ("traced", {"strategy": "dfedsam", "unheld": True}),
+    "a client's own rate under gradient tracking": ("ranks", {"strategy": "dsgt", "rate_by_loss": True}),
 }
 
 
