@@ -131,10 +131,14 @@ def checks_for(p, rng=None):
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
 
+def distance(found, expected):
+    return float((found - expected).where(found != expected, 0).abs().nan_to_num(math.inf).max())
+
+
 def largest_difference(weights, expected):
     """Its size and the name of its tensor."""
     return max(
-        (float((value.double() - expected[name].double()).abs().nan_to_num(math.inf).max()), name)
+        (distance(value.double(), expected[name].double()), name)
         for name, value in weights.items()
         if value.is_floating_point() and value.numel() and name in expected
     )
@@ -199,7 +203,9 @@ class Trial:
     def runs(self):
         """The fit trains, and every hook and step draws its own random numbers."""
         run = self.run
-        if not all(value.isfinite().all() for value in run.weights.values()):
+        if "causal_mask" in self.p and not torch.equal(run.weights["causal"], run.initial_weights["causal"]):
+            raise Wrong("a constant has changed")
+        if not all(value.isfinite().all() for value in without(run.weights, "causal").values()):
             raise Wrong("weights are not finite")
         shares_no_weight = self.p["strategy"] in ("fedins", "fedproto", "fedsa", "local")
         is_personal = run.evaluate == "personal" or shares_no_weight

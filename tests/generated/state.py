@@ -194,6 +194,17 @@ class AscendsMultiplier:
         return super().regularized(loss, y) * (1 + self.multiplier.sum())
 
 
+class HasCausalMask:
+    """A constant buffer with infinite entries."""
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.register_buffer("causal", nn.Transformer.generate_square_subsequent_mask(2))
+
+    def regularized(self, loss, y):
+        return super().regularized(loss, y) * self.causal.softmax(dim=1)[0, 0]
+
+
 class LeavesLayerOut:
     """It gets a gradient, but no optimizer holds it."""
 
@@ -244,6 +255,7 @@ STATE = {
     "adds_group": AddsGroup,
     "updates_mask": UpdatesMask,
     "multiplier": AscendsMultiplier,
+    "causal_mask": HasCausalMask,
     "unheld": LeavesLayerOut,
     "hooks_accumulation": HooksAccumulation,
     "counts_in_hook": CountsInOptimizerHook,

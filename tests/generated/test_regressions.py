@@ -394,6 +394,8 @@ PROGRAMS = {
     "SAM and a parameter outside the optimizer": ("alone", {"strategy": "fedavg", "sam": "callback", "unheld": True}),
     "the same in a graph": ("traced", {"strategy": "dfedsam", "unheld": True}),
     "a client's own rate under gradient tracking": ("ranks", {"strategy": "dsgt", "rate_by_loss": True}),
+    "a mask with infinite entries at an asynchronous server": ("ranks", {"strategy": "fedbuff", "causal_mask": True}),
+    "the same under pairwise gossip": ("runs", {"strategy": "ad-psgd", "causal_mask": True}),
 }
 
 

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from lightning_fed.compression import Layer
 from lightning_fed.federation.clients.columns import Columns
+from lightning_fed.federation.clients.infinite_entries import InfiniteEntries
 from lightning_fed.federation.clients.mixed_rows import rows_for
 from lightning_fed.federation.clients.module_buffers import ModuleBuffers
 from lightning_fed.federation.clients.optimizer_attributes import OptimizerAttributes
@@ -126,6 +127,7 @@ class ClientBank:
         )
         self.stored_consensus = [rows.gather() for rows in self.matrices]
         self.unit_vectors = UnitVectors(self.buffer_layers, self.consensus[1])
+        self.infinite_entries = InfiniteEntries(self.consensus[1])
         self._rates: tuple[list[float], Tensor] | None = None
         self._bindable = [rows for rows in self.matrices if rows.width]
 

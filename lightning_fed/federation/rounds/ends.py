@@ -170,6 +170,7 @@ def mix(federation: Federation) -> None:
                 f"has changed {changed[0]!r} again. Override mix_buffers, or derive from ServerStrategy."
             )
         bank.unit_vectors.restore(bank.buffers.matrix)
+        bank.infinite_entries.restore(bank.buffers.matrix)
     federation.state.store()
 
 

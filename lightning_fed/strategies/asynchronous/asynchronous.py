@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Any, ClassVar, Literal, Protocol
 
 import numpy as np
+import torch
 from torch import Tensor
 from typing_extensions import override
 
@@ -201,14 +202,16 @@ class AsynchronousStrategy(ServerStrategy):
 
     def mix_buffers(self, buffers: Tensor, exchange: Exchange) -> None:
         """Average float buffers: ``b <- b + sum_i p_i (b_i - b_0)``, with b_0 from the start of the round."""
-        changes = buffers - self.server_buffers
+        is_infinite = self.server_buffers.isinf()  # as in a mask or an unused observer; these take the arrivals' mean
+        changes = buffers - self.server_buffers.masked_fill(is_infinite, 0)
         for moment in self.timeline.moments(self.round):
             self.moment = moment
             slots = self._slots()
             if moment.is_midway:
                 self.start_buffers[slots] = buffers[slots]
             else:
-                self.server_buffers = self.server_buffers + self.collect(changes, self.p).to(buffers)
+                step, share = self.collect(changes, self.p).to(buffers), float(self.p[self.arrived].sum())
+                self.server_buffers = torch.where(is_infinite & (share > 0), step / share, self.server_buffers + step)
                 self.start_buffers[slots] = self.server_buffers
 
     @override
