@@ -77,7 +77,7 @@ class Replay:
 
     def record(self, batch: Any, *, with_random: bool = True) -> Recording:
         """Save what a step is about to see."""
-        self._learn()
+        self.learn()
         recording = Recording(
             batch,
             self._snapshot(batch),
@@ -99,7 +99,7 @@ class Replay:
 
     def settle(self) -> None:
         """The first pass is over, and the weights are not yet perturbed."""
-        self._learn()
+        self.learn()
         self._unperturbed = self.copy_weights() if self._writes_weights else []
 
     def copy_weights(self) -> list[Tensor]:
@@ -163,7 +163,7 @@ class Replay:
             snapshot.add_tensor(parameter, id(parameter) if is_base else None, expect_constant=is_base)
         return snapshot
 
-    def _learn(self) -> None:
+    def learn(self) -> None:
         """Find out what the last recorded step has written."""
         if self._unsettled is None:
             return

@@ -367,8 +367,6 @@ class Trial:
     def alone(self):
         """Clients with identical data train as plain Lightning does on that data."""
         p = without(self.run and self.p, "strategy", *NOT_ALONE, *["sam"] * (self.p.get("sam") == "local_rule"))
-        if {"sam", "accumulate_grad_batches"} <= {*p}:  # SAM does not define hooks' writes within its window
-            p = without(p, "clamps", "projects", *["teacher", "resets_teacher"] * ("freezes" in p))
         if p.get("factor") == "random":
             del p["factor"]
         if p.get("layer") == "spectral_norm":  # which is iterated once more for each global model

@@ -396,6 +396,10 @@ PROGRAMS = {
     "a client's own rate under gradient tracking": ("ranks", {"strategy": "dsgt", "rate_by_loss": True}),
     "a mask with infinite entries at an asynchronous server": ("ranks", {"strategy": "fedbuff", "causal_mask": True}),
     "the same under pairwise gossip": ("runs", {"strategy": "ad-psgd", "causal_mask": True}),
+    "a hook that writes within SAM's window": (
+        "alone",
+        {"strategy": "fedavg", "accumulate_grad_batches": 2, "sam": "callback", "updates_mask": True, "clamps": True},
+    ),
 }
 
 

@@ -261,13 +261,15 @@ class SharpnessAware(GradientCallback, EngineCallback):
         assert self._first_training_step is not None
         if not self._is_due(trainer):
             return self._first_training_step(*args)
-        recording = self._current_replay(module).record(args)
+        recording = (replay := self._current_replay(module)).record(args)
         # Only the forward pass asks DDP whether gradients are going to be reduced.
         with self._unsynced(trainer.strategy) if self._is_per_rank(trainer) else nullcontext():
             output = self._first_training_step(*args)
         loss = loss_of(output, trainer.accumulate_grad_batches)
         if loss is not None:
             self._window.append(MicroBatch(recording, loss.detach()))
+        else:
+            replay.learn()
         self._current_replay(module)
         return output
 
@@ -283,7 +285,10 @@ class SharpnessAware(GradientCallback, EngineCallback):
 
     def _first_backward(self, module: LightningModule, backward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         options = first_pass_options(module, self._window[-1].recording.batch) if self._window else {}
-        return backward(*args, **kwargs | options)
+        loss = backward(*args, **kwargs | options)
+        if self._replay is not None:
+            self._replay.learn()  # what hooks write next is not the step's
+        return loss
 
     def on_before_zero_grad(self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer) -> None:
         self._window = self._window[-1:]  # a window begins with the minibatch that has just been evaluated
