@@ -127,8 +127,11 @@ def integers():
         (lambda: torch.zeros(2), in_list, lambda module: module.counts.zero_(), True),
         (integers, in_list, lambda module: module.counts.zero_(), True),
         (lambda: torch.zeros(2), lambda own, _: own.counts.normal_(), lambda own: own.counts.zero_(), False),
+        (lambda: {0: []}, lambda own, _: own.counts[0].append(torch.ones(2)), lambda own: own.counts[0].clear(), False),
+        (dict, lambda own, _: own.counts.setdefault(0, []).append(np.ones(2)), lambda own: own.counts.clear(), False),
+        (dict, lambda own, _: own.counts.update(x=torch.rand(2), y=np.ones(2)), lambda own: own.counts.clear(), False),
     ],
-    ids=["array", "new array", "tensor", "buffer", "recurrent state"],
+    ids=["array", "new array", "tensor", "buffer", "recurrent state", "labels", "labels in a new list", "minibatch"],
 )
 def test_an_array_of_counts(make, count, reset, warns):
     assert any("only the first client's" in text for text in warnings_of(make, count, reset)) == warns

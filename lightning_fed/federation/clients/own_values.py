@@ -270,7 +270,8 @@ class OwnValues:
         """A hook has changed a place to ``now``, whose numbers are ``after``."""
         if self._client is None and name in self._shown and not name.startswith(OUTSIDE):
             self._resets.note(self.places[name], self._numbers_in(name, self._shown[name]), self._numbers, after)
-            if len(self._of) > 1 and name not in self._results and not equal(self._shown[name], self._begin[name]):
+            is_first_clients = len(self._of) > 1 and not self._results.are_in(name)
+            if is_first_clients and not equal(self._shown[name], self._begin[name]):
                 warn_of_reset_counts(name, self._shown[name], now)
 
     def verify_tracking(self) -> None:

@@ -70,11 +70,10 @@ def warn_of_reset_counts(name: str, before: Any, after: Any) -> None:
 
 
 def has_counts(value: Any) -> bool:
-    """Whether it is or holds an array of whole numbers that are not all zero."""
-    for array in tree_leaves(value):
-        with suppress(TypeError, RuntimeError):  # text, or complex or sparse numbers
-            if isinstance(array, (Tensor, np.ndarray)) and (array > 0).any() and not (array % 1).any():
-                return not is_number(array)
+    """Whether its arrays hold whole numbers that are not all zero."""
+    arrays = [each for each in tree_leaves(value) if isinstance(each, (Tensor, np.ndarray)) and not is_number(each)]
+    with suppress(TypeError, ValueError, RuntimeError), np.errstate(invalid="ignore"):  # such as text or sparse arrays
+        return any((array > 0).any() for array in arrays) and not any((array % 1).any() for array in arrays)
     return False
 
 
