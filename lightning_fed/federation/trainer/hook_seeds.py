@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from lightning_fed._lightning import Trainer, isolate_rng
-from lightning_fed._lightning.patches import Patches
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 
@@ -29,8 +30,9 @@ def seed_hooks(trainer: Trainer, federation: Federation, patches: Patches) -> No
     def start_epoch(run: Callable[[], None]) -> Any:
         if not trainer.current_epoch:
             return run()
-        seeded(loop.setup_data, Stream.RELOAD, trainer.current_epoch)  # which a resumed fit may have done already
-        return seeded(run, Stream.EPOCH_START, trainer.current_epoch)
+        # A resumed fit may have loaded its data already, so loading must leave the hooks their random numbers.
+        with Patch(loop, "setup_data", partial(seeded, loop.setup_data, Stream.RELOAD, trainer.current_epoch)):
+            return seeded(run, Stream.EPOCH_START, trainer.current_epoch)
 
     def load(request: Callable[[], Any]) -> Any:
         period = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
