@@ -8,13 +8,14 @@ import numpy as np
 import pytest
 import torch
 from federations import FastClassifier, samples, silent_trainer
+from lightning.pytorch.demos.boring_classes import BoringModel
 from marks import ignore_checkpoint_notices
 from ranks import run_ranks
 from torch.utils.data import DataLoader
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.callbacks import IsolationCheck
-from lightning_fed.data import FederatedDataset
+from lightning_fed.data import ClientLoaders, FederatedDataset
 
 CLIENTS, BATCH = 4, 4
 
@@ -243,3 +244,17 @@ def on_two_ranks():
 @pytest.mark.integration
 def test_two_ranks_equal_one():
     torch.testing.assert_close(run_ranks(2, on_two_ranks)[0], fit(AtTheStart(), **UNEQUAL))
+
+
+@pytest.mark.parametrize("sizes", [(2, 5), (3, 3)])
+def test_a_rate_that_unequal_clients_set_after_their_step_warns(sizes, recwarn):
+    class Decays(BoringModel):
+        steps = 0
+
+        def on_train_batch_end(self, *_):
+            self.steps += 1
+            self.trainer.optimizers[0].param_groups[0]["lr"] = 0.01 / self.steps
+
+    data = ClientLoaders([DataLoader(torch.ones(size, 32)) for size in sizes])
+    silent_trainer(FedAvgStrategy(), max_epochs=2).fit(Decays(), data)
+    assert any("at the last one's" in str(each.message) for each in recwarn) == (sizes[0] != sizes[1])

@@ -6,6 +6,7 @@ projection) then belongs to the client whose step it was.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -44,6 +45,7 @@ class ModuleHooks:
         self._pending: set[int] = set()  # clients whose `on_train_batch_start` runs just before their step
         self._arguments: tuple[Any, ...] = ()
         self._next_rates: Rates = []
+        self._rates_of_hooks: set[tuple[float, ...]] = set()  # that `on_train_batch_end` has set in this joint step
         self._waiting: list[tuple[Any, ClientBatch]] = []  # the outputs of steps whose gradients are being exchanged
         self.is_stepping = False
 
@@ -147,9 +149,16 @@ class ModuleHooks:
     def _call_end(self, outputs: Any, part: ClientBatch) -> None:
         with self.named(END), self._counted(part), self.schedulers.shown():
             as_mapping = {"loss": outputs.detach()} if isinstance(outputs, Tensor) else {}
+            before = self._rates()
             self.callbacks.call(END, part, outputs if isinstance(outputs, Mapping) else as_mapping)
             if END in self._own:
                 self._own[END](outputs, part.batch, self.local.batch_idx)
+            if (after := self._rates()) != before:
+                self._rates_of_hooks.add(after)
+
+    def _rates(self) -> tuple[float, ...]:
+        groups = (group for optimizer in self.local.bank.training.given for group in optimizer.param_groups)
+        return tuple(group["lr"] for group in groups if isinstance(group.get("lr"), float))
 
     def end_after_exchange(self) -> None:
         """The joint step is over. If clients share one model, each hook finds it as that step has left it."""
@@ -221,6 +230,13 @@ class ModuleHooks:
         if self._next_rates and self._ends_window():
             set_rates(self._next_rates)
             self._next_rates = []
+        if len(self._rates_of_hooks) > 1:
+            warnings.warn(
+                "on_train_batch_end sets different learning rates for different clients, but all clients of a rank "
+                "take their next step at the last one's. Set the rate in on_train_batch_start.",
+                stacklevel=1,
+            )
+        self._rates_of_hooks.clear()
 
     def _ends_window(self) -> bool:
         joint, accumulate = self.local.joint, self.module.trainer.accumulate_grad_batches
