@@ -123,3 +123,33 @@ def losses_of_callback(is_automatic, cohort_size):
 def test_a_callback_finds_a_loss_on_an_idle_rank(is_automatic, cohort_size):
     for losses, steps in run_ranks(2, losses_of_callback, is_automatic, cohort_size):
         assert steps >= 4 and losses == [3] * steps
+
+
+class FollowsStepValue(LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(1))
+
+    def training_step(self, x, batch_idx):
+        self.log_dict({"loss": (loss := (self.weight - x).square().mean()), "index": float(batch_idx)})
+        return loss
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), lr=0.05)
+        scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0)
+        return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "loss"}
+
+
+def weight_and_indices(devices, sizes):
+    trainer, indices = silent_trainer(FedAvgStrategy(), devices=devices, max_epochs=4), []
+    trainer.log_every_n_steps, trainer.logger = 1, DummyLogger()
+    trainer.logger.log_metrics = lambda metrics, step: indices.append(metrics.get("index"))
+    data = ClientLoaders([DataLoader(torch.full((size,), 4.0 * client)) for client, size in enumerate(sizes)])
+    trainer.fit(module := FollowsStepValue(), data)
+    return [module.weight.item(), *indices]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("sizes", [(2, 2), (2, 5), (5, 2)])
+def test_a_scheduler_and_the_logger_get_current_step_values(sizes):
+    assert run_ranks(2, weight_and_indices, 2, sizes)[0] == pytest.approx(weight_and_indices(1, sizes))

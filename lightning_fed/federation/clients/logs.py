@@ -127,7 +127,7 @@ class ClientLogs:
         batch_size: the last one that the current step has passed to ``self.log``.
         also_into: receives the epoch's numbers too.
         loaders_of: the suffixes of the loaders for which a name was logged with ``add_dataloader_idx=False``.
-        synced: the names that were logged on steps with ``sync_dist=True``.
+        synced: the names that were logged on steps with ``sync_dist=True``, or that a scheduler monitors.
     """
 
     module: LightningModule
@@ -338,9 +338,10 @@ class ClientLogs:
                     entry.metric_attribute, entry.value, entry.weight = None, None, 0.0
                     entry.add(value.double(), weight)
 
-    def share_step(self, gather: Callable[[Any], list[Any]]) -> bool:
-        """Give all ranks all clients' :attr:`synced` values of this step, and tell whether there are such names."""
-        mine = {name: self._step_values[name] for name in self.synced & self._step_values.keys()}
+    def share_step(self, gather: Callable[[Any], list[Any]], monitored: Iterable[Any], shares_all: bool) -> bool:
+        """Give all ranks all clients' synced or monitored values of this step; tells whether there are such names."""
+        self.synced |= self._step_values.keys() & monitored
+        mine = {name: each for name, each in self._step_values.items() if shares_all or name in self.synced}
         plain = {name: [entry.settings, [*map(float, values.values())]] for name, (values, entry) in mine.items()}
         answers, shared = gather([bool(self.synced), plain]), StepValues()
         for name, (settings, numbers) in (item for _, of_rank in answers for item in of_rank.items()):

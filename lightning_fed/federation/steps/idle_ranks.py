@@ -64,8 +64,11 @@ class IdleRanks:
         trainer: Any = self._local.module.trainer
         every, loop = trainer.log_every_n_steps, trainer.fit_loop.epoch_loop
         is_due = (every and (loop._batches_that_stepped + 1) % every == 0) or loop.batch_progress.is_last_batch
-        may_have_any = self._epoch_without_synced_logs != trainer.current_epoch
-        if is_due and may_have_any and not self._local.logs.share_step(self._federation.ranks.gather_plain):
+        is_stale = self._federation.position.joint_batch.index >= self._stops[0]  # the logger's rank is idle
+        if not (is_due and (is_stale or self._epoch_without_synced_logs != trainer.current_epoch)):
+            return
+        monitored = [config.monitor for config in trainer.lr_scheduler_configs]
+        if not self._local.logs.share_step(self._federation.ranks.gather_plain, monitored, is_stale):
             self._epoch_without_synced_logs = trainer.current_epoch
 
     def follow(self, joint: JointBatch, counters: Sequence[Entries], has_later_rates: bool) -> None:
