@@ -157,8 +157,7 @@ class ModuleHooks:
                 self._rates_of_hooks.add(after)
 
     def _rates(self) -> tuple[float, ...]:
-        groups = (group for optimizer in self.local.bank.training.given for group in optimizer.param_groups)
-        return tuple(group["lr"] for group in groups if isinstance(group.get("lr"), float))
+        return tuple(rate for _, rate in rates_of(self.local.bank))
 
     def end_after_exchange(self) -> None:
         """The joint step is over. If clients share one model, each hook finds it as that step has left it."""
