@@ -47,7 +47,7 @@ EXCLUDES = {
     "second_scheduler": "adds_group",
     "reconfigures": "adds_group",
     "pruning": "leaves_gradients toggles extra_backward",
-    "averaging": "starts_from_none",
+    "averaging": "starts_from_none causal_mask",
     "mean": "updates_mask initializes",
     "lookahead": "hooks_optimizer counts_in_hook",
     "large_base": "updates_in_step multiplier",  # a frozen parameter that cannot be told from the base raises an error

@@ -431,6 +431,8 @@ class Trial:
             run = fit(self.p | {"rewritten": self.p.get("rewrite")}, records=False)
         except Refused as refusal:
             raise Skipped("the rewritten program is refused", *refusal.args) from refusal
+        if "snapshot" in self.p and any("so a new federation starts" in text for text in run.warnings):
+            raise Skipped("the second fit has warned that it starts anew")
         if "uses_next_rate" in self.p and any("before the scheduler's step" in text for text in run.warnings):
             raise Skipped("the rewritten program has warned that its hook sees the earlier rate")
         compare_weights(run, expected.weights, 1e-8 if "precision" not in self.p else 0.01)

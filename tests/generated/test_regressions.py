@@ -485,6 +485,8 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"keeps_gradients": True}, "optimizer_zero_grad keeps", False),
         ({"teacher": True, "cohort_size": 2}, "keeps its own 'teacher.", True),
         ({"teacher": True}, "keeps its own", False),
+        ({"rewritten": "second_fit", "snapshot": True}, "a new federation starts", True),
+        ({"rewritten": "second_fit", "teacher": True}, "a new federation starts", False),
         (OWN_SCHEDULER_STEP | {"uses_next_rate": True}, "before the scheduler's step", True),
         (OWN_SCHEDULER_STEP | {"clamps": True, "projects": True}, "before the scheduler's step", False),
         ({"scheduler": "epochs", "uses_next_rate": True}, "before the scheduler's step", False),

@@ -140,6 +140,11 @@ class ClientSetup:
             if fitting:  # what hooks write before the first step must reach the clients
                 federation.bank.bind_consensus()
         elif fitting:
+            if self.fit.has_clients_of(module) and federation.round and new_parameters(federation, module):
+                rank_zero_warn(
+                    "The module has other trainable parameters than in this Trainer's last fit, so a new federation "
+                    "starts from its weights, without the clients' state. Freeze copies that hooks create."
+                )
             self._buffer_shapes = self._data.resumed = None
             strategy._begin(module)
         elif federation.policy.evaluate == "consensus":
