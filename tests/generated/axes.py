@@ -40,15 +40,12 @@ NOT_DRAWN = {
     "needs FSDP, whose start takes longer than many programs": "shard_client",
     "its accountant takes longer than many programs (tests/privacy)": "privacy sample_privacy",
 }
-# The practices that are not drawn beside another choice. All but the last two pairs fail in plain Lightning too.
+# The practices that are not drawn beside another choice. All but the last two entries fail in plain Lightning too.
 EXCLUDES = {
-    "swa": "second_scheduler follows_loss adds_group",
-    "scheduler": "adds_group",
-    "second_scheduler": "adds_group",
-    "reconfigures": "adds_group",
+    **dict.fromkeys(("one_cycle", "sequential", "cyclic", "restarts", "reconfigures"), "adds_group"),
     "pruning": "leaves_gradients toggles extra_backward",
-    "averaging": "starts_from_none causal_mask",
-    "mean": "updates_mask initializes",
+    "averaging": "starts_from_none",
+    "mean": "updates_mask initializes causal_mask",
     "lookahead": "hooks_optimizer counts_in_hook",
     "large_base": "updates_in_step multiplier",  # a frozen parameter that cannot be told from the base raises an error
     "clustered": "reinitializes",  # they refuse the first write, which cannot be known in advance
@@ -327,6 +324,8 @@ def draw_practices(p):
     if p.rng.random() < 0.75:
         return
     p.flags(**dict.fromkeys(PRACTICES, 0.07))
-    present = {*p, p.get("optimizer"), p.get("averaging"), "clustered" * (p["strategy"] in CLUSTERED)}
+    if {"swa", "follows_loss"} <= {*p}:  # SWA takes only one scheduler
+        p.pop("second_scheduler", None)
+    present = {*p, *map(p.get, ("optimizer", "scheduler", "averaging")), "clustered" * (p["strategy"] in CLUSTERED)}
     for key in (key for cause in present & EXCLUDES.keys() for key in EXCLUDES[cause].split()):
         p.pop(key, None)
