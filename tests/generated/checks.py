@@ -427,6 +427,8 @@ class Trial:
     def rewritten(self):
         """Another way to write the program gives the same weights."""
         expected = self.run
+        if (self.p["strategy"], self.p.get("rewrite")) == ("single-merge", "second_fit"):
+            raise Skipped("the first fit ends with its merge")
         try:
             run = fit(self.p | {"rewritten": self.p.get("rewrite")}, records=False)
         except Refused as refusal:

@@ -127,7 +127,8 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
                 logger.log_metrics = record.log
             validates_clients = "client_validation" in p or record.evaluate == "personal"
             data = Data(p, BATCH // p.get("ranks_per_client", 1), validates_clients)
-            if "datamodule" in p and validates:
+            if "datamodule" in p:
+                trainer.limit_val_batches = trainer.limit_val_batches if validates else 0
                 train = partial(trainer.fit, module, datamodule=data, ckpt_path=resume)
             else:
                 loaders = data.train_dataloader(), data.val_dataloader() if validates else None

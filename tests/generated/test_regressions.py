@@ -400,6 +400,11 @@ PROGRAMS = {
         "alone",
         {"strategy": "fedavg", "accumulate_grad_batches": 2, "sam": "callback", "updates_mask": True, "clamps": True},
     ),
+    "a data module that renews its loaders' generators": (
+        "observers",
+        {"strategy": "fedavg", "data": "loaders", "shuffle": True, "datamodule": True, "sampler": "generator"}
+        | {"reload_dataloaders_every_n_epochs": 2},
+    ),
 }
 
 
