@@ -54,7 +54,6 @@ from lightning_fed.federation.rounds.consensus import Consensus
 from lightning_fed.federation.selection import call_plugins
 from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.federation.trainer.checkpointing import Checkpointing
-from lightning_fed.federation.trainer.client_count import ClientCount
 from lightning_fed.federation.trainer.client_setup import ClientSetup
 from lightning_fed.federation.trainer.companion import Companion
 from lightning_fed.federation.trainer.data_loading import DataLoading
@@ -362,6 +361,8 @@ class FederatedStrategy(Algorithm, StrategyHooks):
     @override
     def setup_environment(self) -> None:
         if self._counts_clients:
+            from lightning_fed.federation.trainer.client_count import ClientCount
+
             ClientCount(self, self.fit, self._checkpointing).connect(super().setup_environment)
         else:
             super().setup_environment()
