@@ -28,7 +28,7 @@ class Scored(LightningModule):
         self.retrieval.update(*self.scores(x), torch.zeros(len(x), dtype=torch.long))  # and whose lists are not
         self.log_dict({"auroc": self.auroc, "retrieval": self.retrieval}, on_step=False, on_epoch=True)
         self.log("mean", x.mean(), on_step=False, on_epoch=True, batch_size=torch.tensor(len(x)))
-        self.log("mid", x.mean(), sync_dist=True)
+        self.log("mid", x.mean())
         self.seen.append(x)
         return (x @ self.weight).square().mean()
 
@@ -126,9 +126,9 @@ def test_a_callback_finds_a_loss_on_an_idle_rank(is_automatic, cohort_size):
 
 
 class FollowsStepValue(LightningModule):
-    def __init__(self):
+    def __init__(self, interval):
         super().__init__()
-        self.weight = torch.nn.Parameter(torch.zeros(1))
+        self.weight, self.interval = torch.nn.Parameter(torch.zeros(1)), interval
 
     def training_step(self, x, batch_idx):
         self.log_dict({"loss": (loss := (self.weight - x).square().mean()), "index": float(batch_idx)})
@@ -137,19 +137,21 @@ class FollowsStepValue(LightningModule):
     def configure_optimizers(self):
         optimizer = torch.optim.SGD(self.parameters(), lr=0.05)
         scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0)
-        return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "loss"}
+        return [optimizer], [{"scheduler": scheduler, "monitor": "loss", "interval": self.interval}]
 
 
-def weight_and_indices(devices, sizes):
+def weight_and_indices(devices, sizes, interval):
     trainer, indices = silent_trainer(FedAvgStrategy(), devices=devices, max_epochs=4), []
-    trainer.log_every_n_steps, trainer.logger = 1, DummyLogger()
+    trainer.log_every_n_steps, trainer.logger = 3, DummyLogger()
     trainer.logger.log_metrics = lambda metrics, step: indices.append(metrics.get("index"))
     data = ClientLoaders([DataLoader(torch.full((size,), 4.0 * client)) for client, size in enumerate(sizes)])
-    trainer.fit(module := FollowsStepValue(), data)
+    trainer.fit(module := FollowsStepValue(interval), data)
     return [module.weight.item(), *indices]
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("sizes", [(2, 2), (2, 5), (5, 2)])
-def test_a_scheduler_and_the_logger_get_current_step_values(sizes):
-    assert run_ranks(2, weight_and_indices, 2, sizes)[0] == pytest.approx(weight_and_indices(1, sizes))
+@pytest.mark.parametrize("interval", ["epoch", "step"])
+def test_a_scheduler_and_the_logger_get_current_step_values(sizes, interval):
+    expected = weight_and_indices(1, sizes, interval)
+    assert run_ranks(2, weight_and_indices, 2, sizes, interval)[0] == pytest.approx(expected)

@@ -1,13 +1,13 @@
 """What ``self.log`` means when one module is many clients on many ranks.
 
-Inside a step hook, ``self.log`` of the user's module is caught: a step value becomes the mean over this rank's clients,
+Inside a step hook, ``self.log`` of the user's module is caught: a step value becomes the mean over the step's clients,
 an epoch value the mean over all clients of all ranks (weighted by batch size, as Lightning weights batches). Names stay
 the user's. Ranks may have logged different things, or nothing: what is published is the union, on every rank.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial, partialmethod
@@ -127,7 +127,6 @@ class ClientLogs:
         batch_size: the last one that the current step has passed to ``self.log``.
         also_into: receives the epoch's numbers too.
         loaders_of: the suffixes of the loaders for which a name was logged with ``add_dataloader_idx=False``.
-        synced: the names that were logged on steps with ``sync_dist=True``, or that a scheduler monitors.
     """
 
     module: LightningModule
@@ -149,7 +148,6 @@ class ClientLogs:
     batch_size: int | None = field(default=None, init=False)
     also_into: Logs | None = field(default=None, init=False)
     loaders_of: dict[str, set[str]] = field(default_factory=dict, kw_only=True)
-    synced: set[str] = field(default_factory=set, init=False)
 
     def __post_init__(self) -> None:
         # Dynamo would trace into the bookkeeping, and compile the user's step anew whenever a sum has changed.
@@ -237,8 +235,6 @@ class ClientLogs:
             scalar = scalar.reshape(()) if scalar.numel() == 1 else scalar
             scalars = scalar.expand(len(self._clients)).unbind() if len(self._clients) > 1 else [scalar]
             self._step_values.setdefault(name, ({}, entry))[0].update(zip(self._clients or (-1,), scalars))
-            if sync_dist and not rank_zero_only:
-                self.synced.add(name)
         if on_epoch and (isinstance(value, Metric) or not self._is_padding):
             self.entries[name] = entry
             if isinstance(value, Metric):
@@ -338,17 +334,14 @@ class ClientLogs:
                     entry.metric_attribute, entry.value, entry.weight = None, None, 0.0
                     entry.add(value.double(), weight)
 
-    def share_step(self, gather: Callable[[Any], list[Any]], monitored: Iterable[Any], shares_all: bool) -> bool:
-        """Give all ranks all clients' synced or monitored values of this step; tells whether there are such names."""
-        self.synced |= self._step_values.keys() & monitored
-        mine = {name: each for name, each in self._step_values.items() if shares_all or name in self.synced}
-        plain = {name: [entry.settings, [*map(float, values.values())]] for name, (values, entry) in mine.items()}
-        answers, shared = gather([bool(self.synced), plain]), StepValues()
+    def share_step(self, gather: Callable[[Any], list[Any]], monitored: Container[Any]) -> bool:
+        """Give all ranks all clients' values of this step; tells whether some rank monitors one of them."""
+        mine = {name: [entry.settings, [*map(float, own.values())]] for name, (own, entry) in self._step_values.items()}
+        answers = gather([any(name in monitored or forked(name, "step") in monitored for name in mine), mine])
         for name, (settings, numbers) in (item for _, of_rank in answers for item in of_rank.items()):
-            values = shared.setdefault(name, ({}, LogEntry(*settings)))[0]
+            values = self._shared_values.setdefault(name, ({}, LogEntry(*settings)))[0]
             values.update(enumerate(torch.tensor(numbers, device=self.module.device), len(values)))
-        self._shared_values = shared
-        return any(has_names for has_names, _ in answers)
+        return any(is_monitored for is_monitored, _ in answers)
 
     def take_step_of(self, other: ClientLogs, client: int) -> None:
         """Count the step values that another object has caught as those of a client."""

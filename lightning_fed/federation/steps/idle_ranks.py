@@ -44,7 +44,7 @@ class IdleRanks:
         self._end = 0  # of the phase
         self._first_rates: list[float] = []  # likewise
         self._was_stopping = self._stops_later = False
-        self._epoch_without_synced_logs: int | None = None
+        self._monitors_steps: bool | None = None  # unknown before the first step
         self._repeat: Callable[[], bool] | None = None
         self._outputs: dict[str, Any] | None = None
 
@@ -60,16 +60,13 @@ class IdleRanks:
         return outputs if outputs or index < self._stops[self._federation.exchange.host] else NoOutputs(self._outputs)
 
     def share_logs(self) -> None:
-        """Before a step's values reach the logger, or an epoch's monitors; collective, once if none is synced."""
+        """Before a step's values reach the logger or a monitor; a collective call."""
         trainer: Any = self._local.module.trainer
         every, loop = trainer.log_every_n_steps, trainer.fit_loop.epoch_loop
-        is_due = (every and (loop._batches_that_stepped + 1) % every == 0) or loop.batch_progress.is_last_batch
-        is_stale = self._federation.position.joint_batch.index >= self._stops[0]  # the logger's rank is idle
-        if not (is_due and (is_stale or self._epoch_without_synced_logs != trainer.current_epoch)):
-            return
-        monitored = [config.monitor for config in trainer.lr_scheduler_configs]
-        if not self._local.logs.share_step(self._federation.ranks.gather_plain, monitored, is_stale):
-            self._epoch_without_synced_logs = trainer.current_epoch
+        is_logged = every and (loop._batches_that_stepped + 1) % every == 0
+        if is_logged or loop._is_training_done or self._monitors_steps is not False:
+            is_monitored = self._local.logs.share_step(self._federation.ranks.gather_plain, monitored_in_epoch(trainer))
+            self._monitors_steps = self._monitors_steps or is_monitored
 
     def follow(self, joint: JointBatch, counters: Sequence[Entries], has_later_rates: bool) -> None:
         """A joint step is over, whose hooks may have set rates that apply after the schedulers; a collective call."""
@@ -152,6 +149,14 @@ class IdleRanks:
         work = [{(sampler.sizes[client], int(now[client])) for client in exchange.share_of(cohort, h)} for h in hosts]
         self._stops = [first + max((sampler.work.batches_per_phase(*each) for each in own), default=0) for own in work]
         self._phase, self._end = (joint.round, joint.phase), first + sampler.joint_steps_for(now)
+
+
+def monitored_in_epoch(trainer: Any) -> list[Any]:
+    """The names that schedulers and callbacks may read before an epoch's last step."""
+    validates = not (isinstance(trainer.val_check_interval, float) and trainer.val_check_interval == 1)
+    readers = [config for config in trainer.lr_scheduler_configs if config.interval == "step"]
+    readers += [each for each in trainer.callbacks if validates or getattr(each, "_every_n_train_steps", 0)]
+    return [getattr(each, "monitor", None) for each in readers]
 
 
 def numbers_in(places: Sequence[Entries]) -> list[dict[str, Any]]:
