@@ -94,7 +94,8 @@ class Fit:
     def _follow_changes(self) -> None:
         """User code has run, and a step is about to use what it has changed."""
         check_accumulation(self.federation, self.joint_step.module.trainer)
-        self.growing_rows.follow()
+        self.growing_rows.follow(self.joint_step.local)
+        self.joint_step.phases.freeze()
 
     def receive(self, batch: JointBatch, device: torch.device) -> Any:
         """Load and move the minibatches of the next joint step; returns what Lightning sees of them."""

@@ -71,6 +71,10 @@ class LayerFlags:
                     self._in_steps.setdefault(name, (new, set()))[1].add(client)
         return output
 
+    def is_hidden(self, name: str) -> bool:
+        """Whether a step has changed a flag too late for its own gradient, so that this joint step ignores that."""
+        return name in self._in_steps
+
     def after_forward(self) -> None:
         self._after_forward = self.read()
 
@@ -92,7 +96,7 @@ class LayerFlags:
 
     def end_step(self) -> None:
         self.load(self._postponed)
-        self._of_steps, self._postponed = self._of_steps | self.changes(), {}
+        self._of_steps, self._postponed, self._in_steps = self._of_steps | self.changes(), {}, {}
 
     def state(self, is_validating: bool) -> dict[str, bool]:
         """What steps have changed. A resumed fit does not repeat that if a saved attribute says that it is done."""

@@ -273,7 +273,7 @@ def draw_hooks(p):
     p.flags(**dict.fromkeys((key for key in HOOKS if key != "factor"), 0.1))
     p.flags(**dict.fromkeys(OWN_CALLBACKS, 0.08))
     p.maybe("factor", 0.2, *FACTORS)
-    p.flags(thaws=0.4 * (p.get("encoder") == "unfrozen_later"))
+    p.maybe(p.rng.choice(["thaws", "thaws_in_hook"]), 0.7 * (p.get("encoder") == "unfrozen_later"))
     p.maybe("optimizer", 0.2, "rmsprop", "adagrad", "nesterov", "radam", "lookahead")
     if p.get("scheduler") in ("warm_up", "epochs") and "two_optimizers" not in p:
         p.maybe("frequency", 0.4, 2)

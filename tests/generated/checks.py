@@ -55,7 +55,7 @@ OF_ALL_CLIENTS = (
     *("max_steps", "min_steps", "min_epochs", "stops_itself", "frequency", *VALIDATION),
 )
 BY_LARGEST_CLIENT = {
-    *("warm_up_by_hand", "reads_progress", "rate_by_step", "factor", "thaws"),
+    *("warm_up_by_hand", "reads_progress", "rate_by_step", "factor", "thaws", "thaws_in_hook"),
     *("ends_epoch", "freezes_in_step", "decays_in_step", "on_new_step"),
 }
 FINAL_WRITES = {"shrinks", "writes_vector", "swa", "pruning"}  # after the last validation, and not to clients

@@ -171,6 +171,13 @@ class UnfreezesInStep:
         return loss
 
 
+class UnfreezesInHook:
+    def on_train_batch_start(self, batch, batch_idx):
+        if self.p.get("encoder") == "unfrozen_later" and batch_idx >= 1:
+            self.net.encoder.requires_grad_(True)
+        return super().on_train_batch_start(batch, batch_idx)
+
+
 class HasFactor:
     """For the callbacks that set it."""
 
@@ -199,5 +206,6 @@ HOOKS = {
     "many_logs": LogsInManyWays,
     "probes": EvaluatesInEpochHook,
     "thaws": UnfreezesInStep,
+    "thaws_in_hook": UnfreezesInHook,
     "factor": HasFactor,
 }

@@ -242,7 +242,23 @@ class CountsInOptimizerHook:
         return super().regularized(loss, y) * (1 + 1 / (1 + self.hooked))
 
 
+class EnablesGradients:
+    """In each step, as a GAN does for the network whose turn it is."""
+
+    def training_step(self, batch, batch_idx):
+        if self.training and self.trainer.training and self.trains_bias and self.net.head.bias.is_leaf:
+            self.net.head.bias.requires_grad_(True)
+        return super().training_step(batch, batch_idx)
+
+    def on_train_start(self):
+        super().on_train_start()
+        self.trains_bias = self.net.head.bias.requires_grad
+
+    trains_bias = False
+
+
 STATE = {
+    "enables_gradients": EnablesGradients,
     "saves_average": SavesAverage,
     "int32": CountsInInt32,
     "resets_counter": ResetsCounter,

@@ -4,6 +4,7 @@ from unittest import mock
 
 import pytest
 import torch
+from torch.testing import assert_close
 
 from tests.generated.checks import Trial
 from tests.generated.fits import fit
@@ -14,6 +15,7 @@ UNEQUAL = {"strategy": "fedavg", "clients": 3, "unequal": 15}  # with 2, 2 and 4
 BY_HAND = UNEQUAL | {"two_optimizers": "together"}
 OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
+THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 PROGRAMS = {
     "asynchronous clients that keep their models, on two ranks": ("ranks", {"strategy": "fedbuff", "evaluate": "both"}),
     "EControl with personalized parameters": ("reference", {"strategy": "econtrol", "own_parameters": "*head.bias"}),
@@ -405,6 +407,16 @@ PROGRAMS = {
         {"strategy": "fedavg", "data": "loaders", "shuffle": True, "datamodule": True, "sampler": "generator"}
         | {"reload_dataloaders_every_n_epochs": 2},
     ),
+    **{
+        f"{name}: {key} within a round, {check}": (check, THAWING | {"strategy": name, key: True, **options})
+        for name, key, check, options in [
+            ("hyperfl", "thaws", "ranks", {}),
+            ("pfedgate", "thaws", "ranks", {}),
+            ("dynamic-reduction", "thaws", "ranks", {"random_hook": True}),
+            ("heterofl", "thaws", "resume", {}),
+            ("heterofl", "thaws_in_hook", "resume", {}),
+        ]
+    },
 }
 
 
@@ -512,7 +524,18 @@ def test_an_optimizer_of_layers_that_the_strategy_freezes_is_explained(in_tmp_pa
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("strategy", ["heterofl", "pfedgate"])
-def test_a_step_with_substituted_weights_cannot_unfreeze(strategy, in_tmp_path):
-    with pytest.raises(Outcome, match="substitutes of the weights"):
-        fit({"strategy": strategy, "encoder": "unfrozen_later", "thaws": True})
+def test_a_step_with_masked_weights_cannot_unfreeze_before_its_forward_pass(in_tmp_path):
+    class Unfreezing(Classifier):
+        def forward(self, x):
+            self.net.encoder.requires_grad_(self.global_step > 0)
+            return super().forward(x)
+
+    with mock.patch("tests.generated.module.Classifier", Unfreezing), pytest.raises(Outcome, match="substitutes of"):
+        fit({"strategy": "heterofl", "encoder": "unfrozen_later"})
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("options", [{}, {"two_optimizers": "together"}])
+def test_a_step_does_not_unfreeze_what_a_phase_keeps_fixed(options, in_tmp_path):
+    program = {"strategy": "fedrep", **options}
+    assert_close(fit(program | {"enables_gradients": True}).weights, fit(program).weights, rtol=0, atol=0)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
@@ -18,6 +18,7 @@ from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.columns import Columns
 from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.steps.local_step import LocalStep
 
 
 class GrowingRows:
@@ -57,10 +58,17 @@ class GrowingRows:
     def _unfrozen(self) -> list[str]:
         return self._held([name for name, parameter in self.frozen.items() if parameter.requires_grad])
 
-    def follow(self) -> None:
+    def follow(self, local: LocalStep) -> None:
         """User code has run, and an optimizer may step next."""
-        if self.frozen and (names := self._unfrozen()):
+        if not (self.frozen and (names := self._unfrozen())):
+            return
+        # All clients of a joint step need masks of the same layers. Substitutes are gone before the backward pass.
+        if not (all(map(local.flags.is_hidden, names)) if local.has_context else self._has_substitutes()):
             self._grow(names, {})
+            local.show_context()
+
+    def _has_substitutes(self) -> bool:
+        return any(not isinstance(each, nn.Parameter) for each in self._module.parameters())
 
     def agree(self, ends_round: bool) -> None:
         """Give all ranks the same rows, also those whose clients were idle; a collective call."""
@@ -97,7 +105,7 @@ class GrowingRows:
             if option := self._unsupported():
                 raise ValueError(f"{option} needs a fixed set of trainable parameters.")
             if not {*bank.parameters} <= {*self._module.parameters()}:
-                raise ValueError("training_step computes with substitutes of the weights, so use an epoch hook.")
+                raise ValueError("training_step computes with substitutes of the weights, so use a hook.")
             self._rows_changed()
             client = bank.bound
             bank.put_away()

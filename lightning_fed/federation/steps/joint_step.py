@@ -52,7 +52,7 @@ class JointStep:
         self.federation, self.module, self.bank = federation, module, federation.bank
         self._trainer = module.trainer
         self.local = federation.class_for(LocalStep)(federation, module)
-        self._phases = PhaseSettings(federation, module)
+        self.phases = PhaseSettings(federation, module)
         self._result = ClosureResult(closure_loss=None)
         self._profiler = module.trainer.profiler  # type: ignore[attr-defined]  # Lightning sets, but never declares it
         self._manual_steps = [1] * 4  # see `run_manual`
@@ -128,7 +128,7 @@ class JointStep:
         lightning = self.hooks.of_client(lightning)
         self.runs_clients = True
         try:
-            with self.federation.state.on_compute_device(), self._phases.applied(joint.phase):
+            with self.federation.state.on_compute_device(), self.phases.applied(joint.phase):
                 outcomes = self._take_step(joint, optimizer, closure, step, lightning)
         finally:
             self.runs_clients = False
@@ -281,7 +281,7 @@ class JointStep:
                 owner[name] = start
             with state.on_compute_device(), self.local.turn(part), self.manual.intercepted():
                 self.hooks.start(part)
-                with self._phases.applied(joint.phase):
+                with self.phases.applied(joint.phase):
                     output = self.manual.training_step(step, *args, **kwargs)
                 self.hooks.end(output, part)
             is_early = part.client in self._last_batches.early

@@ -136,10 +136,13 @@ class LocalStep:
         self.part = part
         self.passes.part, self.passes.seed = part, self.seed_of(part)
         seed_generators(self.passes.seed, self.device)
-        if self.has_context:
-            context = self.context_of([part.client])
-            self.module.__dict__["client_context"] = {name: value[0] for name, value in context.items()}
+        self.show_context()
         self.bank.rows.align()
+
+    def show_context(self) -> None:
+        if self.has_context and self.part is not None:
+            context = self.context_of([self.part.client])
+            self.module.__dict__["client_context"] = {name: value[0] for name, value in context.items()}
 
     def turn(self, part: ClientBatch) -> AbstractContextManager[Any]:
         """The same, and a context for the client's hooks and its step, which catches what they log."""
@@ -173,11 +176,13 @@ class LocalStep:
 
         with nullcontext() if self.context_is_empty else self.precision.train_step_context():
             try:
-                return self.federation.algorithm.run_training_step(run, batch, context)
+                output = self.federation.algorithm.run_training_step(run, batch, context)
             except MissingForward:
                 if has_skipped or (has_skipped is None and run() is None):
                     return None
                 raise
+        self.follow_changes()
+        return output
 
     def seed_of(self, part: ClientBatch) -> int:
         """From which a client's random numbers in this local step are drawn."""

@@ -23,6 +23,7 @@ class PhaseSettings:
 
     def __init__(self, federation: Federation, module: LightningModule) -> None:
         self._federation, self._module, self._phases = federation, module, federation.phases
+        self._running: tuple[int, Patches] | None = None  # a phase, and what undoes its settings
         self._select()
 
     def _select(self) -> None:
@@ -40,17 +41,26 @@ class PhaseSettings:
     @contextmanager
     def applied(self, phase: int) -> Iterator[None]:
         """Frozen parameters get no gradient, so optimizers skip them. Callbacks and checkpoints see no change."""
-        if self._rows is not self._federation.bank.rows:
-            self._select()
         with Patches() as undo:
-            if self._frozen[phase] and not self._module.automatic_optimization:
+            if self._phases[phase].trains is not None and not self._module.automatic_optimization:
                 undo.wrap(self._module, "manual_backward", backward_if_trained)
-            for parameter in (each for each in self._frozen[phase] if each.requires_grad):
-                parameter.requires_grad_(False)
-                undo.callback(parameter.requires_grad_, True)
+            undo.callback(setattr, self, "_running", self._running)
+            self._running = phase, undo
+            self.freeze()
             if self._phases[phase].after_mix:
                 self._leave_schedule(undo)
             yield
+
+    def freeze(self) -> None:
+        """Freeze what the running phase does not train, also if a step has just unfrozen it."""
+        if self._running is None:
+            return
+        if self._rows is not self._federation.bank.rows:
+            self._select()
+        phase, undo = self._running
+        for parameter in (each for each in self._frozen[phase] if each.requires_grad):
+            parameter.requires_grad_(False).grad = None
+            undo.callback(parameter.requires_grad_, True)
 
     def _leave_schedule(self, undo: ExitStack) -> None:
         """Fine-tuning matters most after the last round, when a schedule has decayed to almost nothing."""

@@ -26,7 +26,7 @@ from lightning_fed.strategies.submodels.static_norm import (
 )
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy, Part
 
-FROZEN_LATER = "frozen_after_narrowing"  # in a checkpoint's settings
+FROZEN_LATER, UNFROZEN_LATER = "frozen_after_narrowing", "unfrozen_after_narrowing"  # in a checkpoint's settings
 
 
 class WidthStrategy(MaskedStrategy):
@@ -44,7 +44,7 @@ class WidthStrategy(MaskedStrategy):
 
     _head_kind: Kind = "layers"
     _searched: frozenset[str] = frozenset()  # the parameters that have been trainable, and so are narrowed
-    _has_searched = False
+    _stored: dict[str, list[str]] | None = None  # those two settings, until the first search
 
     def __init__(
         self,
@@ -76,14 +76,18 @@ class WidthStrategy(MaskedStrategy):
     def prepare(self, module: nn.Module) -> None:
         self.head.find(module, kind=self._head_kind)
         if self._resume is not None or not self.fit.has_clients_of(self._connected_module):
-            stored = self._resume.header["settings"].get(FROZEN_LATER, ()) if self._resume is not None else ()
-            self._searched, self._has_searched = frozenset(stored), False
+            settings = self._resume.header["settings"] if self._resume is not None else {}
+            self._stored = {key: settings.get(key, []) for key in (FROZEN_LATER, UNFROZEN_LATER)}
+            self._searched = frozenset(self._stored[FROZEN_LATER])
 
     @property
     @override
     def fixed_settings(self) -> dict[str, Any]:
-        frozen = sorted(self._searched - self._trainable() if self._has_searched else self._searched)
-        return super().fixed_settings | ({FROZEN_LATER: frozen} if frozen else {})
+        changes = self._stored or {}
+        if not changes and self._searched:
+            trainable, searched = self._trainable(), self._searched
+            changes = {FROZEN_LATER: sorted(searched - trainable), UNFROZEN_LATER: sorted(trainable - searched)}
+        return super().fixed_settings | {key: names for key, names in changes.items() if names}
 
     @override
     def on_train_start(self) -> None:
@@ -101,11 +105,13 @@ class WidthStrategy(MaskedStrategy):
 
     @torch.enable_grad()
     def _find_channels(self) -> None:
-        module, self._searched, self._has_searched = self._connected_module, self._searched | self._trainable(), True
+        self._searched |= self._trainable().difference(self._stored[UNFROZEN_LATER] if self._stored else ())
+        module, self._stored = self._connected_module, None
+        narrowed = {parameter for name, parameter in self.bank.named_parameters() if name in self._searched}
         with isolated(module, attributes=False), ExitStack() as undo:  # reading a weight may iterate its spectral norm
-            for name, parameter in self.bank.named_parameters():
+            for parameter in module.parameters():
                 undo.callback(parameter.requires_grad_, parameter.requires_grad)
-                parameter.requires_grad_(name in self._searched)
+                parameter.requires_grad_(parameter in narrowed)
             forward = partial(self.head.read, module, next(self._minibatches_of(self.exchange.clients[0]))[0])
             self._narrowings = narrowings(module, forward, {*self.widths} - {1}, self.head.names, self.allow_inexact)
         self._scaled = {name for each in self._narrowings.values() for name in each.narrowed if self.scaler}
