@@ -6,6 +6,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import LambdaCallback
 from module_zoo import FEATURES
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -56,3 +57,24 @@ def test_the_server_does_not_decay_a_layer_for_the_rounds_in_which_it_was_frozen
     strategy = FedAvgStrategy(num_clients=2, server_optimizer=partial(torch.optim.SGD, lr=1.0, weight_decay=0.5))
     silent_trainer(strategy, max_epochs=3).fit(module, DataLoader(TensorDataset(x, x[:, :1]), 4))
     torch.testing.assert_close([module.body.weight, module.head[1].weight], [body / 8, head / 2])
+
+
+class Rebuilding(Regression):
+    """Loading creates its frozen layer anew, with ``requires_grad=True``."""
+
+    def on_load_checkpoint(self, checkpoint):
+        self.head = self.make_head()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.body.parameters(), lr=0.1)
+
+
+@pytest.mark.parametrize("kind", [Regression, Rebuilding])
+def test_a_fit_resumes_with_the_trained_layers_of_its_checkpoint(kind, tmp_path):
+    x, states = torch.randn(24, FEATURES), []
+    for path in (None, tmp_path / "0.ckpt"):
+        saves = LambdaCallback(on_train_epoch_end=lambda t, _: t.save_checkpoint(tmp_path / f"{t.current_epoch}.ckpt"))
+        trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=2, callbacks=[] if path else [saves])
+        trainer.fit(module := kind("unfrozen"), DataLoader(TensorDataset(x, x[:, :1]), 4), ckpt_path=path)
+        states.append(module.state_dict())
+    torch.testing.assert_close(*states, rtol=0, atol=0)

@@ -107,13 +107,15 @@ class ClientSetup:
 
     @contextmanager
     def _as_saved(self, module: LightningModule, fitting: bool) -> Iterator[None]:
-        """Inside, the parameters in the rows of a checkpoint to evaluate are trainable; a fit may freeze some."""
-        resume = None if fitting else self._checkpointing.resume
+        """Inside, exactly the parameters in the rows of a checkpoint are trainable."""
+        resume = None if fitting and rows_include_frozen(module) else self._checkpointing.resume
         names = {name for name, _ in resume.header.get("layers", {}).get("rows", ())} if resume else set()
-        frozen = [each for name, each in module.named_parameters() if name in names and not each.requires_grad]
+        parameters = dict(module.named_parameters())
+        has_all = bool(names) and names <= parameters.keys()
         with ExitStack() as undo:
-            for parameter in frozen:
-                undo.callback(parameter.requires_grad_(True).requires_grad_, False)
+            for name, parameter in parameters.items():
+                if parameter.requires_grad != (is_saved := name in names) and (is_saved or has_all):
+                    undo.callback(parameter.requires_grad_(is_saved).requires_grad_, not is_saved)
             yield
 
     def _setup_clients(self, strategy: StrategyHooks, module: LightningModule, fitting: bool) -> None:
