@@ -1,5 +1,7 @@
 """Epoch results on two ranks, of which one has fewer minibatches or no sampled client."""
 
+import warnings
+
 import pytest
 import torch
 from federations import silent_trainer
@@ -155,3 +157,23 @@ def weight_and_indices(devices, sizes, interval):
 def test_a_scheduler_and_the_logger_get_current_step_values(sizes, interval):
     expected = weight_and_indices(1, sizes, interval)
     assert run_ranks(2, weight_and_indices, 2, sizes, interval)[0] == pytest.approx(expected)
+
+
+def warns_of_first_rank(is_guarded, cohort_size):
+    class Scaling(FollowsStepValue):
+        def on_train_batch_start(self, x, batch_idx):
+            if self.trainer.is_global_zero or not is_guarded:
+                self.scale.fill_(2)
+
+    (module := Scaling("epoch")).register_buffer("scale", torch.ones(1))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer = silent_trainer(FedAvgStrategy(num_clients=2, cohort_size=cohort_size), devices=2, max_epochs=2)
+        trainer.fit(module, DataLoader(torch.ones(4)))
+    return sum("changed the buffer 'scale'" in str(each.message) for each in caught)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("is_guarded", "cohort_size", "expected"), [(True, 2, 1), (False, 2, 0), (False, 1, 0)])
+def test_a_buffer_that_only_the_first_rank_sets(is_guarded, cohort_size, expected):
+    assert run_ranks(2, warns_of_first_rank, is_guarded, cohort_size)[0] == expected
