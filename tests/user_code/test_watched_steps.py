@@ -218,3 +218,15 @@ def test_a_callback_is_told_that_it_collects_the_outputs_of_one_client(read, cho
     collected = []
     assert count_warnings("outputs are one client's", ReturnsInputs(), [Collects()]) == warnings
     assert len(collected) == calls and all(each is not None for each in collected)
+
+
+@pytest.mark.parametrize(("name", "cohort_size", "warns"), [("loss", 2, True), ("loss", 4, False), ("mark", 2, False)])
+def test_a_step_that_reads_the_value_of_other_clients(name, cohort_size, warns):
+    def use(self, loss):
+        previous = self.trainer.callback_metrics.get(name, 0)
+        self.log("loss", loss)
+        self.trainer.callback_metrics["mark"] = torch.tensor(float(self.global_step))
+        return loss / (1 + previous)
+
+    assert bool(count_warnings("before logging it", module := Running(use), cohort_size=cohort_size)) == warns
+    assert module.trainer.callback_metrics["mark"] == STEPS - 1

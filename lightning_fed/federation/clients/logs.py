@@ -7,11 +7,12 @@ the user's. Ranks may have logged different things, or nothing: what is publishe
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial, partialmethod
-from itertools import takewhile
+from itertools import product, takewhile
 from numbers import Number
 from operator import attrgetter
 from typing import Any
@@ -127,6 +128,7 @@ class ClientLogs:
         batch_size: the last one that the current step has passed to ``self.log``.
         also_into: receives the epoch's numbers too.
         loaders_of: the suffixes of the loaders for which a name was logged with ``add_dataloader_idx=False``.
+        read_from_others: the names of the Trainer's metrics that clients have read without having their own value.
     """
 
     module: LightningModule
@@ -148,6 +150,7 @@ class ClientLogs:
     batch_size: int | None = field(default=None, init=False)
     also_into: Logs | None = field(default=None, init=False)
     loaders_of: dict[str, set[str]] = field(default_factory=dict, kw_only=True)
+    read_from_others: set[str] = field(default_factory=set, init=False)
 
     def __post_init__(self) -> None:
         # Dynamo would trace into the bookkeeping, and compile the user's step anew whenever a sum has changed.
@@ -311,6 +314,26 @@ class ClientLogs:
             f"A logged {type(metric).__name__} is not an attribute of {type(self.module).__name__}. Assign the metric "
             "to an attribute in __init__."
         )
+
+    @property
+    def is_in_turn(self) -> bool:
+        return bool(self._clients)
+
+    def forget(self, clients: Iterable[int]) -> None:
+        """These clients go on logging on another rank."""
+        for client, (of_clients, _) in product(clients, self._earlier_values.values()):
+            of_clients.pop(client, None)
+
+    def warn_of_reads(self) -> None:
+        """Warn if a turn of this joint step has read a step value that other clients have logged."""
+        for name in self._step_values if self.read_from_others else ():
+            if {name, forked(name, "step")} & self.read_from_others:
+                warnings.warn(
+                    f"A client has read {name!r} from the Trainer's metrics before logging it, and got a mean over "
+                    "clients. If training depends on the previous value, keep it in an attribute of the module.",
+                    stacklevel=1,
+                )
+        self.read_from_others.clear()
 
     def own_values(self) -> Iterator[tuple[str, Tensor, LogEntry]]:
         """What the client whose turn it is has logged on steps last, by name; nothing if it is nobody's."""

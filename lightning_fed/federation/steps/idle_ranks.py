@@ -146,6 +146,7 @@ class IdleRanks:
         turns = sampler.turns_in(joint.round)
         first, now = sum(map(sampler.joint_steps_for, turns[: joint.phase])), turns[joint.phase]
         cohort, hosts = np.flatnonzero(turns.any(axis=0)), range(self._federation.layout.num_hosts)
+        self._local.logs.forget({*cohort.tolist()} - {*exchange.share_of(cohort).tolist()})
         work = [{(sampler.sizes[client], int(now[client])) for client in exchange.share_of(cohort, h)} for h in hosts]
         self._stops = [first + max((sampler.work.batches_per_phase(*each) for each in own), default=0) for own in work]
         self._phase, self._end = (joint.round, joint.phase), first + sampler.joint_steps_for(now)

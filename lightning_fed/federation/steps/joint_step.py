@@ -340,6 +340,8 @@ class JointStep:
         if self._idle_ranks is not None:
             self._idle_ranks.after_schedulers()
             self._idle_ranks.share_logs()
+        if self.federation.num_clients > 1:
+            self.local.logs.warn_of_reads()
         with self.hooks.named("training_step"):  # callbacks may log the same names in this hook
             self.local.logs.publish_step()
         self.local.flags.end_step()

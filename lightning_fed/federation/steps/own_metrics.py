@@ -39,4 +39,30 @@ class OwnMetrics:
                 own[on_step] = value
             elif kind == "progress_bar_metrics" and entry.prog_bar:
                 own[on_step] = convert_tensors_to_scalars(value)
-        return {**metrics, **own} if own else metrics
+        return ClientMetrics(metrics, own, logs.read_from_others) if logs.is_in_turn else metrics
+
+
+class ClientMetrics(dict[str, Any]):
+    """The Trainer's metrics with a client's own values. It passes writes on, and records reads of other values."""
+
+    def __init__(self, common: dict[str, Any], own: dict[str, Any], read: set[str]) -> None:
+        super().__init__(common | own)
+        self._common, self._own, self._read = common, own, read
+
+    def __getitem__(self, name: str) -> Any:
+        if name in self and name not in self._own:
+            self._read.add(name)
+        return super().__getitem__(name)
+
+    def get(self, name: str, default: Any = None) -> Any:
+        return self[name] if name in self else default  # noqa: SIM401
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        self.update({name: value})
+
+    def update(self, *args: Any, **kwargs: Any) -> None:
+        super().update(written := dict(*args, **kwargs))
+        self._common.update(written)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, ([*self.items()],)
