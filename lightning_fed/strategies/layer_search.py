@@ -117,7 +117,16 @@ def conclusive_run(module: LightningModule, batch: Any) -> Run | None:
     if not run.has_failed or run.is_complete:
         return run
     run = traced(module, batch, partial(call_forward, module), evaluates=True)
-    return run if run.is_complete else None
+    if run.is_complete:
+        return run
+    run = traced(module, batch, partial(losses_with_optimizers, module))
+    return None if run.has_failed else run
+
+
+def losses_with_optimizers(module: LightningModule, batch: Any) -> Any:
+    """For a step that reads its learning rate."""
+    module.trainer.strategy.setup_optimizers(module.trainer)
+    return training_losses(module, batch)
 
 
 def evaluated_layers(module: Any, batch: Any) -> Iterator[Collection[str]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import glob
 import io
 from collections.abc import Iterable, Mapping, Sequence
+from copy import copy as shallow_copy
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -15,7 +16,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 from torch.optim.swa_utils import AveragedModel
 
-from lightning_fed._lightning import StochasticWeightAveraging, WeightAveraging
+from lightning_fed._lightning import StochasticWeightAveraging, WeightAveraging, rank_zero_warn
 from lightning_fed.checks import check_counts, check_names
 from lightning_fed.compat.storage import upgrade_checkpoint
 from lightning_fed.federation.checkpoints.durable_files import followed, path_of, read_mapped
@@ -99,6 +100,16 @@ def pooled_head(state: Iterable[str]) -> str | None:
     return next((name.removesuffix(f".{POOL}.keys") for name in state if name.endswith(f".{POOL}.keys")), None)
 
 
+def without_copied_pools(state: dict[str, Any], module: nn.Module) -> dict[str, Any]:
+    """A hook that copies the head copies its pool too, which a new module's copy lacks."""
+    state = shallow_copy(state)  # with its metadata
+    while head := pooled_head(state.keys() - module.state_dict().keys()):
+        rank_zero_warn(f"{head!r} is a copy of the head, and is loaded without its FedIns pool.")
+        for name in [name for name in state if name.startswith(f"{head}.{POOL}.")]:
+            del state[name]
+    return state
+
+
 def add_pool(
     module: nn.Module, head: nn.Linear, layers: Sequence[str], size: int, top_k: int, seed: int = 0
 ) -> InstancePool:
@@ -131,7 +142,7 @@ def load_fedins(module: AnyModule, checkpoint: str | Path) -> AnyModule:
     if pool_of(module) is not None:
         raise ValueError(f"This {type(module).__name__} already has a FedIns pool. Pass a new instance.")
     add_stored_pool(module, head_name, state)
-    module.load_state_dict(state, strict=getattr(module, "strict_loading", True))
+    module.load_state_dict(without_copied_pools(state, module), strict=getattr(module, "strict_loading", True))
     return module.eval()
 
 

@@ -9,7 +9,13 @@ from typing_extensions import override
 
 from lightning_fed._lightning import Trainer, TrainerFn, rank_zero_warn
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
-from lightning_fed.strategies.personalized.instance_setup import PoolSettings, packed_pool, pooled_head, unpack_pool
+from lightning_fed.strategies.personalized.instance_setup import (
+    PoolSettings,
+    packed_pool,
+    pooled_head,
+    unpack_pool,
+    without_copied_pools,
+)
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
 
 
@@ -29,8 +35,9 @@ class KeepingPool(PersonalizedStrategy):
 
     @override
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
-        if self.lightning_module is not None and (head := pooled_head(checkpoint["state_dict"])):
-            self.pool_settings.add_to(self.lightning_module, derive_seed(Stream.MODEL, self.seed), head)
+        if (module := self.lightning_module) is not None and (head := pooled_head(checkpoint["state_dict"])):
+            self.pool_settings.add_to(module, derive_seed(Stream.MODEL, self.seed), head)
+            checkpoint = {**checkpoint, "state_dict": without_copied_pools(checkpoint["state_dict"], module)}
         super().load_model_state_dict(checkpoint, strict)
 
     @override
