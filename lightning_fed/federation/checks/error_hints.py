@@ -26,6 +26,11 @@ def add_hints(error: BaseException, federation: Federation, module: nn.Module | 
         )
     _augment_message(
         error,
+        pattern="'ClientLoaders' object has no attribute",
+        new_message=f"{error}. It holds one loader per client: use .loader(k) for that of client k.",
+    )
+    _augment_message(
+        error,
         pattern="optimizer got an empty parameter list",
         new_message=f"{error}. Strategies such as FedIns and FFA-LoRA freeze layers before configure_optimizers. "
         "Create no optimizer for layers that are all frozen.",
