@@ -435,6 +435,8 @@ class Trial:
             raise Skipped("the rewritten program is refused", *refusal.args) from refusal
         if "snapshot" in self.p and any("so a new federation starts" in text for text in run.warnings):
             raise Skipped("the second fit has warned that it starts anew")
+        if "extra_state" in self.p and any("instead of their own count" in text for text in run.warnings):
+            raise Skipped("the rewritten program has warned that its hook gives all clients a rounded mean")
         if "uses_next_rate" in self.p and any("before the scheduler's step" in text for text in run.warnings):
             raise Skipped("the rewritten program has warned that its hook sees the earlier rate")
         compare_weights(run, expected.weights, 1e-8 if "precision" not in self.p else 0.01)
@@ -453,7 +455,8 @@ class Trial:
             raise Skipped("the fit has warned that its ranks drift apart")
         if any("has called a collective" in text for text in run.warnings):
             raise Wrong("warns of a collective")
-        run.logged.pop("train_loss_step", None)  # covers only the rank's own clients
+        if options or {"early_stopping", "stops_itself", "ends_epoch"} & {*self.p}:
+            run.logged.pop("train_loss_step", None)  # includes padding, or was not known to be the last and shared
         self.same_as(self.run, run, 1e-6)
 
     def replicas(self):

@@ -417,6 +417,8 @@ PROGRAMS = {
             ("heterofl", "thaws_in_hook", "resume", {}),
         ]
     },
+    "FedIns resumes with a copy of its head": ("resume", {"strategy": "fedins", "snapshot": True}),
+    "the head of a step that reads its rate": ("runs", {"strategy": "fedrep", "snapshot": True, "reads_rate": True}),
 }
 
 
@@ -501,6 +503,16 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"keeps_gradients": True, "branch": True}, "optimizer_zero_grad keeps", True),
         ({"keeps_gradients": True}, "optimizer_zero_grad keeps", False),
         ({"teacher": True, "cohort_size": 2}, "keeps its own 'teacher.", True),
+        ({"rewritten": "reloads_weights", "extra_state": True, "unequal": 32}, "instead of their own count", True),
+        ({"rewritten": "reloads_weights", "extra_state": True}, "instead of their own count", False),
+        ({"strategy": "ditto", "shrinks": True}, "only Ditto's global model", True),
+        ({"strategy": "ditto", "encoder": "unfrozen_later", "averaging": "ema"}, "only Ditto's global model", False),
+        *(
+            ({"strategy": name, "shrinks": True}, "in which clients differ", True)
+            for name in ("gossip", "fedper", "local")
+        ),
+        *(({"strategy": name, "shrinks": True}, "in which clients differ", False) for name in ("fedavg", "econtrol")),
+        ({"strategy": "gossip", "averaging": "ema"}, "in which clients differ", False),
         ({"teacher": True}, "keeps its own", False),
         ({"rewritten": "second_fit", "snapshot": True}, "a new federation starts", True),
         ({"rewritten": "second_fit", "teacher": True}, "a new federation starts", False),

@@ -46,6 +46,13 @@ class ResetNumbers:
             if is_mean and number not in starts and after.get(path, 0) in starts:
                 self._known.add(place.name)
                 self._paths.append(path)
+            elif is_rounded(number, after.get(path)) and {*map(type, of_clients.get(path, ()))} == {int}:
+                self._known.add(place.name)
+                rank_zero_warn(
+                    f"An epoch hook has replaced {expression(path)}, which showed the clients' mean {number:.6g}, by "
+                    f"{after[path]}, so all clients continue from that instead of their own count. If the hook only "
+                    "saves and restores it, keep it in an integer buffer."
+                )
 
     def warn(self) -> None:
         """Name the numbers that were noted since the last call."""
@@ -57,6 +64,10 @@ class ResetNumbers:
             "and not their total. If it needs figures of all clients, use torchmetrics.SumMetric for a count or "
             "torchmetrics.MeanMetric for an average, as an attribute of the module."
         )
+
+
+def is_rounded(before: Any, after: Any) -> bool:
+    return type(before) is float and type(after) is int and after > 1 and abs(after - before) < 1
 
 
 def warn_of_reset_counts(name: str, before: Any, after: Any) -> None:

@@ -102,6 +102,8 @@ def spread(federation: Federation, written: list[Tensor]) -> None:
                 "values replace what clients have trained since. Validate once an epoch. If a layer initializes "
                 "itself in its first call, run that call before the fit."
             )
+        if rows is bank.rows:
+            warn_of_lost_differences(federation, changed & (new != 0), old)
         rows.overwrite(new, changed)
         changed, new = changed.to(rows.matrix.device), new.to(rows.matrix.device)
         if rows is bank.buffers:
@@ -109,6 +111,18 @@ def spread(federation: Federation, written: list[Tensor]) -> None:
             federation.state.models.overwrite_buffers(changed, old, new)
         else:
             algorithm.overwrite(changed[: bank.num_shared], new[: bank.num_shared])
+
+
+def warn_of_lost_differences(federation: Federation, changed: Tensor, mean: Tensor) -> None:
+    """Warn if weights that the next round would have left different among clients are about to become equal."""
+    bank, algorithm = federation.bank, federation.algorithm
+    own = slice(bank.num_shared if has_model_per_round(algorithm) and algorithm.has_consensus else 0, None)
+    for row in bank.rows.matrix[:1, own].to(mean):
+        if (changed[own].to(mean.device) & ~torch.isclose(row, mean[own])).any():
+            rank_zero_warn(
+                "An epoch hook has changed weights in which clients differ. It saw their mean, and all clients now "
+                "get its result in place of their own values. To change each client's own, use on_train_batch_end."
+            )
 
 
 def spread_counters(federation: Federation, written: Tensor) -> None:

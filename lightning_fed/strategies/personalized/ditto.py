@@ -4,6 +4,7 @@ from typing import Any
 
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_counts, check_numbers, given
 from lightning_fed.federation.algorithm import Local
 from lightning_fed.federation.plan.phases import Phase
@@ -34,6 +35,10 @@ class DittoStrategy(PersonalizedStrategy):
 
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
         g.add_(y, alpha=self.lam).sub_(self.x, alpha=self.lam)  # g + lambda (v - x)
+
+    def overwrite(self, changed: Tensor, model: Tensor) -> None:
+        super().overwrite(changed, model)
+        rank_zero_warn("An epoch hook has changed only Ditto's global model. on_train_batch_end reaches both models.")
 
     @property
     def corrects(self) -> bool:
