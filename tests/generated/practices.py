@@ -11,6 +11,7 @@ from torchmetrics.classification import MulticlassPrecision, MulticlassRecall
 
 from tests.generated.problem import CLASSES
 from tests.generated.state import STATE
+from tests.generated.techniques import TECHNIQUES
 
 
 def first_group(module):
@@ -303,4 +304,5 @@ PRACTICES = {
     "updates_in_step": UpdatesInOptimizerStep,
     "large_base": HasLargeBase,
     **STATE,
+    **TECHNIQUES,
 }

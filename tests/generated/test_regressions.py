@@ -419,6 +419,7 @@ PROGRAMS = {
     },
     "FedIns resumes with a copy of its head": ("resume", {"strategy": "fedins", "snapshot": True}),
     "the head of a step that reads its rate": ("runs", {"strategy": "fedrep", "snapshot": True, "reads_rate": True}),
+    "a step replaces the optimizer's state": ("apart", UNEQUAL | {"replaces_state": True, "optimizer": "adam"}),
 }
 
 

@@ -424,8 +424,10 @@ class ClientBank:
 
     def _end_turn(self, client: int) -> None:
         self.own.detector.adopt_copies()
-        for place, old in self.optimizer_attributes.changes(self.training.entries) if self.own.has_turn else ():
-            self.own.add_place(place, old, {client: place.get()})
+        if self.own.has_turn:
+            self.training.adopt_replaced(client)
+            for place, old in self.optimizer_attributes.changes(self.training.entries):
+                self.own.add_place(place, old, {client: place.get()})
 
     def absorb(self) -> None:
         """Take over what has been put in the place of the module's tensors: new buffers, other ``.data``."""

@@ -169,6 +169,11 @@ class TrainingStates:
         if self.scaler is not None:
             self._bind_scale(self.scaler, client)
 
+    def adopt_replaced(self, client: int) -> None:
+        """The bound client's turn may have assigned an optimizer another ``state``, as ``load_state_dict`` does."""
+        if (stepper := self._stepper(client)) in self._states:
+            self._states[stepper][:] = [optimizer.state for optimizer in self.optimizers]
+
     def put_away(self, client: int) -> None:
         """Keep what the bound client has now."""
         if self.keep_gradients:

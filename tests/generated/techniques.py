@@ -1,0 +1,85 @@
+"""Training techniques whose state is in unusual places, as mixins of ``Classifier``."""
+
+import copy
+import random
+from collections import defaultdict
+
+import numpy as np
+import torch
+from torch import nn
+from torch.ao.quantization import MovingAverageMinMaxObserver
+
+from tests.generated.problem import CLASSES
+
+
+class ObservesRange:
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.observer = MovingAverageMinMaxObserver(0.3)
+
+    def regularized(self, loss, y):
+        self.observer(loss)
+        return super().regularized(loss, y) / (1 + self.observer.max_val.abs())
+
+
+class CopiesToTarget:
+    """Every second step, as DQN does."""
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.target_head = nn.ParameterDict({"bias": torch.zeros(CLASSES)}).requires_grad_(False)
+
+    def training_step(self, batch, batch_idx):
+        if batch_idx % 2:
+            self.target_head.load_state_dict({"bias": self.net.head.bias})
+        return super().training_step(batch, batch_idx)
+
+    def regularized(self, loss, y):
+        return super().regularized(loss, y) + (self.net.head.bias - self.target_head["bias"]).square().sum()
+
+
+class AveragesBeforeZeroGrad:
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.slow = {"bias": torch.zeros(CLASSES, dtype=torch.float64)}
+
+    def on_before_zero_grad(self, optimizer):
+        super().on_before_zero_grad(optimizer)
+        self.slow["bias"].lerp_(self.net.head.bias.detach().double(), 0.4)
+
+    def regularized(self, loss, y):
+        return super().regularized(loss, y) + (self.net.head.bias - self.slow["bias"].to(loss)).square().sum()
+
+
+class RestartsMoments:
+    def on_train_batch_end(self, outputs, batch, batch_idx):
+        super().on_train_batch_end(outputs, batch, batch_idx)
+        if batch_idx == 1:
+            self.trainer.optimizers[0].state.pop(self.net.head.weight, None)
+
+
+class ReplacesOptimizerState:
+    def on_train_batch_start(self, batch, batch_idx):
+        if batch_idx == 1:
+            optimizer = self.trainer.optimizers[0]
+            optimizer.state = defaultdict(dict, {key: copy.deepcopy(each) for key, each in optimizer.state.items()})
+        return super().on_train_batch_start(batch, batch_idx)
+
+
+class HasOtherGenerators:
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.draws = np.random.default_rng(1), np.random.RandomState(2), random.Random(3)
+
+    def regularized(self, loss, y):
+        return super().regularized(loss, y) * sum(each.random() for each in self.draws)
+
+
+TECHNIQUES = {
+    "observes_range": ObservesRange,
+    "copies_to_target": CopiesToTarget,
+    "averages_early": AveragesBeforeZeroGrad,
+    "restarts_moments": RestartsMoments,
+    "replaces_state": ReplacesOptimizerState,
+    "other_generators": HasOtherGenerators,
+}
