@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import itertools
 import zlib
 from argparse import Namespace
@@ -19,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed.module_state.checksums import crc32
 from lightning_fed.module_state.generators import is_generator, position_bytes
 from lightning_fed.module_state.objects import LIBRARIES, closure_of, walk
@@ -31,6 +32,7 @@ TORCH_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
 HOLDERS = (SimpleNamespace, Namespace, Dataset)
 FRAMEWORK = {*vars(LightningModule())}
 MODULE_ATTRIBUTE = "the module's attribute"
+ATTACHED = "the attribute"
 
 Name = tuple[str, str]  # the kind of value, such as "the global", and an expression for it
 Found = Iterator[tuple[Name, Any]]
@@ -49,7 +51,17 @@ def outside_values(module: nn.Module) -> dict[Name, Any]:
         is_held = name[1].startswith(in_callbacks)
         return isinstance(value, Iterator) or (is_state and (name[0] != MODULE_ATTRIBUTE or is_held))
 
-    return checksums_of(each for each in found if is_outside(*each))
+    return checksums_of(each for each in (*found, *attached_values(module, trainer)) if is_outside(*each))
+
+
+def attached_values(module: nn.Module, trainer: Any) -> Found:
+    """The public attributes of parameters, the data module and the Trainer, other than its settings."""
+    owners = {**dict(module.named_parameters()), "trainer": trainer, "datamodule": getattr(trainer, "datamodule", None)}
+    settings = inspect.signature(Trainer).parameters
+    for path, owner in owners.items():
+        for key, value in getattr(owner, "__dict__", {}).items():
+            if not key.startswith("_") and key not in settings:
+                yield (ATTACHED, f"{path}.{key}"), value
 
 
 def reachable(roots: Iterable[tuple[Name, Any]], limit: int) -> Found:

@@ -2,6 +2,7 @@
 
 import math
 import warnings
+from collections import deque
 
 import pytest
 import pytorch_optimizer
@@ -230,3 +231,63 @@ def test_a_step_that_reads_the_value_of_other_clients(name, cohort_size, warns):
 
     assert bool(count_warnings("before logging it", module := Running(use), cohort_size=cohort_size)) == warns
     assert module.trainer.callback_metrics["mark"] == STEPS - 1
+
+
+class Clipping(Callback):
+    def __init__(self, limit, history):
+        self.limit, self.norms = limit, history
+
+    def on_before_optimizer_step(self, trainer, module, optimizer):
+        norm = float(torch.nn.utils.clip_grad_norm_(module.parameters(), self.limit(self.norms)))
+        if self.norms is not None:
+            self.norms += norm if isinstance(self.norms, float) else [norm]
+
+
+@pytest.mark.parametrize(
+    ("limit", "history", "expected"),
+    [
+        (lambda norms: min(norms) if len(norms) > 12 else math.inf, list, 1),
+        (lambda norms: min(norms, default=1), lambda: deque(maxlen=100), 1),
+        (lambda total: 1e-3 * total, float, 1),
+        (lambda norms: math.inf, list, 0),
+        (lambda norms: 1e-3, lambda: None, 0),
+    ],
+)
+def test_a_callback_that_clips_by_the_norms_of_all_clients(limit, history, expected):
+    assert count_warnings("updates Clipping.norms", Net(), [Clipping(limit, history())]) == expected
+
+
+@pytest.mark.parametrize("owner", [lambda self: self.trainer, lambda self: next(self.parameters())])
+@pytest.mark.parametrize("increment", [0, 1])
+def test_a_count_on_the_trainer_or_a_parameter(owner, increment):
+    def use(self, loss):
+        owner(self).seen = getattr(owner(self), "seen", 1) + increment
+        return loss / owner(self).seen
+
+    assert count_warnings(".seen, which the clients of a process share", Running(use)) == increment
+
+
+class SchedulesAfterStep(Net):
+    def __init__(self, schedule, by_loss):
+        super().__init__()
+        self.schedule, self.by_loss, self.automatic_optimization = schedule, by_loss, False
+
+    def on_train_start(self):
+        self.plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(self.trainer.optimizers[0])
+
+    def training_step(self, batch, batch_idx):
+        self.manual_backward(loss := super().training_step(batch, batch_idx))
+        self.optimizers().step()
+        self.schedule(self, loss.item() if self.by_loss else batch_idx)
+
+
+@pytest.mark.parametrize("by_loss", [False, True])
+@pytest.mark.parametrize(
+    ("schedule", "words"),
+    [
+        (lambda self, value: self.plateau.step(value), "with different metrics"),
+        (lambda self, value: self.optimizers().param_groups[0].update(lr=1e-3 / (1 + value)), "training_step sets"),
+    ],
+)
+def test_a_schedule_that_follows_each_clients_step(schedule, words, by_loss):
+    assert bool(count_warnings(words, SchedulesAfterStep(schedule, by_loss))) == by_loss

@@ -9,7 +9,7 @@ from typing import Any
 from torch import nn
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.module_state.shared_values import Name, outside_values
+from lightning_fed.module_state.shared_values import ATTACHED, Name, outside_values
 
 STEPS = 2  # a value must change in each of the first ones, which a cache does not
 
@@ -30,7 +30,8 @@ class SharedWrites:
         if self._before is None:
             return
         before, self._before, self._steps_left = self._before, None, self._steps_left - 1
-        self._changes.update(name for name, value in self._values().items() if before.get(name, value) != value)
+        now = {name: value for name, value in self._values().items() if name in before or name[0] == ATTACHED}
+        self._changes.update(name for name, value in now.items() if before.get(name) != value)
         if names := [" ".join(name) for name, count in self._changes.items() if count == STEPS]:
             rank_zero_warn(
                 f"Training steps change {', '.join(names[:3])}, which the clients of a process share. If training "

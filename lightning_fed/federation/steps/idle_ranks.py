@@ -156,7 +156,7 @@ def monitored_in_epoch(trainer: Any) -> list[Any]:
     """The names that schedulers and callbacks may read before an epoch's last step."""
     validates = not (isinstance(trainer.val_check_interval, float) and trainer.val_check_interval == 1)
     readers = [config for config in trainer.lr_scheduler_configs if config.interval == "step"]
-    readers += [each for each in trainer.callbacks if validates or getattr(each, "_every_n_train_steps", 0)]
+    readers += [each for each in trainer.callbacks if validates or getattr(each, "_every_n_train_steps", None)]
     return [getattr(each, "monitor", None) for each in readers]
 
 

@@ -19,6 +19,7 @@ from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sources.loaders import batch_size_of
 from lightning_fed.federation.steps.backward import Backward
+from lightning_fed.federation.steps.client_rates import rates_of
 from lightning_fed.federation.steps.direct_calls import direct_step, is_plain_sgd
 from lightning_fed.federation.steps.flat_step import FlatStep, flat_step
 from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback, hooks_of_a_step, precision_context_is_empty
@@ -74,6 +75,7 @@ class LocalStep:
         self._changes_step = federation.algorithm.changes_loss
         self.stepped: list[Optimizer] | None = None
         self.is_in_lightning = False
+        self.applied_rates: tuple[float, ...] | None = None  # of the present turn's last update by Lightning
         self._corrections: list[Callable[[Tensor, Tensor, Local], None]] = []
         self._norms = unsynchronized_norms(module, ranks.replicas is not None)
         self._tried: Optimizer | None = None
@@ -328,6 +330,10 @@ class LocalStep:
         """Run the ``on_before_optimizer_step`` hooks, which may set the rates of this step."""
         self.bank.training.entries.as_user(hooks, module, optimizer)
         self._record_rates(optimizer)
+        self.applied_rates = self.rates() if self.part is not None else None
+
+    def rates(self) -> tuple[float, ...]:
+        return tuple(rate for _, rate in rates_of(self.bank))
 
     def direct_step(self, optimizer: Optimizer, *, may_flatten: bool = True) -> Callable[..., Any]:
         """The fastest function that steps with a ``closure`` if no hook needs Lightning; valid for one joint step."""

@@ -45,7 +45,7 @@ class ModuleHooks:
         self._pending: set[int] = set()  # clients whose `on_train_batch_start` runs just before their step
         self._arguments: tuple[Any, ...] = ()
         self._next_rates: Rates = []
-        self._rates_of_hooks: set[tuple[float, ...]] = set()  # that `on_train_batch_end` has set in this joint step
+        self._rates_of_hooks: dict[str, set[tuple[float, ...]]] = {}  # set after clients' updates in this joint step
         self._waiting: list[tuple[Any, ClientBatch]] = []  # the outputs of steps whose gradients are being exchanged
         self.is_stepping = False
 
@@ -138,6 +138,9 @@ class ModuleHooks:
 
     def end(self, outputs: Any, part: ClientBatch) -> None:
         """A client has taken its step, before it communicates; or its optimizer awaits the exchange of gradients."""
+        if (applied := self.local.applied_rates) is not None:
+            self._note_rates("optimizer_step" if self.module.automatic_optimization else "training_step", applied)
+            self.local.applied_rates = None
         waits = self.local.gradient_step is not None and (part.steps_optimizer or self.local.bank.one_model)
         if self.local.sees_ends and waits:
             self._waiting.append((outputs, part))
@@ -149,15 +152,15 @@ class ModuleHooks:
     def _call_end(self, outputs: Any, part: ClientBatch) -> None:
         with self.named(END), self._counted(part), self.schedulers.shown():
             as_mapping = {"loss": outputs.detach()} if isinstance(outputs, Tensor) else {}
-            before = self._rates()
+            before = self.local.rates()
             self.callbacks.call(END, part, outputs if isinstance(outputs, Mapping) else as_mapping)
             if END in self._own:
                 self._own[END](outputs, part.batch, self.local.batch_idx)
-            if (after := self._rates()) != before:
-                self._rates_of_hooks.add(after)
+            self._note_rates(END, before)
 
-    def _rates(self) -> tuple[float, ...]:
-        return tuple(rate for _, rate in rates_of(self.local.bank))
+    def _note_rates(self, hook: str, before: tuple[float, ...]) -> None:
+        if (after := self.local.rates()) != before:
+            self._rates_of_hooks.setdefault(hook, set()).add(after)
 
     def end_after_exchange(self) -> None:
         """The joint step is over. If clients share one model, each hook finds it as that step has left it."""
@@ -229,10 +232,10 @@ class ModuleHooks:
         if self._next_rates and self._ends_window():
             set_rates(self._next_rates)
             self._next_rates = []
-        if len(self._rates_of_hooks) > 1:
+        for hook in (hook for hook, rates in self._rates_of_hooks.items() if len(rates) > 1):
             warnings.warn(
-                "on_train_batch_end sets different learning rates for different clients, but all clients of a rank "
-                "take their next step at the last one's. Set the rate in on_train_batch_start.",
+                f"{hook} sets different learning rates for different clients after their update, but all clients of a "
+                "rank take their next step at the last one's. Set the rate in on_train_batch_start.",
                 stacklevel=1,
             )
         self._rates_of_hooks.clear()

@@ -5,12 +5,13 @@ Each client's code steps them, beginning with what they were for the first one. 
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
-from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
+from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed._lightning.patches import Patch, Patches
@@ -40,6 +41,7 @@ class SchedulerSteps:
         self._asked: list[partial[Any]] = []
         self._last: list[partial[Any]] = []
         self._is_stepping = False
+        self._metrics: dict[tuple[int, int], tuple[int | None, float]] = {}  # the first client's in this joint step
         self._active: list[int] = []  # clients in each optimizer step of the round, with schedule_by="client_steps"
         self.repeats = 1
 
@@ -118,9 +120,20 @@ class SchedulerSteps:
         if self._is_stepping:  # by an enclosing scheduler, whose own step is the one to replay
             step()
             return
+        if isinstance(scheduler, ReduceLROnPlateau) and args:
+            self._compare_metrics(scheduler, float(args[0]))
         self._asked.append(step)
         with self.unrecorded():
             self._take(step)
+
+    def _compare_metrics(self, scheduler: Any, metric: float) -> None:
+        client, earlier = self._metrics.setdefault((id(scheduler), len(self._asked)), (self._client, metric))
+        if client != self._client and abs(metric - earlier) > 0:
+            warnings.warn(
+                "Clients step ReduceLROnPlateau with different metrics, but a rank has one scheduler, which follows "
+                "its last client. Step it in on_train_epoch_end with a logged metric, which covers all clients.",
+                stacklevel=1,
+            )
 
     def _take(self, step: partial[Any]) -> None:
         """Step a scheduler; a step with a metric or an explicit epoch is not repeated."""
@@ -147,7 +160,7 @@ class SchedulerSteps:
                 self._take(step)
         elif is_typical:
             self._last = self._settled + self._asked
-        self._settled, self._asked, self._client = [], [], None
+        self._settled, self._asked, self._client, self._metrics = [], [], None, {}
 
 
 def is_finished(scheduler: Any) -> bool:

@@ -145,7 +145,7 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
 
 
 def watch_rates(fit: Fit, module: LightningModule) -> None:
-    """Watch the callbacks that have a hook in the clients' turns for whether they set the learning rate."""
+    """Watch the callbacks that have a hook in the clients' turns for whether they set rates or change gradients."""
     hooks = fit.joint_step.hooks.callbacks
     per_client = hooks.per_client[START] + hooks.per_client[END]
     for name, callback in named_callbacks(module.trainer):
@@ -154,9 +154,12 @@ def watch_rates(fit: Fit, module: LightningModule) -> None:
         if isinstance(callback, EngineCallback) or not has_turns:
             continue
         from lightning_fed.federation.steps.rate_callbacks import RateCallback
+        from lightning_fed.step_watchers.gradient_callbacks import watch_gradient_callback
 
         watched = RateCallback(name, callback, fit.joint_step.local, shared_counter(callback, per_client))
         hooks.watched[id(callback)] = watched
         fit.patches.hide_from_copies(callback)
         for hook in used:
             fit.patches.wrap(callback, hook, watched.run)
+        if len(fit.federation.exchange.clients) > 1:
+            watch_gradient_callback(name, callback, used, fit.joint_step.local, fit.patches)
