@@ -41,7 +41,7 @@ def finish_epoch(values: RunningValues) -> None:
         begin_whole_epoch(fit_loop)  # saved after the fit; under max_steps Lightning would skip the next epoch
     if not (epoch_loop.restarted_on_train_batch_end and epoch_loop.batch_progress.is_last_batch):
         return
-    count_epoch_as_begun(fit_loop)
+    begin_whole_epoch(fit_loop)
     # From here on as in an epoch's last `on_train_batch_end`, and after it.
     trainer._logger_connector.on_batch_start(None)
     module._current_fx_name = "training_step"
@@ -65,12 +65,14 @@ def forget_begin(fit_loop: _FitLoop) -> None:
 
 
 def count_epoch_as_begun(fit_loop: _FitLoop) -> None:
-    """Take back that Lightning has counted the epoch as done, and that it would skip the begin of the next one."""
+    """Lightning counts an epoch as done whose end :func:`finish_epoch` has yet to run. Call before the start hooks."""
+    loop, has_ended = fit_loop.epoch_loop, fit_loop.restarted_on_epoch_end or fit_loop.resumed_on_epoch_end
+    if has_ended or not (loop.restarted_on_train_batch_end and loop.batch_progress.is_last_batch):
+        return
     for count in (fit_loop.epoch_progress.current, fit_loop.epoch_progress.total):
         assert isinstance(count, _ProcessedTracker)
         count.processed -= 1
         count.completed -= 1
-    begin_whole_epoch(fit_loop)
 
 
 def begin_whole_epoch(fit_loop: _FitLoop) -> None:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Container
 from itertools import chain
 
+import numpy as np
 import torch
 
 from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer, rank_zero_warn
@@ -45,20 +46,35 @@ def warn_of_unequal_counts(federation: Federation) -> None:
     """Warn about a layer whose float buffers are averaged, while clients differ in its integer buffers; collective."""
     bank = federation.bank
     averaged = {layer.name.rpartition(".")[0] for layer in bank.buffer_layers}
+    lengths = {layer.shape[:1] for layer in bank.buffer_layers if "running_" not in layer.name} - {(), (1,)}
     sizes = [layer.size for layer in bank.counter_layers]
     layers = zip(bank.counter_layers, bank.counters.matrix.split(sizes, dim=1) if sizes else ())
     for layer, columns in layers if federation.policy.float_buffers == "mix" else ():
         path, _, key = layer.name.rpartition(".")
-        if path in averaged and key != "num_batches_tracked":
+        if (path in averaged or layer.shape[:1] in lengths) and key != "num_batches_tracked":
             first = [hash(tuple(row)) for row in columns[:1].tolist()]
             firsts, differ = zip(*federation.ranks.site.gather_plain([first, bool((columns != columns[:1]).any())]))
             if any(differ) or len({*chain(*firsts)}) > 1:
                 rank_zero_warn(
                     f"Clients differ in the integer buffer {layer.name!r}, and keep their own, but the float buffers "
-                    "beside it are averaged. If they belong together, as a count and a sum do, make it a float buffer "
-                    "or set float_buffers='local'."
+                    "are averaged. For a count beside a sum, make it a float buffer. For a queue's position or labels, "
+                    "register the whole queue with persistent=False."
                 )
                 return
+
+
+def warn_of_unset_buffers(federation: Federation) -> None:
+    """Warn if the model still has an infinite initial value that a client has replaced, as in a range observer."""
+    bank = federation.bank
+    if not (bank.infinite_entries and federation.algorithm.has_consensus):
+        return
+    is_unset = ~bank.consensus[1].isfinite().cpu() & bank.buffers.matrix.isfinite().any(dim=0).cpu()
+    parts = is_unset.split([layer.size for layer in bank.buffer_layers])
+    if names := [layer.name for layer, part in zip(bank.buffer_layers, parts) if part.any()]:
+        rank_zero_warn(
+            f"The evaluated model's buffer {names[0]!r} is infinite, as at the start, until all clients have trained "
+            "and communicated. Run one minibatch through the module before the fit."
+        )
 
 
 def warn_of_stale_averages(federation: Federation) -> None:
@@ -99,12 +115,12 @@ def compare_hook_logs(federation: Federation, trainer: Trainer, publish: Callabl
     logged = (each for each in results if each.meta.fx == hook and each.is_tensor and each._computed is not None)
     mine = {each.meta.name: float(each._computed) for each in logged}
     first, *others = federation.ranks.site.gather_plain(mine)
-    for name, value in first.items():
-        if any(abs(theirs.get(name, value) - value) > 1e-4 * abs(value) for theirs in others):
-            rank_zero_warn(
-                f"{hook} logs {name!r}, which differs between ranks, so the logged value covers only the first rank's "
-                "data. Log it in the step with on_epoch=True, use a torchmetrics object, or pass sync_dist=True."
-            )
+    of_ranks = {name: [theirs.get(name, value) for theirs in others] for name, value in first.items()}
+    if names := [name for name in first if not np.allclose(of_ranks[name], first[name], 1e-4, 0, equal_nan=True)]:
+        rank_zero_warn(
+            f"{hook} logs {', '.join(map(repr, names))}, which differs between ranks, so it covers only the first "
+            "rank's data. Log it in the step with on_epoch=True, use a torchmetrics object, or pass sync_dist=True."
+        )
 
 
 def check_accumulation(federation: Federation, trainer: Trainer) -> None:

@@ -12,6 +12,9 @@ class InfiniteEntries:
     def __init__(self, initial: Tensor) -> None:
         self._values = initial.where(initial.isinf(), torch.nan) if len(initial) and initial.isinf().any() else None
 
+    def __bool__(self) -> bool:
+        return self._values is not None
+
     def restore(self, buffers: Tensor) -> None:
         """Put them back into ``[C, B]`` where mixing has left NaN."""
         if self._values is not None:

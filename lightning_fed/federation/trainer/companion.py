@@ -13,12 +13,14 @@ from lightning_fed.federation.callbacks.lightning_callbacks import adapt_callbac
 from lightning_fed.federation.callbacks.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.checkpoints.saving import FLAGS, KEY, LAST_STEP, UNFROZEN
+from lightning_fed.federation.checkpoints.unfinished_epoch import count_epoch_as_begun
 from lightning_fed.federation.checks.runtime_checks import (
     check_monitors,
     compare_hook_logs,
     warn_of_stale_averages,
     warn_of_unequal_counts,
     warn_of_unequal_replicas,
+    warn_of_unset_buffers,
 )
 from lightning_fed.federation.data.training_data import request_whole
 from lightning_fed.federation.data.visible_loader import show_minibatches
@@ -126,6 +128,7 @@ class Companion(EngineCallback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         patches = self.fit.patches
+        count_epoch_as_begun(trainer.fit_loop)
         self.fit.joint_step.local.flags.load(self._flags)
         self.federation.align_parameters()
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs, patches)
@@ -182,6 +185,7 @@ class Companion(EngineCallback):
             self.fit.between_steps.before_validation()
             federation.consensus.refresh()
         warn_of_unequal_counts(federation)
+        warn_of_unset_buffers(federation)
         warn_of_stale_averages(federation)
         warn_of_unequal_replicas(federation)
         begin_epoch(federation)
