@@ -40,15 +40,17 @@ class GradientStep:
         self.bank = federation.bank
         self._layers, self.gradients = self.bank.layers, self._zeros()
         self._used: set[Tensor] = set()  # the parameters that have got a gradient since the last step
-        self._trainable: set[Tensor] | None = None  # before the first sequential `training_step` since then
+        self._trainable: set[Tensor] | None = None  # before the first sequential `training_step` of a joint step
+        self._noted_at = 0  # its number in the round
         self._rates: dict[int, Callable[[], None]] = {}
         self.row = CommonRow(self.bank)
         self.applied: dict[int, list[tuple[Tensor, Tensor | None]]] = {}
 
     def note_trainable(self) -> None:
         """A ``training_step`` begins. What it unfreezes too late for a gradient must not be stepped along zero."""
-        if self._trainable is None:
+        if self._trainable is None or self._noted_at != self.federation.joint_index:
             self._trainable = {parameter for parameter in self.bank.parameters if parameter.requires_grad}
+            self._noted_at = self.federation.joint_index
 
     def _zeros(self) -> Tensor:
         rows = self.bank.rows.matrix
