@@ -11,7 +11,7 @@ MAX_FROZEN_RATIO = 4  # to the trained size; this covers a teacher, but not the 
 
 
 def copied_frozen(module: nn.Module, trained: Iterable[Tensor], size: int) -> set[Tensor]:
-    """All if they are few beside the trained ``size``; else those of submodules shaped like a trained one."""
+    """All if few beside the trained ``size``; else those of submodules shaped like a trained one, and scalars."""
     frozen = set[Tensor](module.parameters()).difference(trained)
     if sum(map(Tensor.numel, frozen)) <= MAX_FROZEN_RATIO * size:
         return frozen
@@ -22,4 +22,5 @@ def copied_frozen(module: nn.Module, trained: Iterable[Tensor], size: int) -> se
         students[shapes] += frozen.isdisjoint(own)
         teachers[shapes] += [part] * frozen.issuperset(own)
     few = (parts for shapes, parts in teachers.items() if len(parts) <= MAX_FROZEN_RATIO * students[shapes])
-    return {weight for parts in few for part in parts for weight in part.parameters()}
+    scalars = {weight for weight in frozen if weight.numel() == 1}  # such as a multiplier or a count
+    return scalars | {weight for parts in few for part in parts for weight in part.parameters()}

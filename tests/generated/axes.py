@@ -43,11 +43,11 @@ NOT_DRAWN = {
 # The practices that are not drawn beside another choice. All but the last two entries fail in plain Lightning too.
 EXCLUDES = {
     **dict.fromkeys(("one_cycle", "sequential", "cyclic", "restarts", "reconfigures"), "adds_group"),
-    "pruning": "leaves_gradients toggles extra_backward",
+    "pruning": "leaves_gradients toggles extra_backward copies_to_target",
     "averaging": "starts_from_none",
-    "mean": "updates_mask initializes causal_mask",
+    "mean": "updates_mask initializes causal_mask observes_range",
     "lookahead": "hooks_optimizer counts_in_hook",
-    "large_base": "updates_in_step multiplier",  # a frozen parameter that cannot be told from the base raises an error
+    "large_base": "updates_in_step copies_to_target",  # a frozen vector that cannot be told from the base raises
     "clustered": "reinitializes",  # they refuse the first write, which cannot be known in advance
 }
 

@@ -110,7 +110,7 @@ def checks_for(p, rng=None):
         and not {"penalty", "recomputes", "queue", "mixes", "many_logs"} & {*p}  # nor are these means over samples
         and not {"adversarial", "carries", "remembers", "counts_classes", "adapts", "hooks_gradients"} & {*p}
         and not {"drops_gradients", "initializes", "extra_state", "caches", "rate_by_loss"} & {*p}
-        and not {"starts_from_none", "by_parameter"} & {*p}
+        and not {"starts_from_none", "by_parameter", "observes_range"} & {*p}
         and not has_statistics(p)
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
@@ -205,12 +205,14 @@ class Trial:
         run = self.run
         if "causal_mask" in self.p and not torch.equal(run.weights["causal"], run.initial_weights["causal"]):
             raise Wrong("a constant has changed")
-        if not all(value.isfinite().all() for value in without(run.weights, "causal").values()):
-            raise Wrong("weights are not finite")
         shares_no_weight = self.p["strategy"] in ("fedins", "fedproto", "fedsa", "local")
         is_personal = run.evaluate == "personal" or shares_no_weight
         has_no_round = any("ended within round 0" in text or "server's first update" in text for text in run.warnings)
         has_no_round |= "swa" in self.p and len(run.lengths) == 2 and issubclass(strategy_class(self.p), DELAYED)
+        is_unset = shares_no_weight or any("is infinite, as at the start" in text for text in run.warnings)
+        finite = without(run.weights, "causal", *["observer.min_val", "observer.max_val"] * is_unset)
+        if not all(value.isfinite().all() for value in finite.values()):
+            raise Wrong("weights are not finite")
         initial = {"net.gain": torch.ones(1)} | run.initial_weights  # which `setup` may create
         if largest_difference(run.weights, initial)[0] == 0 and not (is_personal or has_no_round):
             raise Wrong("weights are untrained", f"after {run.global_step} steps")

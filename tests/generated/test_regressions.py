@@ -420,6 +420,16 @@ PROGRAMS = {
     "FedIns resumes with a copy of its head": ("resume", {"strategy": "fedins", "snapshot": True}),
     "the head of a step that reads its rate": ("runs", {"strategy": "fedrep", "snapshot": True, "reads_rate": True}),
     "a step replaces the optimizer's state": ("apart", UNEQUAL | {"replaces_state": True, "optimizer": "adam"}),
+    "a frozen scalar beside a large base": ("alone", {"strategy": "fedavg", "large_base": True, "multiplier": True}),
+    "start hooks see the epoch whose end follows": (
+        "resume",
+        {"strategy": "fedavg", "local_steps": 1, "save": "step", "freezes": True, "writes_vector": True},
+    ),
+    "tracking steps a layer that was unfrozen within the window": (
+        "ranks",
+        {"strategy": "beer", "clients": 3, "encoder": "unfrozen_later", "optimizer": "fused"}
+        | {"accumulate_grad_batches": 3, "skips": True, "thaws": True},
+    ),
 }
 
 
@@ -514,6 +524,8 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ),
         *(({"strategy": name, "shrinks": True}, "in which clients differ", False) for name in ("fedavg", "econtrol")),
         ({"strategy": "gossip", "averaging": "ema"}, "in which clients differ", False),
+        ({"strategy": "gossip", "observes_range": True, "participation": True}, "is infinite, as at", True),
+        ({"strategy": "gossip", "observes_range": True, "causal_mask": True}, "is infinite, as at", False),
         ({"teacher": True}, "keeps its own", False),
         ({"rewritten": "second_fit", "snapshot": True}, "a new federation starts", True),
         ({"rewritten": "second_fit", "teacher": True}, "a new federation starts", False),
