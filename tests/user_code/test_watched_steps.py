@@ -291,3 +291,9 @@ class SchedulesAfterStep(Net):
 )
 def test_a_schedule_that_follows_each_clients_step(schedule, words, by_loss):
     assert bool(count_warnings(words, SchedulesAfterStep(schedule, by_loss))) == by_loss
+
+
+@pytest.mark.parametrize(("length", "expected"), [(CLIENTS * STEPS // 2, 1), (STEPS // 2, 0), (17, 0)])
+def test_a_stored_length_of_the_whole_loader(length, expected):
+    (module := Net()).steps_per_epoch = length
+    assert count_warnings("equals the minibatches of all clients", module) == expected

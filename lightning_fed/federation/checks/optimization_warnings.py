@@ -13,13 +13,14 @@ from torch.optim import SGD
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR
 from torchmetrics import Metric
 
-from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed._lightning import LightningModule, Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.sample_checksums import nested
 from lightning_fed.federation.checks.step_reads import watch_step_reads, watch_world_size
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.module_state.objects import closure_of, walk
+from lightning_fed.module_state.shared_values import is_users
 from lightning_fed.module_state.weight_views import watch_weight_views
 from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
 from lightning_fed.step_watchers.late_initialization import watch_late_initialization
@@ -88,8 +89,29 @@ def watch_schedules(federation: Federation, trainer: Trainer, is_sized: Callable
         watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
     steps = epochs * sampler.rounds_per_epoch * sampler.work.optimizer_steps_per_round(max(sampler.sizes))
     least, most = pooled_steps(federation, epochs)
-    if trainer.max_steps < 0 and least > 1.3 * steps and not trainer.lightning_module._compiler_ctx:
+    if trainer.max_steps >= 0 or least <= 1.3 * steps:
+        return
+    if not trainer.lightning_module._compiler_ctx:
         watch_step_reads(trainer, steps, most, is_sized, patches)
+    if federation.policy.schedule_by != "client_steps":
+        warn_of_stored_length(federation, trainer.lightning_module, epochs, steps)
+
+
+def warn_of_stored_length(federation: Federation, module: LightningModule, epochs: int, steps: int) -> None:
+    """Warn if the module keeps ``len(loader)`` of all clients' data, as for a schedule by ``batch_idx``."""
+    sizes, work = federation.sampler.sizes, federation.sampler.work
+    lengths = {work.batches_per_pass(sum(sizes)), sum(map(work.batches_per_pass, sizes))}
+    others = {*range(10), epochs, steps, len(sizes), sum(sizes), work.batch_size, module.trainer.num_training_batches}
+    others |= {size for weight in module.parameters() for size in weight.shape}
+    suspects = {length * factor for length in lengths for factor in (1, epochs)} - others
+    hparams = vars(module).get("_hparams")
+    stored = {**(hparams if isinstance(hparams, dict) else {}), **vars(module)} if is_users(module.__module__) else {}
+    if names := [name for name, value in stored.items() if type(value) is int and value in suspects]:
+        rank_zero_warn(
+            f"The module's {names[0]}={stored[names[0]]} equals the minibatches of all clients together, but they step "
+            f"together, about {steps // epochs} times per epoch. If a schedule depends on it, use "
+            "trainer.num_training_batches or trainer.estimated_stepping_batches."
+        )
 
 
 def training_sets(trainer: Trainer) -> Iterator[Any]:
