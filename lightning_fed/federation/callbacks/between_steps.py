@@ -42,6 +42,7 @@ class BetweenSteps:
         self._sealed: tuple[int | None, Checksum, list[tuple[int, ...]]] | None = None  # a client, as it was
         self._was_written: Tensor | bool = False  # a GPU's answer is read at the end of the epoch or before a save
         self.kept_aside = WeightsKeptAside(module)
+        self.readers: list[str] = []  # the classes of the callbacks that read weights
 
     def show_consensus(self, has_readers: bool, has_averages: bool) -> None:
         """Decide whether the module is the consensus model after each joint step; a collective call.
@@ -94,7 +95,8 @@ class BetweenSteps:
         if self._shows_consensus:
             if self.federation.joint_index == 1:
                 way_out = "set runs_per_client = True on its class, so that it sees each client"
-                warn_of_last_model(self.federation, "a callback's batch hook that reads weights", way_out)
+                what = f"a callback's batch hook that reads weights ({', '.join(dict.fromkeys(self.readers))})"
+                warn_of_last_model(self.federation, what, way_out)
             self.federation.consensus.refresh()
             self.federation.consensus.hide()  # it may only be read: clients are in the middle of an epoch
             self._seal_client()

@@ -135,6 +135,7 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         reads_weights = hook.reads_weights and not hook.names & OF_A_CLIENT
         is_average = keeps_weights or (reads_weights and (hook.choice is False or bool(hook.names & COPIES)))
         has_readers |= reads_weights
+        fit.between_steps.readers += [type(callback).__name__] * (reads_weights or is_average)
         has_averages |= is_average
         has_writers |= hook.reads_weights and hook.may_write and not is_average
     hooks.local.shows_gradients = hooks.local.sees_ends or any(hook.name == END and hook.names for hook in in_use)
