@@ -28,7 +28,7 @@ from lightning_fed.federation.checkpoints.durable_files import (
     path_of,
     read_mapped,
 )
-from lightning_fed.federation.checkpoints.resaved_files import is_resaved
+from lightning_fed.federation.checkpoints.resaved_files import has_intact_records, is_resaved
 
 KEY = "lightning_fed"  # of the federation header in the ordinary file
 MANIFEST = "manifest.json"
@@ -230,8 +230,10 @@ def examine(path: Path) -> tuple[Path | None, list[str]]:
                 return directory, manifest.damage(directory)
     made_for_it = directories_for(path)
     known = [manifest for place in made_for_it if (manifest := manifests.get(place) or Manifest.read(place))]
-    header = peek(path).get(KEY) if made_for_it or any(manifests.values()) else None  # a newer file is not damaged
-    if isinstance(header, dict):
+    content = peek(path) if made_for_it or any(manifests.values()) else {}  # a newer file is not damaged
+    if "state_dict" in content and KEY not in content and has_intact_records(path):  # plain Lightning has replaced it
+        return None, []
+    if isinstance(header := content.get(KEY), dict):
         for directory, manifest in manifests.items():
             is_its_own = manifest and str(header.get("directory")).endswith(DIRECTORY + manifest.token)
             if manifest and is_its_own and is_resaved(path, header, manifest.ordinary.size):
