@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.places import Place
 from lightning_fed.module_state.checksums import mark
+from lightning_fed.module_state.shared_values import is_users
 
 
 class ModuleBuffers:
@@ -50,7 +51,7 @@ class ModuleBuffers:
         uses = Counter(id(buffer) for owner in module.modules() for buffer in owner._buffers.values())
         self._tied = {number for number, buffer in enumerate(self.tensors) if uses[id(buffer)] > 1}
         self._views: dict[int, Tensor] = {}  # by slot: the part of the row, while a buffer has storage of its own
-        self._may_resize_in_place = any(not buffer.numel() for buffer in self.tensors)
+        self._may_resize_in_place = any(not each.numel() or is_users(at.__module__) for at, _, each in self._slots)
 
     @property
     def names(self) -> list[str]:
@@ -61,7 +62,7 @@ class ModuleBuffers:
         return [buffer for _, _, buffer in self._slots]
 
     def protect_first_turn(self) -> None:
-        """Give buffers their own storage if some are empty: quantization calls ``resize_``, also on others."""
+        """Give buffers their own storage if some are empty or the user's, since a first step may call ``resize_``."""
         for number, buffer in enumerate(self.tensors) if self._may_resize_in_place else ():
             self._views[number], buffer.data = buffer.data, buffer.data.clone()
         self._may_resize_in_place = False

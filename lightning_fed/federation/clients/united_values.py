@@ -6,6 +6,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -30,7 +31,9 @@ from lightning_fed.module_state.objects import MAX_DEPTH
 
 def is_number(value: Any) -> bool:
     """Whether it has a mean; a tensor, if it is a single real number."""
-    return type(value) in (int, float) or (isinstance(value, Tensor) and not value.dim() and value.is_floating_point())
+    if isinstance(value, Tensor):
+        return not value.dim() and value.is_floating_point()
+    return type(value) in (int, float) or isinstance(value, np.floating)
 
 
 def as_numbers(values: Sequence[Any]) -> list[float]:
@@ -40,12 +43,15 @@ def as_numbers(values: Sequence[Any]) -> list[float]:
         if isinstance(value, Tensor):
             tensors[value.device].append(value.detach())
     read = {device: iter(torch.stack(some).tolist()) for device, some in tensors.items()}
+    values = [float(value) if isinstance(value, np.floating) else value for value in values]
     return [next(read[value.device]) if isinstance(value, Tensor) else value for value in values]
 
 
 def mean_like(value: Any, numbers: Sequence[float]) -> Any:
     """The mean of numbers in the form of one of them; the number itself if they are all the same."""
     mean = numbers[0] if all(number == numbers[0] for number in numbers) else sum(numbers) / len(numbers)
+    if isinstance(value, np.floating):
+        return type(value)(mean)
     return torch.full_like(value, mean) if isinstance(value, Tensor) else mean
 
 

@@ -1,0 +1,61 @@
+"""What the module holds after clients' steps have set numbers and buffers from their minibatches."""
+
+import numpy as np
+import pytest
+import torch
+from federations import silent_trainer
+from lightning.pytorch import LightningModule
+from torch.utils.data import DataLoader
+
+from lightning_fed import FedAvgStrategy
+from lightning_fed.data import ClientLoaders
+
+
+class Writing(LightningModule):
+    def __init__(self, write):
+        super().__init__()
+        self.weight, self.write, self.queue = torch.nn.Parameter(torch.ones(1)), write, torch.nn.Module()
+        self.register_buffer("features", torch.zeros(2, 1))
+        self.register_buffer("neighbor", torch.ones(2))
+        self.queue.register_buffer("labels", torch.zeros(2, dtype=torch.long))
+
+    def training_step(self, x):
+        self.write(self, x)
+        return (self.weight * x).sum()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+def fitted(write, strategy=None):
+    data = ClientLoaders([DataLoader(torch.full((2,), value)) for value in (1.0, 4.0)])
+    silent_trainer(strategy or FedAvgStrategy(), max_epochs=2).fit(module := Writing(write), data)
+    return module
+
+
+@pytest.mark.parametrize("kind", [float, np.float32, np.float64])
+def test_a_number_shows_the_mean(kind):
+    factor = fitted(lambda module, x: setattr(module, "factor", kind(x.item()))).factor
+    assert (factor, type(factor)) == (2.5, kind)
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def test_a_buffer_that_the_first_step_resizes_in_place(size):
+    module = fitted(lambda module, x: module.features.resize_(size).copy_(x))
+    assert (module.features.tolist(), module.neighbor.tolist()) == ([2.5] * size, [1, 1])
+
+
+def test_labels_beside_averaged_features_get_a_warning():
+    with pytest.warns(UserWarning, match="integer buffer 'queue.labels'"):
+        fitted(lambda module, x: (module.features.copy_(x), module.queue.labels.copy_(x)))
+
+
+def test_a_plain_checkpoint_in_the_place_of_a_federated_one_is_not_damaged(tmp_path):
+    for strategy in (None, "auto", None):
+        fitted(lambda module, x: None, strategy).trainer.save_checkpoint(tmp_path / "last.ckpt")
+    assert not [*tmp_path.glob("damaged-*")]
+
+
+def test_an_attribute_of_the_clients_loaders_is_explained():
+    with pytest.raises(AttributeError, match=r"\.loader\(k\)"):
+        fitted(lambda module, x: ClientLoaders([[x]]).dataset)
