@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
-from lightning_fed.federation.checks.optimization_warnings import watch_schedules, watch_steps
+from lightning_fed.federation.checks.optimization_warnings import watch_steps
+from lightning_fed.federation.checks.schedule_warnings import watch_schedules
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.step_counts import steps_per_phase

@@ -1,0 +1,136 @@
+"""Warns about schedules that are sized for the steps of all clients together."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from types import FunctionType
+from typing import Any
+
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR
+
+from lightning_fed._lightning import LightningModule, Trainer, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.checks.step_reads import watch_step_reads
+from lightning_fed.federation.federation import Federation
+from lightning_fed.module_state.objects import closure_of, walk
+from lightning_fed.module_state.shared_values import is_users
+from lightning_fed.step_watchers.rate_formulas import watch_rate_formula
+
+
+def watch_schedules(federation: Federation, trainer: Trainer, is_sized: Callable[[], bool], patches: Patches) -> None:
+    """Warn about schedules that count the steps of all clients; ``is_sized`` if the program knows the fit's length."""
+    sampler, epochs = federation.sampler, trainer.max_epochs or -1
+    was_sized = is_sized()
+    if federation.num_clients == 1 or epochs < 0 or warn_of_schedule_length(federation, trainer):
+        return
+    if not step_schedulers(trainer) or not (was_sized or federation.policy.schedule_by == "client_steps"):
+        watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
+    steps = epochs * sampler.rounds_per_epoch * sampler.work.optimizer_steps_per_round(max(sampler.sizes))
+    least, most = pooled_steps(federation, epochs)
+    if trainer.max_steps >= 0 or least <= 1.3 * steps:
+        return
+    if not trainer.lightning_module._compiler_ctx:
+        watch_step_reads(trainer, steps, most, is_sized, patches)
+    if federation.policy.schedule_by != "client_steps":
+        warn_of_stored_length(federation, trainer.lightning_module, epochs, steps)
+
+
+def warn_of_stored_length(federation: Federation, module: LightningModule, epochs: int, steps: int) -> None:
+    """Warn if the module keeps ``len(loader)`` of all clients' data, as for a schedule by ``batch_idx``."""
+    sizes, work = federation.sampler.sizes, federation.sampler.work
+    lengths = {work.batches_per_pass(sum(sizes)), sum(map(work.batches_per_pass, sizes))}
+    others = {*range(10), epochs, steps, len(sizes), sum(sizes), work.batch_size, module.trainer.num_training_batches}
+    others |= {size for weight in module.parameters() for size in weight.shape}
+    suspects = {length * factor for length in lengths for factor in (1, epochs)} - others
+    hparams = vars(module).get("_hparams")
+    stored = {**(hparams if isinstance(hparams, dict) else {}), **vars(module)} if is_users(module.__module__) else {}
+    if names := [name for name, value in stored.items() if type(value) is int and value in suspects]:
+        rank_zero_warn(
+            f"The module's {names[0]}={stored[names[0]]} equals the minibatches of all clients together, but they step "
+            f"together, about {steps // epochs} times per epoch. If a schedule depends on it, use "
+            "trainer.num_training_batches or trainer.estimated_stepping_batches."
+        )
+
+
+def step_schedulers(trainer: Trainer) -> list[Any]:
+    """The schedulers that Lightning advances at every step, or that the module may."""
+    module, configs = trainer.lightning_module, trainer.lr_scheduler_configs
+    known = [config.scheduler for config in configs]
+    by_hand = [each for each in vars(module).values() if isinstance(each, LRScheduler) and each not in known]
+    per_step = [config.scheduler for config in configs if config.interval == "step"]
+    return [*(per_step if module.automatic_optimization else known), *by_hand]
+
+
+def pooled_steps(federation: Federation, epochs: int) -> tuple[int, int]:
+    """Bounds of ``epochs * len(loader)``: the clients' full minibatches, and all of their minibatches."""
+    sizes, work = federation.sampler.sizes, federation.sampler.work
+    most = epochs * math.ceil(sum(map(work.batches_per_pass, sizes)) / work.accumulate)
+    return min(most, epochs * (sum(sizes) // work.client_batch_size // work.accumulate)), most
+
+
+def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> bool:
+    """Warn about a per-step schedule whose length counts other steps than those that advance it, and tell if so."""
+    schedulers, epochs, has_warned = step_schedulers(trainer), trainer.max_epochs or -1, False
+    if not schedulers:
+        return False
+    per_step = [config.scheduler for config in trainer.lr_scheduler_configs if config.interval == "step"]
+    steps, (least, most) = trainer.estimated_stepping_batches, pooled_steps(federation, epochs)
+    for scheduler in schedulers:
+        name, lengths = type(scheduler).__name__, set(numbers_of(scheduler))
+        if federation.policy.schedule_by == "client_steps":
+            if steps in lengths and steps < 0.7 * least:
+                rank_zero_warn(
+                    f"{name} is sized for the {steps} Trainer steps of trainer.estimated_stepping_batches, so it ends "
+                    "early with schedule_by='client_steps'. Remove that setting."
+                )
+        elif steps not in lengths and (
+            any(max(1.2 * steps, 0.7 * least) < length <= 1.05 * most for length in lengths)  # 0.7: after a warm-up
+            or (scheduler in per_step and decays_between(scheduler, int(steps), least - 1))
+            or (scheduler in per_step and isinstance(scheduler, OneCycleLR) and scheduler.total_steps < steps)
+        ):
+            if is_open_ended(scheduler, most) and not any(least <= length <= most for length in lengths):
+                continue
+            has_warned = True
+            rank_zero_warn(
+                f"The length of {name} does not match the {steps} Trainer steps of this fit, in which clients step "
+                f"together; epochs * len(loader) is about {most}. Size it with trainer.estimated_stepping_batches, or "
+                "pass schedule_by='client_steps' to the strategy to advance it with every client's step."
+            )
+    return has_warned
+
+
+def numbers_of(scheduler: Any) -> Iterator[float]:
+    """The numbers in a scheduler, its nested schedulers and its functions; its length is usually among them."""
+
+    def children(depth: int, value: Any) -> list[tuple[int, Any]]:
+        if isinstance(value, partial):
+            value = [*value.args, *value.keywords.values()]
+        elif isinstance(function := getattr(value, "__func__", value), FunctionType):
+            value = [inner for _, inner in closure_of(function)]
+        elif hasattr(value, "optimizer"):
+            value = [each for name, each in vars(value).items() if name not in ("last_epoch", "_step_count")]
+        return [(depth + 1, each) for each in value] if depth < 5 and isinstance(value, (list, tuple)) else []
+
+    return (value for _, value in walk([(0, scheduler)], children) if isinstance(value, (int, float)))
+
+
+def is_open_ended(scheduler: Any, steps: int) -> bool:
+    """Whether a ``LambdaLR`` has no length: it does not decay within these steps, or goes on decaying after them."""
+    if isinstance(scheduler, LambdaLR):
+        with suppress(Exception):  # a function that is undefined later on has a length
+            factors = [scheduler.lr_lambdas[0](steps * eighths // 8) for eighths in range(25)]
+            within, later = factors[:9], factors[9:]
+            return within == sorted(within) or (later == sorted(later, reverse=True) and later[0] > later[-1] > 0)
+    return False
+
+
+def decays_between(scheduler: Any, start: int, stop: int) -> bool:
+    """Whether most of a ``LambdaLR``'s decay lies between two steps."""
+    if isinstance(scheduler, LambdaLR) and stop > 1.2 * start:
+        with suppress(Exception):  # the function need not be defined beyond the end of the fit
+            factor = scheduler.lr_lambdas[0]
+            return factor(start) > 0.4 * factor(start // 2) and 0 <= factor(stop) < 0.2 * factor(start)
+    return False
