@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import timedelta
-from typing import Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
 import torch
@@ -30,7 +30,6 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_known, given
 from lightning_fed.constraints import OptionConstraints, check_constraints, members_of, with_cohorts_of_phases
 from lightning_fed.federation.algorithm import Algorithm
-from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import (
     constructor_settings,
     overridden_defaults,
@@ -59,6 +58,9 @@ from lightning_fed.federation.trainer.companion import Companion
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.strategy_hooks import StrategyHooks
 from lightning_fed.step_watchers.random_splits import watch_random_splits
+
+if TYPE_CHECKING:
+    from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 
 PARTS: list[type] = [Consensus, Fit, DataLoading, Checkpointing, ClientSetup]  # they outlast a Trainer call
 

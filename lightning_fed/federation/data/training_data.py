@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler
@@ -14,7 +14,6 @@ from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler
 from lightning_fed._lightning import CombinedLoader, Trainer, isolate_rng, rank_zero_warn
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.federated_dataset import FederatedDataset
-from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.data.data_checks import compare_samples, require_common_dataset
 from lightning_fed.federation.data.full_batch import share_full_batch
 from lightning_fed.federation.federation import Federation
@@ -28,6 +27,9 @@ from lightning_fed.federation.plan.sources.loaders import independent, length_of
 from lightning_fed.federation.plan.sources.sizes import Horizon, Size, measure
 from lightning_fed.federation.plan.sources.source import CPU, READ_AHEAD_BYTES, Source
 from lightning_fed.federation.plan.sources.split import SplitLoader, can_split, is_partitioned
+
+if TYPE_CHECKING:
+    from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 
 Result = TypeVar("Result")
 

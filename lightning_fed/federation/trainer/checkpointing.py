@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from torch.optim import Optimizer
 
@@ -20,7 +20,6 @@ from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
 from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.requeue import agree_with_requeues
 from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
-from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.saving import (
     FLAGS,
     UNFROZEN,
@@ -46,6 +45,9 @@ from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.plan.numbering import require_unplanned
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
 from lightning_fed.federation.trainer.data_loading import DataLoading
+
+if TYPE_CHECKING:
+    from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 
 # A Trainer names the callbacks of a checkpoint that it has not: so one without a federation says what it loses.
 LEFT_OUT = (
@@ -227,6 +229,8 @@ class Checkpointing:
         self, strategy: Saving, checkpoint: dict[str, Any], path: Path, clients: Path | None, weights_only: bool
     ) -> None:
         """Prepare :attr:`resume` if the file that was read is a federated checkpoint; ``clients`` is its directory."""
+        from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
+
         federation, trainer, io = self.federation, strategy._connected_module.trainer, strategy.checkpoint_io
         upgrade_checkpoint(checkpoint, path)
         checkpoint.get("callbacks", {}).pop(LEFT_OUT, None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING
 
 import numpy as np
 from torch import Tensor
@@ -12,7 +13,6 @@ from lightning_fed._lightning import LightningModule, Trainer, TrainerFn, _optim
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.callbacks.probes import early_probes, probe_tensors
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
-from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checks.runtime_checks import new_parameters
 from lightning_fed.federation.checks.settings import rows_include_frozen
 from lightning_fed.federation.checks.step_reads import watch_world_size
@@ -37,6 +37,9 @@ from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.strategy_hooks import StrategyHooks
 from lightning_fed.federation.trainer.sync_batchnorm import batch_norm_within_clients
 from lightning_fed.module_state.weight_views import warn_of_weight_views
+
+if TYPE_CHECKING:
+    from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 
 
 class ClientSetup:

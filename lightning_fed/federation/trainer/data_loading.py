@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import numpy as np
 import torch
@@ -13,7 +13,6 @@ from torch.utils.data import DataLoader
 from lightning_fed._lightning import Trainer, isolate_rng
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.labels import labels_in_batches, labels_of
-from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
 from lightning_fed.federation.data.data_checks import (
     OWN_DATA,
@@ -40,6 +39,9 @@ from lightning_fed.federation.rounds.evaluation_data import (
     shard_for_evaluation,
     warn_of_unwanted_sharding,
 )
+
+if TYPE_CHECKING:
+    from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
 
 
 class Planning(Protocol):
