@@ -150,7 +150,9 @@ MOVED = {
     "federation.trainer.learning_rate_finder": "federation.callbacks.learning_rate_finder",
     "federation.trainer.lightning_callbacks": "federation.callbacks.lightning_callbacks",
     "federation.trainer.memory_format": "federation.module.memory_format",
-    "federation.trainer.optimization_warnings": "federation.checks.optimization_warnings",
+    "federation.trainer.optimization_warnings": (
+        "federation.checks.optimization_warnings federation.checks.schedule_warnings"
+    ),
     "federation.trainer.out_of_memory": "federation.checks.error_hints",
     "federation.trainer.own_splits": "federation.data.own_splits",
     "federation.trainer.parent_script": "federation.launch.parent_script",
