@@ -55,8 +55,13 @@ def outside_values(module: nn.Module) -> dict[Name, Any]:
 
 
 def attached_values(module: nn.Module, trainer: Any) -> Found:
-    """The public attributes of parameters, the data module and the Trainer, other than its settings."""
+    """Configs, and public attributes of parameters, distributions, the data module and the Trainer."""
     owners = {**dict(module.named_parameters()), "trainer": trainer, "datamodule": getattr(trainer, "datamodule", None)}
+    for path, value in vars(module).items():
+        if isinstance(value, torch.distributions.Distribution):
+            owners[path] = value
+        elif type(value).__module__.startswith("omegaconf."):
+            yield (ATTACHED, path), hash(repr(value))
     settings = inspect.signature(Trainer).parameters
     for path, owner in owners.items():
         for key, value in getattr(owner, "__dict__", {}).items():

@@ -257,14 +257,17 @@ def test_a_callback_that_clips_by_the_norms_of_all_clients(limit, history, expec
     assert count_warnings("updates Clipping.norms", Net(), [Clipping(limit, history())]) == expected
 
 
-@pytest.mark.parametrize("owner", [lambda self: self.trainer, lambda self: next(self.parameters())])
+@pytest.mark.parametrize(
+    "owner", [lambda self: self.trainer, lambda self: next(self.parameters()), lambda self: self.prior]
+)
 @pytest.mark.parametrize("increment", [0, 1])
-def test_a_count_on_the_trainer_or_a_parameter(owner, increment):
+def test_a_count_on_an_object_of_a_library(owner, increment):
     def use(self, loss):
         owner(self).seen = getattr(owner(self), "seen", 1) + increment
         return loss / owner(self).seen
 
-    assert count_warnings(".seen, which the clients of a process share", Running(use)) == increment
+    (module := Running(use)).prior = torch.distributions.Normal(0, 1)
+    assert count_warnings(".seen, which the clients of a process share", module) == increment
 
 
 class SchedulesAfterStep(Net):
