@@ -52,7 +52,9 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
         if federation.layout.num_hosts > 1:
             from lightning_fed.step_watchers.collectives import watch_collectives
             from lightning_fed.step_watchers.first_rank_writes import watch_first_rank_writes
+            from lightning_fed.step_watchers.hook_results import watch_hook_results
 
+            watch_hook_results(module, federation.ranks.site.gather_plain, patches)
             watch_first_rank_writes(federation, patches)
             watch_collectives(hooks.local, patches)
             watch_world_size(trainer, "A training step or its hook", lambda: hooks.local.part is not None, patches)

@@ -1,0 +1,46 @@
+"""Notices an epoch hook that sets a number from its rank's outputs, so that training depends on the ranks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from lightning_fed._lightning import LightningModule, is_overridden, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
+
+
+def watch_hook_results(module: LightningModule, gather: Callable[[Any], list[Any]], patches: Patches) -> None:
+    """Warn once for each number that was equal on all ranks before such a hook, and that all have set differently."""
+    known = set[str]()
+
+    def watched(name: str, hook: Callable[[], Any]) -> Any:
+        if module._current_fx_name != name:  # another hook calls it
+            return hook()
+        before, result = numbers_of(module), hook()
+        first, *others = gather({key: [before.get(key), now] for key, now in numbers_of(module).items()})
+        for key, (old, new) in first.items():
+            theirs = [each[key][1] for each in others if key in each and each[key][0] == old != each[key][1]]
+            if key not in known and old != new and not all(math.isclose(new, x, rel_tol=1e-5) for x in theirs):
+                known.add(key)
+                rank_zero_warn(
+                    f"{name} has set {key} to different values on different ranks. If training depends on it, results "
+                    "depend on the number of ranks: compute it from a logged value or a torchmetrics object."
+                )
+        return result
+
+    for name in ("on_train_epoch_end", "on_validation_epoch_end"):
+        if is_overridden(name, module):
+            patches.wrap(module, name, partial(watched, name))
+
+
+def numbers_of(module: LightningModule) -> dict[str, float]:
+    """The finite learning rates, and float attributes on the host."""
+    values = {repr(name): value for name, value in vars(module).items()}
+    for number, group in enumerate(group for each in module.trainer.optimizers for group in each.param_groups):
+        values[f"the learning rate of group {number}"] = group.get("lr")
+    values |= {name: x.item() for name, x in values.items() if isinstance(x, Tensor) and x.is_cpu and not x.dim()}
+    return {name: value for name, value in values.items() if isinstance(value, float) and math.isfinite(value)}
