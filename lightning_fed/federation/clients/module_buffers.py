@@ -50,6 +50,7 @@ class ModuleBuffers:
                     self._slots.append((owner, name, buffer))
         uses = Counter(id(buffer) for owner in module.modules() for buffer in owner._buffers.values())
         self._tied = {number for number, buffer in enumerate(self.tensors) if uses[id(buffer)] > 1}
+        self._sizes = [*map(Tensor.numel, self.tensors)]
         self._views: dict[int, Tensor] = {}  # by slot: the part of the row, while a buffer has storage of its own
         self._may_resize_in_place = any(not each.numel() or is_users(at.__module__) for at, _, each in self._slots)
 
@@ -71,7 +72,7 @@ class ModuleBuffers:
         """Let a buffer that was resized be in the rows again, with the first of some values if there is any."""
         owner, name, buffer = self._slots[number := self.paths.index(path)]
         owner._buffers[name] = buffer = values[0].clone() if values else buffer.new_zeros(shape)
-        self._slots[number] = owner, name, buffer
+        self._slots[number], self._sizes[number] = (owner, name, buffer), buffer.numel()
         self._resized.pop(number, None)
 
     def absorb(self, per_client: Container[str], may_resize: bool, may_keep: bool) -> list[tuple[Place, Tensor]]:
@@ -97,6 +98,11 @@ class ModuleBuffers:
             buffer.data = view.copy_(buffer) if buffer.shape == view.shape else view
         for number, (owner, name, buffer) in enumerate(self._slots):
             current = owner._buffers[name]
+            if may_keep and buffer.numel() > self._sizes[number]:
+                raise ValueError(
+                    f"A training step has enlarged the buffer {name!r} of {type(owner).__name__} in place, over other "
+                    "buffers. Only the fit's first step can call resize_, so assign a new tensor instead."
+                )
             if current is buffer or current is None or self.paths[number] in per_client:
                 continue
             if current.shape == buffer.shape and number not in self._resized:
