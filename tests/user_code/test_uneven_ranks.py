@@ -177,3 +177,38 @@ def warns_of_first_rank(is_guarded, cohort_size):
 @pytest.mark.parametrize(("is_guarded", "cohort_size", "expected"), [(True, 2, 1), (False, 2, 0), (False, 1, 0)])
 def test_a_buffer_that_only_the_first_rank_sets(is_guarded, cohort_size, expected):
     assert run_ranks(2, warns_of_first_rank, is_guarded, cohort_size)[0] == expected
+
+
+def warns_of_hook(uses_outputs):
+    class Adapting(Scored):
+        def on_train_epoch_end(self):
+            self.factor = torch.cat(self.seen).mean() if uses_outputs else self.trainer.callback_metrics["mean"]
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        history(Adapting, 2, 3)
+    return sum("has set 'factor' to different values" in str(each.message) for each in caught)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("uses_outputs", [True, False])
+def test_an_epoch_hook_that_sets_a_number_from_its_ranks_outputs(uses_outputs):
+    assert run_ranks(2, warns_of_hook, uses_outputs)[0] == uses_outputs
+
+
+def weight_with_tensor_rate(devices):
+    class Decaying(FollowsStepValue):
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), lr=torch.tensor(0.05))
+
+        def on_train_batch_start(self, *_):
+            self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.8
+
+    data = ClientLoaders([DataLoader(torch.ones(size)) for size in (2, 5)])
+    silent_trainer(FedAvgStrategy(), devices=devices, max_epochs=2).fit(module := Decaying(None), data)
+    return module.weight.item()
+
+
+@pytest.mark.integration
+def test_an_idle_rank_follows_a_rate_that_is_a_tensor():
+    assert run_ranks(2, weight_with_tensor_rate, 2) == pytest.approx([weight_with_tensor_rate(1)] * 2)

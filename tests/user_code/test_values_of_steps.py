@@ -1,10 +1,13 @@
 """What the module holds after clients' steps have set numbers and buffers from their minibatches."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
+from torch.optim.lr_scheduler import CosineAnnealingLR, LRScheduler
 from torch.utils.data import DataLoader
 
 from lightning_fed import FedAvgStrategy
@@ -59,3 +62,37 @@ def test_a_plain_checkpoint_in_the_place_of_a_federated_one_is_not_damaged(tmp_p
 def test_an_attribute_of_the_clients_loaders_is_explained():
     with pytest.raises(AttributeError, match=r"\.loader\(k\)"):
         fitted(lambda module, x: ClientLoaders([[x]]).dataset)
+
+
+def test_a_later_step_cannot_resize_a_buffer_over_its_neighbor():
+    with pytest.raises(ValueError, match="enlarged the buffer 'features'"):
+        fitted(lambda module, x: module.current_epoch and module.features.resize_(4))
+
+
+class Nested(LRScheduler):
+    """Passes its steps on, as a warm-up does when it is over."""
+
+    def __init__(self, optimizer):
+        self.optimizer, self.after = optimizer, CosineAnnealingLR(optimizer, 6)
+
+    def step(self):
+        self.after.step()
+
+
+@pytest.mark.parametrize("rate", [float, torch.tensor])
+@pytest.mark.parametrize("kind", [Nested, partial(CosineAnnealingLR, T_max=6)])
+def test_a_scheduler_in_a_collection_advances_as_for_one_client(kind, rate):
+    class Scheduled(Writing):
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), lr=rate(0.1))
+            self.schedulers = {"main": kind(optimizer)}
+            return optimizer
+
+        def on_train_batch_end(self, *_):
+            self.schedulers["main"].step()
+
+    weights = []
+    for strategy, size in (("auto", 2), (FedAvgStrategy(num_clients=3), 6)):
+        silent_trainer(strategy, max_epochs=2).fit(module := Scheduled(lambda *_: None), DataLoader(torch.ones(size)))
+        weights.append(module.weight)
+    torch.testing.assert_close(*weights)

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.federation.clients.values import ABSENT, equal, named_tensors
+from lightning_fed.federation.clients.values import ABSENT, copied, equal, named_tensors, refill
 from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.objects import added_attributes
 from lightning_fed.module_state.references import has_same_entries, is_unchanged
@@ -91,6 +91,7 @@ def hidden_state(*optimizers: Optimizer) -> set[tuple[str, tuple[int, ...]]]:
     return {(name, mark(tensor)) for name, tensor in found if not isinstance(tensor, nn.Parameter)}
 
 
+MUTABLE = "lr", "betas"  # hyperparameters that may be changed in place
 ATTRIBUTES = -1  # stands for an optimizer's own attributes, beside the numbers of its parameter groups
 Entries = dict[int, dict[str, Any]]  # of an optimizer's parameter groups, by their numbers
 Groups = list[tuple[dict[str, Any], dict[str, Any], int, Entries]]  # each with a copy, its number, and clients' entries
@@ -126,6 +127,7 @@ class GroupEntries:
         # What clients begin with, of each entry that an optimizer was seen to write.
         self.initial: list[Entries] = [{} for _ in optimizers]
         self._of_step: Groups = []  # when the joint step began
+        self._mutable: list[tuple[Any, Any]] = []  # likewise its tensors and lists, each with a copy
         self._watched: tuple[Optimizer, Entries] | None = None  # the one that is stepping, and what it had before
 
     def _groups(self) -> Groups:
@@ -147,10 +149,14 @@ class GroupEntries:
     def begin_step(self) -> None:
         """A joint step begins, in which modules may change rates by hand (``group["lr"] *= 0.9``)."""
         self._of_step = self._groups()
+        common = (old.get(key) for _, old, n, begin in self._of_step for key in MUTABLE if key not in begin.get(n, ()))
+        self._mutable = [(each, copied(each)) for each in common if isinstance(each, (Tensor, list))]
 
     def begin_turn(self) -> None:
         """Give the next client the hyperparameters that the first one had: all change them in the same way."""
         restore_groups(self._of_step)
+        for value, old in self._mutable:
+            value.data.copy_(old) if isinstance(value, Tensor) else refill(value, old)
 
     @contextmanager
     def watch(self, optimizer: Optimizer) -> Iterator[None]:

@@ -125,7 +125,7 @@ class IdleRanks:
         else:  # the program gives each rank its own
             del numbers[1:]
         for (place, _), theirs in chain(*map(zip, kinds, numbers)):
-            place.update({key: tuple(new) if type(place.get(key)) is tuple else new for key, new in theirs.items()})
+            place.update({key: in_form_of(place.get(key), new) for key, new in theirs.items()})
         return any(later)
 
     def begin_step(self, start: Callable[..., int | None], *args: Any) -> int | None:
@@ -161,7 +161,19 @@ def monitored_in_epoch(trainer: Any) -> list[Any]:
 
 
 def numbers_in(places: Sequence[Entries]) -> list[dict[str, Any]]:
-    return [{key: place[key] for key in keys if is_numeric(place[key])} for place, keys in places]
+    plain = [{key: x.item() if is_scalar(x := place[key]) else x for key in keys} for place, keys in places]
+    return [{key: value for key, value in entries.items() if is_numeric(value)} for entries in plain]
+
+
+def is_scalar(value: Any) -> bool:
+    return torch.is_tensor(value) and not value.dim()
+
+
+def in_form_of(old: Any, new: Any) -> Any:
+    """A received value; a tensor stays the same object, which a compiled step may have captured."""
+    if is_scalar(old):
+        old.data.fill_(new)
+    return old if is_scalar(old) else tuple(new) if type(old) is tuple else new
 
 
 def is_numeric(value: Any) -> bool:

@@ -9,15 +9,18 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.clients.values import SHORT, inner_of
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.step_counts import active_clients
+from lightning_fed.module_state.objects import walk
 
 
 class SchedulerSteps:
@@ -47,12 +50,11 @@ class SchedulerSteps:
 
     def _begin_round(self) -> None:
         """Look for schedulers: hooks may have made some."""
-        known = [config.scheduler for config in self._module.trainer.lr_scheduler_configs]
-        known += [value for value in vars(self._module).values() if isinstance(value, LRScheduler)]
-        found: dict[int, Any] = {}
-        for scheduler in known:
-            found |= {id(each): each for each in (scheduler, *getattr(scheduler, "_schedulers", ()))}
-        self._schedulers = list(found.values())
+        trainer = self._module.trainer
+        known = [config.scheduler for config in trainer.lr_scheduler_configs]
+        known += [each for owner in (self._module, *trainer.optimizers) for each in schedulers_in(owner)]
+        nested = walk(enumerate(known), lambda _, scheduler: enumerate(schedulers_in(scheduler)))
+        self._schedulers = [*{id(each): each for _, each in nested}.values()]
         self._active, self._has_begun = [], True
 
     def begin_step(self, federation: Federation, joint: JointBatch) -> None:
@@ -161,6 +163,12 @@ class SchedulerSteps:
         elif is_typical:
             self._last = self._settled + self._asked
         self._settled, self._asked, self._client, self._metrics = [], [], None, {}
+
+
+def schedulers_in(owner: Any) -> Iterator[LRScheduler]:
+    """Those in an object's attributes, also in a collection."""
+    for value in vars(owner).values():
+        yield from (each for each in (value, *islice(inner_of(value), SHORT)) if isinstance(each, LRScheduler))
 
 
 def is_finished(scheduler: Any) -> bool:
