@@ -289,8 +289,21 @@ class Trial:
             schedule.check_resumed_validations(resumed, whole, saved)
         except Refused as refusal:
             raise Crashed("refuses to resume", *refusal.args) from refusal
+        except Crashed as crash:
+            if "reconfigures" in p and crash.args[0] == self.crash_of_plain_resume():
+                raise Skipped("plain Lightning cannot load the rebuilt optimizer either") from crash
+            raise
         except Wrong as error:
             raise Wrong(error.args[0], f"{error.args[1]}, resumed at {saved.place}") from None
+
+    def crash_of_plain_resume(self):
+        p = without(self.p, "strategy", "sam", "save", "max_steps", "early_stopping", *NOT_ALONE)
+        p |= {"only_client": 0, "save_at": 2, "max_epochs": 3}
+        saved = fit(p, saves=True).saved
+        try:
+            fit(p, resume=saved and saved.path)
+        except Crashed as crash:
+            return crash.args[0]
 
     def moved(self):
         """A checkpoint of one rank resumes on two, with vectorized clients."""

@@ -430,6 +430,10 @@ PROGRAMS = {
         {"strategy": "beer", "clients": 3, "encoder": "unfrozen_later", "optimizer": "fused"}
         | {"accumulate_grad_batches": 3, "skips": True, "thaws": True},
     ),
+    "clusters accept a write to a teacher": (
+        "resume",
+        {"strategy": "fedgmm", "resets_teacher": True, "finetuning": True},
+    ),
 }
 
 

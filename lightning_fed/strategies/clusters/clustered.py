@@ -165,7 +165,12 @@ class ClusteredStrategy(PersonalizedStrategy):
         """Clients have no common starting point."""
 
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
-        Algorithm.overwrite(self, changed, model)
+        """Only frozen parameters, such as a teacher's, can be written; all clusters get them."""
+        masks = self.parameters_in(changed)
+        if any(weight.requires_grad and masks[name].any() for name, weight in self.bank.named_parameters()):
+            Algorithm.overwrite(self, changed, model)
+        self.cluster_rows = torch.where(changed, model.to(self.cluster_rows), self.cluster_rows)
+        super().overwrite(changed, model)
 
     def overwrite_buffers(self, changed: Tensor, buffers: Tensor) -> None:
         """Clusters keep the statistics that they have trained themselves."""
