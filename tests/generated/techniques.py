@@ -75,7 +75,40 @@ class HasOtherGenerators:
         return super().regularized(loss, y) * sum(each.random() for each in self.draws)
 
 
+class ReplacesLoss:
+    """By one with other class weights, as in deferred reweighting."""
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.criterion = nn.CrossEntropyLoss(torch.ones(CLASSES))
+
+    def on_train_epoch_end(self):
+        super().on_train_epoch_end()
+        self.criterion = nn.CrossEntropyLoss(self.criterion.weight + torch.arange(CLASSES) / 10)
+
+    def regularized(self, loss, y):
+        return super().regularized(loss, y) * self.criterion.weight[y].mean()
+
+
+class ReplacesStatistics:
+    """Each epoch starts with a new layer that has buffers and no trained weights."""
+
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.statistics = nn.BatchNorm1d(1, affine=False)
+
+    def on_train_epoch_end(self):
+        super().on_train_epoch_end()
+        self.statistics = nn.BatchNorm1d(1, affine=False).to(self.dtype)
+
+    def regularized(self, loss, y):
+        self.statistics(torch.arange(2, dtype=self.dtype)[:, None])
+        return super().regularized(loss, y) * (1 + self.statistics.running_mean.sum())
+
+
 TECHNIQUES = {
+    "replaces_loss": ReplacesLoss,
+    "replaces_statistics": ReplacesStatistics,
     "observes_range": ObservesRange,
     "copies_to_target": CopiesToTarget,
     "averages_early": AveragesBeforeZeroGrad,

@@ -434,6 +434,7 @@ PROGRAMS = {
         "resume",
         {"strategy": "fedgmm", "resets_teacher": True, "finetuning": True},
     ),
+    "the buffers of a replaced layer": ("resume", UNEQUAL | {"replaces_loss": True, "save": "step", "save_at": 5}),
 }
 
 

@@ -241,9 +241,10 @@ class FederationCheckpoint:
         require_directory(self.directory, self.path, self.header)
 
     @property
-    def buffer_shapes(self) -> dict[str, list[int]]:
-        """The shapes that the buffers have in the saved rows, by name."""
-        return {name: shape for kind in ("buffers", "counters") for name, shape in self.header["layers"][kind]}
+    def buffers(self) -> dict[str, Any]:
+        """The shapes that the buffers have in the saved rows, by name, and those whose values there are outdated."""
+        shapes = {name: shape for kind in ("buffers", "counters") for name, shape in self.header["layers"][kind]}
+        return {"shapes": shapes, "replaced": self.header.get("replaced_buffers", ())}
 
     @property
     def shapes(self) -> list[list[int]]:

@@ -46,7 +46,7 @@ class ClientBank:
         with_frozen: rows hold frozen parameters too, for they may be unfrozen during the fit.
         probes: submodules that the clients share, because a callback trains them.
         sharding: of each client, if the module's parameters are DTensors. Rows then hold this rank's shards.
-        buffer_shapes: of the fit that is resumed; see :class:`ModuleBuffers`.
+        saved_buffers: the arguments of :class:`ModuleBuffers` that describe a resumed fit.
 
     Attributes:
         placement: the devices that hold the clients' state.
@@ -75,7 +75,7 @@ class ClientBank:
         *,
         probes: Sequence[nn.Module] = (),
         sharding: Unsharded | None = None,
-        buffer_shapes: Mapping[str, Sequence[int]] | None = None,
+        saved_buffers: Mapping[str, Any] | None = None,
     ) -> None:
         self.module = module
         self.clients = clients
@@ -85,7 +85,7 @@ class ClientBank:
         self.present: Sequence[int] = clients if keeps_rows else []
         self._slots: dict[int, int] = {}
         shared = [part for probe in probes for part in probe.modules()]
-        self._kinds = [ModuleBuffers(module, kind, left_out=shared, shapes=buffer_shapes) for kind in (True, False)]
+        self._kinds = [ModuleBuffers(module, kind, left_out=shared, **saved_buffers or {}) for kind in (True, False)]
         self._module_buffers = [kind for kind in self._kinds if kind.tensors]
         self.unfrozen: list[str] = []
         self.frozen_after_fit: list[str] | None = None
@@ -191,6 +191,11 @@ class ClientBank:
         """Of the parameters in rows; after a fit as at its end, since a strategy then undoes what it has set."""
         now = [name for name, parameter in self.named_parameters() if not parameter.requires_grad]
         return now if self.frozen_after_fit is None else self.frozen_after_fit
+
+    def replaced_buffers(self) -> list[str]:
+        """Those of layers that a hook has replaced, such as a loss; none while trained layers are swapped out."""
+        parts, is_whole = {*self.module.modules()}, {*self.parameters} <= {*self.module.parameters()}
+        return [path for kind in self._kinds for path in kind.replaced(parts)] if is_whole else []
 
     def columns(self, patterns: Sequence[str]) -> list[slice]:
         """Where the shared parameters that some patterns name are in a row; neighbours are one slice.

@@ -25,6 +25,7 @@ class ModuleBuffers:
         floating: the float buffers, or else the int64 ones.
         left_out: submodules whose buffers are not wanted.
         shapes: by name, the shapes of buffers at the start of the fit that is resumed.
+        replaced: its :meth:`replaced` buffers, whose columns stay unused too.
     """
 
     def __init__(
@@ -34,6 +35,7 @@ class ModuleBuffers:
         *,
         left_out: Sequence[nn.Module] = (),
         shapes: Mapping[str, Sequence[int]] | None = None,
+        replaced: Container[str] = (),
     ) -> None:
         self._slots: list[tuple[nn.Module, str, Tensor]] = []
         self._resized: dict[int, tuple[int, ...]] = {}  # by slot: the mark of the module's buffer
@@ -45,9 +47,13 @@ class ModuleBuffers:
                 is_dense = buffer.layout == torch.strided  # no graph's adjacency
                 if is_of_kind and is_dense and name not in owner._non_persistent_buffers_set:
                     self.paths.append(first_paths[id(buffer)])
-                    if shapes and (shape := torch.Size(shapes.get(self.paths[-1], buffer.shape))) != buffer.shape:
+                    holder, shape = owner, torch.Size((shapes or {}).get(self.paths[-1], buffer.shape))
+                    if self.paths[-1] in replaced:
+                        buffer = buffer.clone() if shape == buffer.shape else buffer.new_zeros(shape)
+                        (holder := nn.Module()).register_buffer(name, buffer)
+                    elif shape != buffer.shape:
                         self._resized[len(self._slots)], buffer = mark(buffer), buffer.new_zeros(shape)
-                    self._slots.append((owner, name, buffer))
+                    self._slots.append((holder, name, buffer))
         uses = Counter(id(buffer) for owner in module.modules() for buffer in owner._buffers.values())
         self._tied = {number for number, buffer in enumerate(self.tensors) if uses[id(buffer)] > 1}
         self._sizes = [*map(Tensor.numel, self.tensors)]
@@ -61,6 +67,10 @@ class ModuleBuffers:
     @property
     def tensors(self) -> list[Tensor]:
         return [buffer for _, _, buffer in self._slots]
+
+    def replaced(self, parts: Container[nn.Module]) -> list[str]:
+        """The paths of those whose layers are no longer among the module's ``parts``."""
+        return [path for path, (owner, _, _) in zip(self.paths, self._slots) if owner not in parts]
 
     def protect_first_turn(self) -> None:
         """Give buffers their own storage if some are empty or the user's, since a first step may call ``resize_``."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from torch import Tensor
@@ -51,7 +51,7 @@ class ClientSetup:
     def __init__(self, fit: Fit, checkpointing: Checkpointing, data: DataLoading) -> None:
         self.fit, self.federation, self._checkpointing, self._data = fit, fit.federation, checkpointing, data
         self._auxiliary = Auxiliary()
-        self._buffer_shapes: dict[str, list[int]] | None = None  # in the rows of a checkpoint
+        self._saved_buffers: dict[str, Any] | None = None  # in the rows of a checkpoint
 
     def run(self, strategy: StrategyHooks, trainer: Trainer) -> None:
         """Prepare the module, the clients and, in a fit, their training; a collective call."""
@@ -150,7 +150,7 @@ class ClientSetup:
                     "The module has other trainable parameters than in this Trainer's last fit, so a new federation "
                     "starts from its weights, without the clients' state. Freeze copies that hooks create."
                 )
-            self._buffer_shapes = self._data.resumed = None
+            self._saved_buffers = self._data.resumed = None
             strategy._begin(module)
         elif federation.policy.evaluate == "consensus":
             federation.is_set_aside = True
@@ -235,7 +235,7 @@ class ClientSetup:
     def _restore_clients(self, strategy: StrategyHooks, saved: FederationCheckpoint, fitting: bool) -> None:
         from lightning_fed.federation.checkpoints.restoring import restore_clients
 
-        self._buffer_shapes = saved.buffer_shapes
+        self._saved_buffers = saved.buffers
         strategy._begin(strategy._connected_module)
         restore_clients(saved, self.federation, fitting, self.fit.begin_algorithm)
 
@@ -254,7 +254,7 @@ class ClientSetup:
             with_frozen=rows_include_frozen(module),
             probes=early_probes(federation, module),
             sharding=federation.sharding,
-            buffer_shapes=self._buffer_shapes,
+            saved_buffers=self._saved_buffers,
         )
         federation.start_over(bank)
         exchange.balances_cohorts = not has_client_state(federation, module)
