@@ -1,5 +1,6 @@
 """What the module holds after clients' steps have set numbers and buffers from their minibatches."""
 
+import shutil
 from functools import partial
 
 import numpy as np
@@ -7,6 +8,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.optim.lr_scheduler import CosineAnnealingLR, LRScheduler
 from torch.utils.data import DataLoader
 
@@ -96,3 +98,16 @@ def test_a_scheduler_in_a_collection_advances_as_for_one_client(kind, rate):
         silent_trainer(strategy, max_epochs=2).fit(module := Scheduled(lambda *_: None), DataLoader(torch.ones(size)))
         weights.append(module.weight)
     torch.testing.assert_close(*weights)
+
+
+def test_clients_of_a_copied_checkpoint_are_deleted_when_the_copy_is_replaced(tmp_path):
+    class Copying(ModelCheckpoint):
+        def on_train_epoch_start(self, trainer, module):
+            if self.best_model_path:
+                shutil.copy(self.best_model_path, tmp_path / "best.ckpt")
+
+    for path, callbacks in ((None, [Copying(tmp_path)]), (tmp_path / "best.ckpt", [])):
+        strategy = FedAvgStrategy(num_clients=2, optimizer_state="keep")
+        trainer = silent_trainer(strategy, max_epochs=5, callbacks=callbacks, enable_checkpointing=bool(callbacks))
+        trainer.fit(Writing(lambda *_: None), DataLoader(torch.ones(4)), ckpt_path=path)
+        assert len([*tmp_path.glob("*.federation-*")]) == 2

@@ -364,15 +364,19 @@ def begin_change(directory: Path, replaced: Iterable[Path] = ()) -> None:
     StagedFile("\n".join(path.name for path in replaced).encode(), directory / UNFINISHED).commit()
 
 
-def remove_unused(directories: Iterable[Path]) -> None:
-    """Delete clients' directories that no ordinary file beside them needs, also none that was renamed or copied."""
+def remove_unused(directories: Iterable[Path]) -> list[Path]:
+    """Delete clients' directories that no file beside them needs, even a renamed or copied one; returns the others."""
+    kept = []
     for directory in directories:
         manifest = Manifest.read(directory, insists=True)
         is_needed = (
             files_with(manifest.ordinary, directory.parent) if manifest else has_manifest(directory)
         )  # unreadable: keep
-        if not is_needed:
+        if is_needed:
+            kept.append(directory)
+        else:
             delete(directory)
+    return kept
 
 
 def tidy(folder: Path) -> None:

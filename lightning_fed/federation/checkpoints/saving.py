@@ -50,6 +50,7 @@ from lightning_fed.federation.checkpoints.manifest import (
     begin_change,
     directories_for,
     files_in,
+    has_manifest,
     remove_unused,
 )
 from lightning_fed.federation.checkpoints.protection import protect
@@ -254,8 +255,8 @@ def remove_replaced(path: Path) -> None:
         remove_unused(directories_for(path))
 
 
-def remove_checkpoint(path: Path, io: CheckpointIO) -> None:
-    """Delete an ordinary file, and its clients."""
+def remove_checkpoint(path: Path, io: CheckpointIO, *, kept: Iterable[Path] = ()) -> list[Path]:
+    """Delete an ordinary file, and its clients. Returns the directories that copies need, also of those ``kept``."""
     with going_on(f"the checkpoint {str(path)!r}"):
         protect(path)
         directories = directories_for(path)
@@ -263,7 +264,9 @@ def remove_checkpoint(path: Path, io: CheckpointIO) -> None:
             for directory in directories:
                 begin_change(directory)
         io.remove_checkpoint(str(path))
-        remove_unused(directories)
+        earlier = [each for each in kept if each not in directories and has_manifest(each)]
+        kept = remove_unused([*directories, *earlier])
+    return [*kept]
 
 
 @contextmanager

@@ -83,6 +83,7 @@ class Checkpointing:
         self.was_fitted_in_workers = False
         self._last_step: LastStep | None = None  # of a fit that was stopped within an epoch
         self._is_cut = False  # likewise, but without a copy of that step
+        self._kept: list[Path] = []  # client directories of deleted checkpoints that have a copy
         self._has_suggested = False  # smaller files, in this fit
         self._dtype: object = None  # of the module at the end of the fit
         self._adapted: dict[str, Any] = {}  # likewise, the states of callbacks to which the fit's patches add entries
@@ -294,7 +295,7 @@ class Checkpointing:
     def remove(self, filepath: str | Path, io: CheckpointIO) -> None:
         """Delete a checkpoint, on the rank that has written it."""
         if self._deletes(path := path_of(filepath)):
-            remove_checkpoint(path, io)
+            self._kept = remove_checkpoint(path, io, kept=self._kept)
 
     def _deletes(self, path: Path) -> bool:
         known = [writes for folder, writes in self.fit.folders.is_writer.items() if path.is_relative_to(folder)]
