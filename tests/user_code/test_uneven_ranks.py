@@ -44,6 +44,7 @@ class Scored(LightningModule):
 
     def on_train_epoch_end(self):
         if self.seen:
+            self.log("of steps", torch.stack([x.mean() for x in self.seen]).mean(), sync_dist=True)
             self.log("count", float(sum(map(len, self.seen))), reduce_fx="sum", sync_dist=True)
             self.log("largest", torch.cat(self.seen).max(), reduce_fx="max", sync_dist=True)
         self.log("epoch number", float(self.current_epoch), sync_dist=True)
@@ -91,10 +92,12 @@ def history(kind, devices, cohort_size):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("kind", "cohort_size"), [(Scored, 1), (Scored, 3), (Unguarded, 1), (Unguarded, 2)])
+@pytest.mark.parametrize(
+    ("kind", "cohort_size"), [(Scored, 1), (Scored, 2), (Scored, 3), (Unguarded, 1), (Unguarded, 2)]
+)
 def test_two_ranks_log_what_one_does(kind, cohort_size):
     expected = history(kind, 1, cohort_size)
-    assert len(expected[0]) > 5 and len(expected[-1]) == 7
+    assert len(expected[0]) > 5 and len(expected[-1]) == 7 + (kind is Scored)
     for found in run_ranks(2, history, kind, 2, cohort_size):
         assert found == [pytest.approx(each) for each in expected]
 

@@ -204,6 +204,9 @@ class OwnValues:
         """The places in which this rank has gathered some."""
         return {name: place for name, place in self.places.items() if self._results.are_in(name)}
 
+    def num_results(self) -> int:
+        return self._results.longest()
+
     def running_state(self) -> list[str]:
         """The names of the per-client values, other than collections of results."""
         return [name.removesuffix(CONTENTS) for name in self.places if name not in self._results]

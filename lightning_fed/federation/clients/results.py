@@ -39,6 +39,9 @@ class Results:
         """Whether entries were gathered in a place or below it."""
         return any(each for path, each in self._gathered.items() if path == name or path.startswith(f"{name}."))
 
+    def longest(self) -> int:
+        return max(map(len, self._gathered.values()), default=0)
+
     def begin_turn(self, name: str, value: Any, original: Any = None) -> None:
         """Remember the collections in the value of a place; ``original`` is the value itself if this is a copy."""
         for path, collection, _ in self._collections_in(name, value, is_root=original is not None):

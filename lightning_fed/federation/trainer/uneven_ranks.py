@@ -64,7 +64,10 @@ def are_uneven(metric: Metric, lists: dict[str, Any], ranks: Ranks) -> bool:
 
 
 def share_hook_logs(fit: Fit, module: LightningModule, hook: Callable[[], None]) -> None:
-    """Run the hook. If a rank without results has left out a logged name, reduce that over the other ranks."""
+    """Run the hook. If a rank without results has left out a logged name, reduce that over the other ranks.
+
+    A synchronized mean is weighted by the number of results, which under DDP would be equal on all ranks.
+    """
     if module._current_fx_name != HOOK:  # another hook calls it
         return hook()
     results: Any = module.trainer._results
@@ -72,6 +75,7 @@ def share_hook_logs(fit: Fit, module: LightningModule, hook: Callable[[], None])
         results.metrics(on_step=False)
     earlier = {key for key, each in results.items() if not each.has_reset}
     ranks, has_borrowed = fit.federation.ranks.site, False
+    count = fit.federation.bank.own.num_results()
     if ranks.world_size == fit.federation.ranks.world_size:
         has_borrowed = run_with_results(fit.joint_step.local, hook)
     else:
@@ -84,10 +88,16 @@ def share_hook_logs(fit: Fit, module: LightningModule, hook: Callable[[], None])
     logged = {each.meta.name: each for each in new if each.is_tensor and not each.meta.sync.rank_zero_only}
     for name in [*logged] if has_borrowed else ():
         del logged[name], results[f"{HOOK}.{name}"]
-    answers = ranks.gather_plain({name: [each.meta.sync.should, plain_entry(each)] for name, each in logged.items()})
+    mine = {name: [each.meta.sync.should, plain_entry(each), count] for name, each in logged.items()}
+    answers = ranks.gather_plain(mine)
     for name in dict.fromkeys(chain(*answers)):
-        synced, entries = zip(*(answer[name] for answer in answers if name in answer))
-        if len(entries) < len(answers) and (any(synced) or name not in answers[0] or name not in logged):
+        synced, entries, counts = zip(*(answer[name] for answer in answers if name in answer))
+        is_mean = all(synced) and {(each["reduction"], each["weight"]) for each in entries} == {("mean", 1)}
+        is_uneven = is_mean and 0 < min(counts) < max(counts) and ranks.world_size == fit.federation.ranks.world_size
+        for each, weight in zip(entries, counts) if is_uneven else ():
+            each.update(value=each["value"] * weight, weight=weight)
+        is_partial = len(entries) < len(answers) and (any(synced) or name not in answers[0] or name not in logged)
+        if is_uneven or is_partial:
             entry = merge_logs({name: LogEntry.from_plain(plain)} for plain in entries)[name]
             results.pop(f"{HOOK}.{name}", None)
             value = entry.result().to(module.device, torch.float32)
