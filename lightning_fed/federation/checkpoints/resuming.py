@@ -244,7 +244,7 @@ class FederationCheckpoint:
     def buffers(self) -> dict[str, Any]:
         """The shapes that the buffers have in the saved rows, by name, and those whose values there are outdated."""
         shapes = {name: shape for kind in ("buffers", "counters") for name, shape in self.header["layers"][kind]}
-        return {"shapes": shapes, "replaced": self.header.get("replaced_buffers", ())}
+        return {"buffer_shapes": shapes, "replaced_buffers": self.header.get("replaced_buffers", ())}
 
     @property
     def shapes(self) -> list[list[int]]:

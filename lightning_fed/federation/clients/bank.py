@@ -46,7 +46,8 @@ class ClientBank:
         with_frozen: rows hold frozen parameters too, for they may be unfrozen during the fit.
         probes: submodules that the clients share, because a callback trains them.
         sharding: of each client, if the module's parameters are DTensors. Rows then hold this rank's shards.
-        saved_buffers: the arguments of :class:`ModuleBuffers` that describe a resumed fit.
+        buffer_shapes: of the fit that is resumed; see :class:`ModuleBuffers`.
+        replaced_buffers: likewise.
 
     Attributes:
         placement: the devices that hold the clients' state.
@@ -75,7 +76,8 @@ class ClientBank:
         *,
         probes: Sequence[nn.Module] = (),
         sharding: Unsharded | None = None,
-        saved_buffers: Mapping[str, Any] | None = None,
+        buffer_shapes: Mapping[str, Sequence[int]] | None = None,
+        replaced_buffers: Sequence[str] = (),
     ) -> None:
         self.module = module
         self.clients = clients
@@ -85,7 +87,10 @@ class ClientBank:
         self.present: Sequence[int] = clients if keeps_rows else []
         self._slots: dict[int, int] = {}
         shared = [part for probe in probes for part in probe.modules()]
-        self._kinds = [ModuleBuffers(module, kind, left_out=shared, **saved_buffers or {}) for kind in (True, False)]
+        self._kinds = [
+            ModuleBuffers(module, kind, left_out=shared, shapes=buffer_shapes, replaced=replaced_buffers)
+            for kind in (True, False)
+        ]
         self._module_buffers = [kind for kind in self._kinds if kind.tensors]
         self.unfrozen: list[str] = []
         self.frozen_after_fit: list[str] | None = None

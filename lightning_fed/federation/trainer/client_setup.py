@@ -254,7 +254,7 @@ class ClientSetup:
             with_frozen=rows_include_frozen(module),
             probes=early_probes(federation, module),
             sharding=federation.sharding,
-            saved_buffers=self._saved_buffers,
+            **(self._saved_buffers or {}),
         )
         federation.start_over(bank)
         exchange.balances_cohorts = not has_client_state(federation, module)
