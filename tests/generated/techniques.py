@@ -106,7 +106,21 @@ class ReplacesStatistics:
         return super().regularized(loss, y) * (1 + self.statistics.running_mean.sum())
 
 
+class KeepsReplacedBuffer:
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.register_buffer("latest", torch.ones(1))
+        self.register_buffer("earlier", torch.ones(1))
+        self.earliest = torch.ones(1)
+
+    def regularized(self, loss, y):
+        factor = (self.latest + self.earlier + self.earliest).sum().to(loss) / 3
+        self.earliest, self.earlier, self.latest = self.earlier.detach(), self.latest, 0.8 * self.latest + 0.1
+        return super().regularized(loss, y) * factor
+
+
 TECHNIQUES = {
+    "keeps_replaced": KeepsReplacedBuffer,
     "replaces_loss": ReplacesLoss,
     "replaces_statistics": ReplacesStatistics,
     "observes_range": ObservesRange,

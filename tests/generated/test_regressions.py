@@ -435,6 +435,7 @@ PROGRAMS = {
         {"strategy": "fedgmm", "resets_teacher": True, "finetuning": True},
     ),
     "the buffers of a replaced layer": ("resume", UNEQUAL | {"replaces_loss": True, "save": "step", "save_at": 5}),
+    "a replaced buffer keeps its values": ("alone", {"strategy": "fedavg", "keeps_replaced": True}),
 }
 
 

@@ -111,3 +111,11 @@ def test_clients_of_a_copied_checkpoint_are_deleted_when_the_copy_is_replaced(tm
         trainer = silent_trainer(strategy, max_epochs=5, callbacks=callbacks, enable_checkpointing=bool(callbacks))
         trainer.fit(Writing(lambda *_: None), DataLoader(torch.ones(4)), ckpt_path=path)
         assert len([*tmp_path.glob("*.federation-*")]) == 2
+
+
+@pytest.mark.parametrize("clients_per_step", [1, 2])
+def test_an_integer_buffer_keeps_the_fractions_that_a_step_assigns(clients_per_step):
+    strategy = FedAvgStrategy(clients_per_step=clients_per_step)
+    with pytest.warns(UserWarning, match="'queue.labels' was assigned fractions"):
+        module = fitted(lambda module, x: setattr(module.queue, "labels", module.queue.labels + 0.125), strategy)
+    assert module.queue.labels.tolist() == [0.5, 0.5]

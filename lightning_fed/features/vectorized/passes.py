@@ -113,6 +113,8 @@ class GroupPasses:
         for number, value in replaced.items():
             if given[number].requires_grad or getattr(value, "shape", None) != given[number].shape:
                 raise CannotVectorize("the step replaces a parameter, or changes the shape of a buffer")
+            if value.is_floating_point() and not given[number].is_floating_point():
+                raise CannotVectorize("the step assigns floats to an integer buffer")
         return {number: each for number, each in enumerate(given) if not each.requires_grad} | replaced
 
     def eager(self, counts: bool, on_metric: Callable[[Exception], None] | None = None) -> Evaluated:

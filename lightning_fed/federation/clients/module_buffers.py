@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Container, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.places import Place
+from lightning_fed.federation.clients.values import SHORT
 from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.shared_values import is_users
+
+OF_TORCH = {*vars(nn.Module())}
 
 
 class ModuleBuffers:
@@ -37,6 +41,7 @@ class ModuleBuffers:
         shapes: Mapping[str, Sequence[int]] | None = None,
         replaced: Container[str] = (),
     ) -> None:
+        self._module = module
         self._slots: list[tuple[nn.Module, str, Tensor]] = []
         self._resized: dict[int, tuple[int, ...]] = {}  # by slot: the mark of the module's buffer
         self.paths: list[str] = []
@@ -115,12 +120,14 @@ class ModuleBuffers:
                 )
             if current is buffer or current is None or self.paths[number] in per_client:
                 continue
-            if current.shape == buffer.shape and number not in self._resized:
+            if number not in self._resized and fits(current, buffer, self.paths[number]):
                 if number in self._tied:
                     rank_zero_warn(
                         f"The buffer {name!r} of {type(owner).__name__} was assigned a new tensor, and buffers that "
                         "shared its memory get the same values. To keep them separate, register a clone()."
                     )
+                else:
+                    keep_old_values(buffer, owner._buffers, *map(vars, {owner, self._module}))
                 buffer.data.copy_(current)
                 owner._buffers[name] = buffer
             elif may_resize:
@@ -131,7 +138,33 @@ class ModuleBuffers:
                 raise ValueError(
                     f"A training step has changed the buffer {name!r} of {type(owner).__name__}, whose shape was "
                     f"{list(buffer.shape)} at the start of the fit and is {list(current.shape)} now. Only buffers of "
-                    "a fixed shape can be averaged. Allocate the final shape, change the buffer only in epoch hooks, "
+                    "fixed shape and dtype can be averaged. Allocate those, change the buffer only in epoch hooks, "
                     "or register it with persistent=False to give each client its own."
                 )
         return kept
+
+
+def fits(value: Tensor, buffer: Tensor, path: str) -> bool:
+    """Whether a buffer can hold a tensor that was assigned in its place."""
+    if value.is_floating_point() and not buffer.is_floating_point() and value.frac().any():
+        rank_zero_warn(
+            f"The integer buffer {path!r} was assigned fractions. It is not averaged, and loading a checkpoint "
+            "truncates it. Register it with a float dtype."
+        )
+        return False
+    return value.shape == buffer.shape
+
+
+@torch.inference_mode(False)
+def keep_old_values(buffer: Tensor, *stores: Any) -> None:
+    """A replaced buffer is about to be overwritten, so code that has kept it (``old = self.mean``) gets a copy."""
+    places = [(store, key, value) for store in stores for key, value in store.items() if key not in OF_TORCH]
+    for _, _, value in [*places]:
+        if type(value) in (list, deque):
+            places += [(value, index, value[index]) for index in range(-min(len(value), SHORT), 0)]
+        elif type(value) is dict and len(value) <= SHORT:
+            places += [(value, *item) for item in value.items()]
+    for store, key, value in places:
+        is_dense = type(value) is Tensor and value.layout == torch.strided
+        if is_dense and value.numel() and torch._C._is_alias_of(value, buffer) and value.is_set_to(buffer):
+            store[key] = value.clone()
