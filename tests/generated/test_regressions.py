@@ -436,6 +436,10 @@ PROGRAMS = {
     ),
     "the buffers of a replaced layer": ("resume", UNEQUAL | {"replaces_loss": True, "save": "step", "save_at": 5}),
     "a replaced buffer keeps its values": ("alone", {"strategy": "fedavg", "keeps_replaced": True}),
+    "unfreezing beside a scripted layer": (
+        "alone",
+        {"strategy": "fedavg", "layer": "scripted", "encoder": "unfrozen_later"},
+    ),
 }
 
 

@@ -66,8 +66,8 @@ def test_an_attribute_of_the_clients_loaders_is_explained():
         fitted(lambda module, x: ClientLoaders([[x]]).dataset)
 
 
-def test_a_later_step_cannot_resize_a_buffer_over_its_neighbor():
-    with pytest.raises(ValueError, match="enlarged the buffer 'features'"):
+def test_a_later_step_that_resizes_a_buffer_over_its_neighbor_gets_a_warning():
+    with pytest.warns(UserWarning, match="enlarged the buffer 'features'"):
         fitted(lambda module, x: module.current_epoch and module.features.resize_(4))
 
 

@@ -231,7 +231,7 @@ class ClientLogs:
         name += self._suffix if add_dataloader_idx else ""
         if self._suffix and not add_dataloader_idx:
             self.loaders_of.setdefault(name, set()).add(self._suffix)
-        entry = self._entry_of(name, LogEntry(reduction, prog_bar, logger is not False, on_step and on_epoch))
+        entry = self._entry_of(name, LogEntry(reduction, bool(prog_bar), logger is not False, on_step and on_epoch))
         scalar = value._forward_cache if isinstance(value, Metric) else value
         if on_step and scalar is not None:
             scalar = torch.as_tensor(scalar, device=self.module.device).detach().clone()  # CUDA graphs reuse outputs

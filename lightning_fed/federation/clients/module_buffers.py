@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import Counter, deque
 from collections.abc import Container, Mapping, Sequence
 from typing import Any
@@ -114,9 +115,10 @@ class ModuleBuffers:
         for number, (owner, name, buffer) in enumerate(self._slots):
             current = owner._buffers[name]
             if may_keep and buffer.numel() > self._sizes[number]:
-                raise ValueError(
-                    f"A training step has enlarged the buffer {name!r} of {type(owner).__name__} in place, over other "
-                    "buffers. Only the fit's first step can call resize_, so assign a new tensor instead."
+                warnings.warn(
+                    f"A training step has enlarged the buffer {name!r} of {type(owner).__name__} in place, which "
+                    "overwrites other buffers. Only the fit's first step can call resize_, so assign a new tensor.",
+                    stacklevel=1,
                 )
             if current is buffer or current is None or self.paths[number] in per_client:
                 continue

@@ -68,7 +68,8 @@ class GrowingRows:
             local.show_context()
 
     def _has_substitutes(self) -> bool:
-        return any(not isinstance(each, nn.Parameter) for each in self._module.parameters())
+        present, in_rows = {*self._module.parameters()}, {*self._federation.bank.parameters}
+        return not in_rows <= present and any(not isinstance(each, nn.Parameter) for each in present - in_rows)
 
     def agree(self, ends_round: bool) -> None:
         """Give all ranks the same rows, also those whose clients were idle; a collective call."""

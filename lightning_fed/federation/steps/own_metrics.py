@@ -64,5 +64,9 @@ class ClientMetrics(dict[str, Any]):
         super().update(written := dict(*args, **kwargs))
         self._common.update(written)
 
+    def pop(self, name: str, *default: Any) -> Any:
+        self._common.pop(name, None)
+        return super().pop(name, *default)
+
     def __reduce__(self) -> tuple[Any, ...]:
         return dict, ([*self.items()],)
