@@ -16,6 +16,7 @@ from lightning_fed.federation.clients.values import SHORT
 from lightning_fed.module_state.checksums import mark
 from lightning_fed.module_state.shared_values import is_users
 
+is_alias_of = torch._C._is_alias_of  # type: ignore[attr-defined]  # unlike data_ptr, it accepts any tensor
 OF_TORCH = {*vars(nn.Module())}
 
 
@@ -168,5 +169,5 @@ def keep_old_values(buffer: Tensor, *stores: Any) -> None:
             places += [(value, *item) for item in value.items()]
     for store, key, value in places:
         is_dense = type(value) is Tensor and value.layout == torch.strided
-        if is_dense and value.numel() and torch._C._is_alias_of(value, buffer) and value.is_set_to(buffer):
+        if is_dense and value.numel() and is_alias_of(value, buffer) and value.is_set_to(buffer):
             store[key] = value.clone()

@@ -110,10 +110,11 @@ class ClientSetup:
 
     @contextmanager
     def _as_saved(self, module: LightningModule, fitting: bool) -> Iterator[None]:
-        """Inside, exactly the parameters in the rows of a checkpoint are trainable."""
+        """Inside, only probes and the parameters in the rows of a checkpoint are trainable."""
         resume = None if fitting and rows_include_frozen(module) else self._checkpointing.resume
         names = {name for name, _ in resume.header.get("layers", {}).get("rows", ())} if resume else set()
-        parameters = dict(module.named_parameters())
+        probes = {each for probe in early_probes(self.federation, module) for each in probe.parameters()}
+        parameters = {name: each for name, each in module.named_parameters() if each not in probes}
         has_all = bool(names) and names <= parameters.keys()
         with ExitStack() as undo:
             for name, parameter in parameters.items():
