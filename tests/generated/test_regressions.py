@@ -440,6 +440,7 @@ PROGRAMS = {
         "alone",
         {"strategy": "fedavg", "layer": "scripted", "encoder": "unfrozen_later"},
     ),
+    "a replaced loss beside a snapshot": ("resume", {"strategy": "fedavg", "snapshot": True, "replaces_loss": True}),
 }
 
 

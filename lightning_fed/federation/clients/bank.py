@@ -198,9 +198,8 @@ class ClientBank:
         return now if self.frozen_after_fit is None else self.frozen_after_fit
 
     def replaced_buffers(self) -> list[str]:
-        """Those of layers that a hook has replaced, such as a loss; none while trained layers are swapped out."""
-        parts, is_whole = {*self.module.modules()}, {*self.parameters} <= {*self.module.parameters()}
-        return [path for kind in self._kinds for path in kind.replaced(parts)] if is_whole else []
+        """Those of layers that a hook has replaced, such as a loss."""
+        return [path for kind in self._module_buffers for path in kind.replaced({*self.parameters})]
 
     def columns(self, patterns: Sequence[str]) -> list[slice]:
         """Where the shared parameters that some patterns name are in a row; neighbours are one slice.

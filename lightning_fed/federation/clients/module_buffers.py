@@ -43,7 +43,7 @@ class ModuleBuffers:
         shapes: Mapping[str, Sequence[int]] | None = None,
         replaced: Container[str] = (),
     ) -> None:
-        self._module = module
+        self._module, self._layers = module, {*module.modules()}
         self._slots: list[tuple[nn.Module, str, Tensor]] = []
         self._resized: dict[int, tuple[int, ...]] = {}  # by slot: the mark of the module's buffer
         self.paths: list[str] = []
@@ -75,8 +75,11 @@ class ModuleBuffers:
     def tensors(self) -> list[Tensor]:
         return [buffer for _, _, buffer in self._slots]
 
-    def replaced(self, parts: Container[nn.Module]) -> list[str]:
-        """The paths of those whose layers are no longer among the module's ``parts``."""
+    def replaced(self, trained: set[Any]) -> list[str]:
+        """The paths of those whose layers have left the module. One with ``trained`` parameters is going to return."""
+        parts = {*self._module.modules()}
+        for layer in self._layers - parts:
+            parts.update(() if trained.isdisjoint(layer.parameters()) else layer.modules())
         return [path for path, (owner, _, _) in zip(self.paths, self._slots) if owner not in parts]
 
     def protect_first_turn(self) -> None:
