@@ -11,7 +11,10 @@ MAX_FROZEN_RATIO = 4  # to the trained size; this covers a teacher, but not the 
 
 
 def copied_frozen(module: nn.Module, trained: Iterable[Tensor], size: int) -> set[Tensor]:
-    """All if few beside the trained ``size``; else those of submodules shaped like a trained one, and scalars."""
+    """All if they are few beside the trained ``size``.
+
+    Else those of submodules shaped like a trained one, scalars, and small ones that belong to no layer.
+    """
     frozen = set[Tensor](module.parameters()).difference(trained)
     if sum(map(Tensor.numel, frozen)) <= MAX_FROZEN_RATIO * size:
         return frozen
@@ -22,5 +25,7 @@ def copied_frozen(module: nn.Module, trained: Iterable[Tensor], size: int) -> se
         students[shapes] += frozen.isdisjoint(own)
         teachers[shapes] += [part] * frozen.issuperset(own)
     few = (parts for shapes, parts in teachers.items() if len(parts) <= MAX_FROZEN_RATIO * students[shapes])
-    scalars = {weight for weight in frozen if weight.numel() == 1}  # such as a multiplier or a count
-    return scalars | {weight for parts in few for part in parts for weight in part.parameters()}
+    holders = [module, *(part for part in module.children() if isinstance(part, (nn.ParameterDict, nn.ParameterList)))]
+    loose = {weight for part in holders for weight in part.parameters(recurse=False) if weight.numel() <= size}
+    small = {weight for weight in frozen if weight.numel() == 1 or weight in loose}
+    return small | {weight for parts in few for part in parts for weight in part.parameters()}

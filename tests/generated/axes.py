@@ -40,14 +40,13 @@ NOT_DRAWN = {
     "needs FSDP, whose start takes longer than many programs": "shard_client",
     "its accountant takes longer than many programs (tests/privacy)": "privacy sample_privacy",
 }
-# The practices that are not drawn beside another choice. All but the last two entries fail in plain Lightning too.
+# The practices that are not drawn beside another choice. All but the last entry fail in plain Lightning too.
 EXCLUDES = {
     **dict.fromkeys(("one_cycle", "sequential", "cyclic", "restarts", "reconfigures"), "adds_group"),
     "pruning": "leaves_gradients toggles extra_backward copies_to_target",
     "averaging": "starts_from_none",
     "mean": "updates_mask initializes causal_mask observes_range",
     "lookahead": "hooks_optimizer counts_in_hook",
-    "large_base": "updates_in_step copies_to_target",  # a frozen vector that cannot be told from the base raises
     "clustered": "reinitializes",  # they refuse the first write, which cannot be known in advance
 }
 

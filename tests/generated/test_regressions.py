@@ -441,6 +441,7 @@ PROGRAMS = {
         {"strategy": "fedavg", "layer": "scripted", "encoder": "unfrozen_later"},
     ),
     "a replaced loss beside a snapshot": ("resume", {"strategy": "fedavg", "snapshot": True, "replaces_loss": True}),
+    "a frozen vector beside an adapter's base": ("resume", {"strategy": "fedex-lora", "copies_to_target": True}),
 }
 
 
