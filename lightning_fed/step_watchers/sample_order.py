@@ -42,6 +42,9 @@ def columns_of(datasets: Iterable[Any]) -> Iterator[tuple[tuple[int, str], Any]]
     """The attributes with an entry for each sample, after the number of their dataset and their name."""
     for number, dataset in enumerate(islice(datasets, SAMPLED)):
         for name, value in [*getattr(dataset, "__dict__", {}).items()]:
+            if type(value).__module__.startswith("pandas") and hasattr(value, "to_numpy"):
+                with suppress(AttributeError, IndexError, TypeError):  # a scalar, or a table without columns
+                    value = (value.iloc[:, 0] if value.ndim == 2 else value)[: MAX_SAMPLES + 1].to_numpy()
             is_array = type(value) is np.ndarray and value.dtype.kind in "biufUO"
             is_tensor = type(value) is torch.Tensor and value.is_cpu and not (value.is_complex() or value.is_nested)
             shape = value.shape if is_array or is_tensor else [len(value)] if type(value) is list else []

@@ -1,6 +1,7 @@
 """A module may set itself up while it trains: hooks, shapes of buffers, unfrozen layers, counters in its optimizer."""
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from federations import CLASSES, FEATURES, clients, samples, silent_trainer
@@ -382,7 +383,7 @@ class Reordered(torch.utils.data.Dataset):
         return self.data[int(self.order[index]) % 32]
 
 
-@pytest.mark.parametrize("kind", [list, np.array, torch.tensor])
+@pytest.mark.parametrize("kind", [list, np.array, torch.tensor, pd.Index, pd.Series])
 @pytest.mark.parametrize("order", [range(32), range(31, -1, -1), range(32, 64)], ids=["same", "reversed", "changed"])
 def test_a_dataset_that_moves_samples_between_clients_gets_a_warning(kind, order, recwarn):
     data = Reordered(kind)
