@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import inspect
 import itertools
+import random
 import zlib
 from argparse import Namespace
 from collections import deque
@@ -40,14 +41,15 @@ Found = Iterator[tuple[Name, Any]]
 
 def outside_values(module: nn.Module) -> dict[Name, Any]:
     """Checksums of a module's iterators, and of its code's numbers and generators outside it or in its callbacks."""
-    tensors = {*map(id, (*module.parameters(), *module.buffers()))}
+    seeded = random.seed.__self__, np.random.mtrand._rand, torch.default_generator  # type: ignore[attr-defined]
+    of_clients = {*map(id, (*module.parameters(), *module.buffers(), *seeded))}
     found = [*reachable([((MODULE_ATTRIBUTE, type(module).__name__), module)], MAX_VALUES // 10)]
     trainer = getattr(module, "_trainer", None)
     callbacks = {id(each) for each in getattr(trainer, "callbacks", ()) if not isinstance(each, nn.Module)}
     in_callbacks = tuple(f"{path}." for (_, path), value in found if id(value) in callbacks)
 
     def is_outside(name: Name, value: Any) -> bool:
-        is_state = (isinstance(value, NUMBERS) or is_generator(value)) and id(value) not in tensors
+        is_state = (isinstance(value, NUMBERS) or is_generator(value)) and id(value) not in of_clients
         is_held = name[1].startswith(in_callbacks)
         return isinstance(value, Iterator) or (is_state and (name[0] != MODULE_ATTRIBUTE or is_held))
 
