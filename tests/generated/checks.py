@@ -209,7 +209,7 @@ class Trial:
         is_personal = run.evaluate == "personal" or shares_no_weight
         has_no_round = any("ended within round 0" in text or "server's first update" in text for text in run.warnings)
         has_no_round |= "swa" in self.p and len(run.lengths) == 2 and issubclass(strategy_class(self.p), DELAYED)
-        is_unset = shares_no_weight or any("is infinite, as at the start" in text for text in run.warnings)
+        is_unset = shares_no_weight or has_no_round or any("is infinite, as at" in text for text in run.warnings)
         finite = without(run.weights, "causal", *["observer.min_val", "observer.max_val"] * is_unset)
         if not all(value.isfinite().all() for value in finite.values()):
             raise Wrong("weights are not finite")

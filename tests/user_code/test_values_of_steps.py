@@ -1,4 +1,4 @@
-"""What the module holds after clients' steps have set numbers and buffers from their minibatches."""
+"""Numbers, buffers, schedulers and checkpoint files that user code sets or replaces during a fit."""
 
 import shutil
 from functools import partial

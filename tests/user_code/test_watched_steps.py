@@ -3,6 +3,7 @@
 import math
 import warnings
 from collections import deque
+from random import uniform
 
 import pytest
 import pytorch_optimizer
@@ -300,3 +301,20 @@ def test_a_schedule_that_follows_each_clients_step(schedule, words, by_loss):
 def test_a_stored_length_of_the_whole_loader(length, expected):
     (module := Net()).steps_per_epoch = length
     assert count_warnings("equals the minibatches of all clients", module) == expected
+
+
+@pytest.mark.parametrize(("window", "expected"), [(3, 0), (5, 1)])
+def test_an_accumulation_window_that_is_longer_than_a_round(window, expected):
+    class Accumulating(Net):
+        automatic_optimization = False
+
+        def training_step(self, batch, batch_idx):
+            self.manual_backward(super().training_step(batch, batch_idx))
+            if (batch_idx + 1) % window == 0:
+                self.optimizers().step()
+
+    assert count_warnings("have not changed their weights", Accumulating()) == expected
+
+
+def test_the_global_generator_is_seeded_for_each_client_and_needs_no_warning():
+    assert not count_warnings("clients of a process share", Running(lambda self, loss: loss * uniform(0.5, 1)))

@@ -49,6 +49,10 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             from lightning_fed.step_watchers.metric_reads import MetricReads
 
             MetricReads(module, hooks, lambda: federation.bank.bound, patches)
+        if not (module.automatic_optimization or federation.algorithm.gathers_gradients):
+            from lightning_fed.step_watchers.missing_updates import watch_missing_updates
+
+            watch_missing_updates(federation, patches)
         if federation.layout.num_hosts > 1:
             from lightning_fed.step_watchers.collectives import watch_collectives
             from lightning_fed.step_watchers.first_rank_writes import watch_first_rank_writes

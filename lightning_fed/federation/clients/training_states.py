@@ -276,6 +276,9 @@ class TrainingStates:
         self.before_lookup(client)
         return self._gradients.pop(client, None)
 
+    def has_gradients(self, client: int) -> bool:
+        return any(gradient is not None for gradient in self._gradients.get(client, ()))
+
     def put_back(self, client: int, states: list[OptimizerState], gradients: list[Tensor | None] | None) -> None:
         """Inverse of :meth:`take`, if there are any states, and of :meth:`take_gradients`."""
         if states:
