@@ -25,6 +25,8 @@ PROBLEMS: dict[type[Compressor], str] = {
 
 def compare_decoding(federation: Federation, channel: CompressedChannel) -> None:
     """Warn if ranks unpack a test message differently; a collective call."""
+    if federation.bank.unfrozen:  # the rows have grown, which ranks do at different times
+        return
     for kind, problem in PROBLEMS.items():
         if isinstance(channel.parts[0].compressor, kind) and federation.ranks.world_size > 1:
             checksums = [decoded_checksum(part.compressor) for part in channel.parts]
