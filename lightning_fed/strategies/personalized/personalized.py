@@ -148,9 +148,9 @@ class PersonalizedStrategy(ServerStrategy):
                 "Fine-tuning also consumes minibatches of a stream, so later rounds read other ones, depending on how "
                 "often clients are fine-tuned. Use map-style datasets, or personalize_every='end'."
             )
-        if self.fine_tunes_all and (names := self.bank.own.running_state()):
+        if self.adapts and (names := self.bank.own.running_state()):
             rank_zero_warn(
-                f"Fine-tuning also changes {names[:3]}, which a client's models share, so later rounds depend on how "
+                f"Fine-tuning also changes {names[:3]}, which a client keeps, so later results depend on how "
                 "often clients are fine-tuned. Keep such state in buffers, or fine-tune only after the last round "
                 "(personalize_every='end', in a fit that is not continued)."
             )
