@@ -32,7 +32,7 @@ class MissingForward(ValueError):
 
 @contextmanager
 def isolated(module: LightningModule, *, attributes: bool = True, freezes_metrics: bool = False) -> Iterator[None]:
-    """Run a block without logging, and undo its effects on buffers, metrics and the global random generators.
+    """Run a block without logging, and undo its effects on buffers, metrics, rates and the global generators.
 
     Args:
         module: the user's.
@@ -51,6 +51,9 @@ def isolated(module: LightningModule, *, attributes: bool = True, freezes_metric
             state.add_tensor(parameter)
     with isolate_rng(include_cuda=on_gpu(module)), ExitStack() as stack:
         stack.callback(state.restore)
+        for optimizer in getattr(getattr(module, "_trainer", None), "optimizers", ()):  # a step may set its rate
+            for group in (group for group in optimizer.param_groups if "lr" in group):
+                stack.callback(group.__setitem__, "lr", group["lr"])
         for part in parts:
             if isinstance(part, LightningModule):
                 stack.enter_context(unlogged(part))

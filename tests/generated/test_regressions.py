@@ -442,6 +442,15 @@ PROGRAMS = {
     ),
     "a replaced loss beside a snapshot": ("resume", {"strategy": "fedavg", "snapshot": True, "replaces_loss": True}),
     "a frozen vector beside an adapter's base": ("resume", {"strategy": "fedex-lora", "copies_to_target": True}),
+    "a pass leaves the rate unchanged": (
+        "ranks",
+        {"strategy": "fedavg", "weight_rule": "FedCE", "decays_in_step": True},
+    ),
+    "unfreezing needs no collective": (
+        "ranks",
+        {"strategy": "econtrol", "compressor": "lowrank", "encoder": "unfrozen_later", "thaws_in_hook": True},
+    ),
+    "so does a monitor": ("observers", {"strategy": "fedavg", "monitor": "GradientCoherence", "decays_in_step": True}),
 }
 
 
@@ -538,6 +547,7 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"strategy": "gossip", "averaging": "ema"}, "in which clients differ", False),
         ({"strategy": "gossip", "observes_range": True, "participation": True}, "is infinite, as at", True),
         ({"strategy": "gossip", "observes_range": True, "causal_mask": True}, "is infinite, as at", False),
+        ({"strategy": "hyperfl", "teacher": True, "new_clients": 1}, "Fine-tuning also changes", True),
         ({"teacher": True}, "keeps its own", False),
         ({"rewritten": "second_fit", "snapshot": True}, "a new federation starts", True),
         ({"rewritten": "second_fit", "teacher": True}, "a new federation starts", False),
