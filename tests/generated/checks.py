@@ -68,6 +68,7 @@ CHANGED_BY = {
     "validates_first": {"metric_per_loader"},  # whose states become inference tensors
     "workers": {"augment", "stream", "sampler"},
     "second_fit": {"max_steps", "early_stopping", "swa", "averaging", "pruning", "scheduler", "warm_up_by_hand"}
+    | {"decays_in_step", "decays_at_last_batch", "second_scheduler", "follows_loss"}
     | {"optimizer", "grokfast"},  # Lightning configures new optimizers
 }
 # How often the search runs each check that needs another fit.
@@ -472,6 +473,8 @@ class Trial:
             raise Wrong("warns of a collective")
         if options or {"early_stopping", "stops_itself", "ends_epoch"} & {*self.p}:
             run.logged.pop("train_loss_step", None)  # includes padding, or was not known to be the last and shared
+        if options and "unequal" in self.p:  # with batch_size=1, a minibatch that one replica pads has half the weight
+            run.logged = without(run.logged, "train_bias", "train_gradient")
         self.same_as(self.run, run, 1e-6)
 
     def replicas(self):
