@@ -336,7 +336,10 @@ class Trial:
     def observers(self):
         """Validation, monitors, loggers and checkpoints do not change a bit of the weights."""
         expected, p = self.run, without(self.p, *OBSERVERS)
-        if any(text.startswith(("Fine-tuning counts", "Fine-tuning also")) for text in expected.warnings):
+        moves = "Fine-tuning counts", "Fine-tuning also consumes"
+        if getattr(strategy_class(p), "fine_tunes_all", False):  # else it changes only held-out clients
+            moves += ("Fine-tuning also changes",)
+        if any(text.startswith(moves) for text in expected.warnings):
             raise Skipped("the fit has warned that evaluation moves its schedule, its end or the module's state")
         validates = "early_stopping" in p or p.get("scheduler") == "plateau"
         validates |= "accumulates" in p  # Lightning drops a module's accumulated gradients before it validates
