@@ -1,6 +1,7 @@
 """Patterns of research libraries, on one weight that moves halfway to its client's target in each step."""
 
-from collections import UserDict
+from collections import UserDict, defaultdict
+from copy import deepcopy
 from types import SimpleNamespace
 
 import lightning.pytorch as pl
@@ -36,10 +37,11 @@ class Targets(list):
         self[:] = [2 * each for each in self]
 
 
-def fitted(module, targets=None, **settings):
+def fitted(module, targets=None, options=(), **settings):
     """Two rounds of one step; the mean target is 4."""
     data = FederatedDataset(targets or [1.0, 2.0, 9.0], [[0], [1], [2]])
-    silent_trainer(FedAvgStrategy(optimizer_state="keep"), max_epochs=2, **settings).fit(module, DataLoader(data))
+    strategy = FedAvgStrategy(optimizer_state="keep", **dict(options))
+    silent_trainer(strategy, max_epochs=2, **settings).fit(module, DataLoader(data))
     return module
 
 
@@ -97,15 +99,42 @@ def test_a_callback_that_steps_change_gets_a_warning():
         fitted(module, callbacks=module.weighting)
 
 
-@pytest.mark.parametrize("hook", ["on_train_epoch_start", "on_train_epoch_end"])
-@pytest.mark.parametrize("edit", [dict.clear, lambda state: [own["exp_avg"].zero_() for own in state.values()], len])
-def test_an_epoch_hook_that_edits_the_optimizer_gets_a_warning(hook, edit, recwarn):
+def with_edit(hook, edit):
     methods = {
-        "configure_optimizers": lambda self: torch.optim.Adam(self.parameters()),
-        hook: lambda self: edit(self.trainer.optimizers[0].state),
+        "configure_optimizers": lambda self: torch.optim.SGD(self.parameters(), lr=0.25, momentum=0.5),
+        hook: lambda self: edit(self.trainer.optimizers[0]),
     }
-    fitted(type("Edits", (Halfway,), methods)())
-    assert any("changed the optimizer's state" in str(each.message) for each in recwarn) == (edit is not len)
+    return type("Edits", (Halfway,), methods)()
+
+
+RESETS = {
+    "clear": lambda optimizer: optimizer.state.clear(),
+    "assign": lambda optimizer: setattr(optimizer, "state", defaultdict(dict)),
+    "pop": lambda optimizer: [own.pop("momentum_buffer") for own in optimizer.state.values()],
+    "zero": lambda optimizer: [own["momentum_buffer"].data.zero_() for own in optimizer.state.values()],
+}
+
+
+@pytest.mark.parametrize("hook", ["on_train_epoch_start", "on_train_epoch_end"])
+@pytest.mark.parametrize("clients_per_step", [1, 3])
+@pytest.mark.parametrize("reset", RESETS)
+def test_an_epoch_hook_resets_the_optimizers_of_all_clients(hook, reset, clients_per_step, recwarn):
+    module = fitted(with_edit(hook, RESETS[reset]), options={"clients_per_step": clients_per_step})
+    assert module.weight.item() == pytest.approx(3)  # two steps halfway to 4; momentum would add 1
+    assert not any("optimizer's state" in str(each.message) for each in recwarn)
+
+
+@pytest.mark.parametrize("hook", ["on_train_epoch_start", "on_train_epoch_end"])
+def test_an_epoch_hook_that_reloads_the_optimizer_changes_nothing(hook, recwarn):
+    module = fitted(with_edit(hook, lambda optimizer: optimizer.load_state_dict(deepcopy(optimizer.state_dict()))))
+    assert module.weight.item() == pytest.approx(4)
+    assert not any("optimizer's state" in str(each.message) for each in recwarn)
+
+
+@pytest.mark.parametrize("hook", ["on_train_epoch_start", "on_train_epoch_end"])
+def test_an_epoch_hook_that_edits_the_optimizer_otherwise_gets_a_warning(hook):
+    with pytest.warns(UserWarning, match="changed the optimizer's state"):
+        fitted(with_edit(hook, lambda optimizer: [own["momentum_buffer"].mul_(2) for own in optimizer.state.values()]))
 
 
 @pytest.mark.integration

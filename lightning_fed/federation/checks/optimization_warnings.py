@@ -72,10 +72,6 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
                 from lightning_fed.step_watchers.kept_gradients import watch_kept_gradients
 
                 watch_kept_gradients(module, patches)
-        if federation.policy.optimizer_state == "keep" and not federation.algorithm.one_model:
-            from lightning_fed.step_watchers.optimizer_edits import watch_optimizer_edits
-
-            watch_optimizer_edits(trainer, patches)
 
 
 def training_sets(trainer: Trainer) -> Iterator[Any]:

@@ -102,8 +102,7 @@ class TrainingStates:
             optimizers: no client may be bound to the earlier ones.
             names: of the module's parameters.
         """
-        for client in self._clients:
-            self.before_lookup(client)
+        self._look_up_all()
         earlier = {id(optimizer): number for number, optimizer in enumerate(self.optimizers)}
         for optimizer, initial in zip(self.optimizers, self._initial_states):  # one may be used again later
             optimizer.state = fresh_state(initial)
@@ -138,8 +137,7 @@ class TrainingStates:
 
     def switch_to(self, model: str) -> None:
         """Put the optimizer states of one model of all clients aside, and take those of another. None is bound."""
-        for client in self._clients:
-            self.before_lookup(client)
+        self._look_up_all()
         self._of_other_models[self.model] = self._states
         self.model, self._states = model, self._of_other_models.pop(model, {})
         self.detach()
@@ -252,6 +250,15 @@ class TrainingStates:
         if client not in self._states:
             self._states[client] = [fresh_state(initial) for initial in self._initial_states]
         return self._states[client]
+
+    def all_states(self) -> list[list[OptimizerState]]:
+        """The same of all clients that have any, for each of their models."""
+        self._look_up_all()
+        return [states for kept in (self._states, *self._of_other_models.values()) for states in kept.values()]
+
+    def _look_up_all(self) -> None:
+        for client in self._clients:
+            self.before_lookup(client)
 
     def scale_of(self, client: int) -> tuple[Tensor, Tensor]:
         """The loss scale of a client that is not bound, and its count of steps without an overflow."""

@@ -134,6 +134,10 @@ class Companion(EngineCallback):
         OwnMetrics.follow(trainer, self.fit.joint_step.local.logs, patches)
         protect_batch_norm(self.federation, pl_module, patches)
         patches.enter_context(guard_early_probes(self.federation, pl_module, self._is_in_step))
+        if self.federation.policy.optimizer_state == "keep":
+            from lightning_fed.federation.rounds.optimizer_resets import share_optimizer_resets
+
+            share_optimizer_resets(self.federation, pl_module, patches)
         if not pl_module.automatic_optimization:  # only now: Lightning's first call would drop resumed gradients
             self.fit.joint_step.manual.share_zero_grad(patches)
         if self.fit.joint_step.local.has_context:  # each client's turn sets it

@@ -1,0 +1,90 @@
+"""Passes an epoch hook's reset of an optimizer on to all clients. The hook sees only one client's state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import product
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_fed._lightning import Callback, LightningModule, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.clients.optimizer_state import ADDED
+from lightning_fed.federation.clients.united_values import as_numbers
+from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.steps.hooks_in_use import is_in_use
+from lightning_fed.module_state.shared_values import is_users
+from lightning_fed.module_state.tensor_subclasses import local_part
+
+HOOKS = "on_train_epoch_start", "on_train_epoch_end", "on_validation_epoch_end", "on_validation_end"
+State = dict[Any, Any]
+Norms = dict[Any, dict[str, float]]  # by parameter and the name of its entry
+
+
+def share_optimizer_resets(federation: Federation, module: LightningModule, patches: Patches) -> None:
+    """Compare the optimizers' states around each of the user's epoch hooks."""
+    training, is_private = federation.bank.training, federation.algorithm.hides_clients
+    is_only_state = federation.num_clients == 1 or federation.algorithm.one_model
+
+    def shared(hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        watched = []
+        for optimizer, states in zip(training.optimizers, zip(*training.all_states())):
+            present = optimizer.state
+            if not (is_private or any(present is state for state in states if state)):
+                optimizer.state = max(reversed(states), key=len)
+            shown = optimizer.state
+            watched.append((optimizer, states, present, shown, shown.get(ADDED), norms_of(shown)))
+        result = hook(*args, **kwargs)
+        for optimizer, states, present, shown, added, norms in watched:
+            if optimizer.state is not shown and any(optimizer.state is state for state in states):
+                continue  # the hook has called the strategy, which has bound another client
+            is_cleared = not optimizer.state and (bool(norms) or optimizer.state is not shown)
+            if pass_on(norms, optimizer.state, states, is_cleared) and not is_only_state:
+                rank_zero_warn(
+                    "An epoch hook has changed the optimizer's state, which reaches at most one client unless it "
+                    "removes or zeroes entries. Change it in the module's on_train_batch_start, which runs for each."
+                )
+            shown.update({**optimizer.state, **({ADDED: added} if added else {})})
+            optimizer.state = present
+        return result
+
+    callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
+    for owner, hook in product((module, *callbacks), HOOKS):
+        if is_users(type(owner).__module__) and is_in_use(hook, owner, None if owner is module else Callback):
+            patches.hide_from_copies(owner)
+            patches.wrap(owner, hook, shared)
+
+
+def pass_on(before: Norms, shown: State, states: tuple[State, ...], is_cleared: bool) -> bool:
+    """Remove and zero in all states what the hook has in the shown one; tells whether it has changed anything else."""
+    now, removed = norms_of(shown), [key for key in before if key not in shown]
+    kept = [(key, name) for key in now.keys() & before for name in before[key]]
+    changed = [(key, name) for key, name in kept if now[key].get(name) != before[key][name]]
+    for state in states:
+        for key in [*state.keys() - {ADDED}] if is_cleared else removed:
+            state.pop(key, None)
+        for key, name in (each for each in changed if each[1] in state.get(each[0], ())):
+            if name not in now[key]:
+                del state[key][name]
+            elif not now[key][name]:
+                value = state[key][name]
+                state[key][name] = torch.zeros_like(value) if isinstance(value, Tensor) else type(value)()
+    return any(now[key].get(name) for key, name in changed)
+
+
+def norms_of(state: State) -> Norms:
+    """Of the numbers and tensors in a state."""
+    found: Norms = {key: {} for key in state}
+    entries = [(key, *item) for key in found if isinstance(state[key], dict) for item in state[key].items()]
+    entries = [each for each in entries if isinstance(each[2], (Tensor, int, float))]
+    for (key, name, _), norm in zip(entries, as_numbers([norm_of(value) for _, _, value in entries])):
+        found[key][name] = norm
+    return found
+
+
+def norm_of(value: Any) -> Any:
+    if not isinstance(value, Tensor):
+        return abs(value)
+    return local_part(value).detach().abs().sum(dtype=torch.float32).nan_to_num(-1)
