@@ -112,14 +112,16 @@ def example_batch(module: LightningModule, strategy: FederatedStrategy) -> Any:
 
 
 def conclusive_run(module: LightningModule, batch: Any) -> Run | None:
-    """A run of ``training_step``, or of ``forward`` if the step needs something that later hooks prepare."""
+    """A run of ``training_step``, or of ``forward`` if the step skips this minibatch or needs later hooks."""
     run = traced(module, batch, partial(training_losses, module))
-    if not run.has_failed or run.is_complete:
+    is_skipped = not (run.has_failed or run.trace.shapes or isinstance(run.result, Tensor))
+    if not (run.has_failed or is_skipped) or run.is_complete:
         return run
     run = traced(module, batch, partial(call_forward, module), evaluates=True)
     if run.is_complete:
         return run
-    run = traced(module, batch, partial(losses_with_optimizers, module))
+    if not is_skipped:
+        run = traced(module, batch, partial(losses_with_optimizers, module))
     return None if run.has_failed else run
 
 
