@@ -38,7 +38,8 @@ class ClientCurriculum(Participation):
 
     def choose(self, course: Course) -> np.ndarray:
         if course.round == 0 or not self.waiting:
-            N, t = course.num_clients, int(course.turns.sum())
+            N = getattr(course, "num_trained", course.num_clients)  # a user's own course may lack it
+            t = int(course.turns[:N].sum())
             g = min(N, max(1, int(N * (self.start + (1 - self.start) * t / (self.rounds * self.size)))))
             losses = losses_of(np.arange(N), course, chosen=min(self.size, g))
             order = np.argsort(losses if self.first == "easy" else -losses, kind="stable")

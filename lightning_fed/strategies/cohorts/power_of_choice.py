@@ -31,10 +31,10 @@ class PowerOfChoice(Participation):
         self.size, self.candidates = size, candidates
 
     def choose(self, course: Course) -> np.ndarray:
-        n = np.array([len(shard) for shard in course.shards])
+        n = np.array([len(shard) for shard in course.shards[: getattr(course, "num_trained", None)]])
         draw = np.random.default_rng(derive_seed(Stream.COHORT, course.seed, course.round))
-        candidates = np.sort(draw.choice(course.num_clients, self.candidates, replace=False, p=n / n.sum()))
-        losses = losses_of(candidates, course, chosen=self.size)
+        candidates = np.sort(draw.choice(len(n), min(self.candidates, len(n)), replace=False, p=n / n.sum()))
+        losses = losses_of(candidates, course, chosen=min(self.size, len(n)))
         return candidates[np.argsort(-losses, kind="stable")[: self.size]]
 
     def validate(self, num_clients: int) -> None:
