@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -76,6 +77,7 @@ class LocalStep:
         self.stepped: list[Optimizer] | None = None
         self.is_in_lightning = False
         self.applied_rates: tuple[float, ...] | None = None  # of the present turn's last update by Lightning
+        self._first_rates: dict[tuple[int, str], tuple[float, ...]] = {}  # of the joint step's first client
         self._corrections: list[Callable[[Tensor, Tensor, Local], None]] = []
         self._norms = unsynchronized_norms(module, ranks.replicas is not None)
         self._tried: Optimizer | None = None
@@ -103,7 +105,7 @@ class LocalStep:
         self._corrections = [each.correct for each in correctors if each.corrects]
 
     def move_to(self, joint: JointBatch, batch_idx: int) -> None:
-        self.joint, self.batch_idx = joint, batch_idx
+        self.joint, self.batch_idx, self._first_rates = joint, batch_idx, {}
         self.step_arguments = (batch_idx,) if self.takes_batch_idx else ()
         self.bank.training.drop_spent()
         self.bank.sync()  # a client that stays bound must round like one that is bound again
@@ -124,6 +126,16 @@ class LocalStep:
         if self.joint is not None:
             step = self.joint.index // self.federation.sampler.work.accumulate
             self.federation.position.applied_rates.record(step, self.bank.training.optimizers, only)
+
+    def _compare_rates(self, optimizer: Optimizer, moment: str) -> None:
+        """A rank records one rate for each step, by which some algorithms divide all of its clients' updates."""
+        method = self.part is not None and self.federation.single_step_required_by
+        if method and self._first_rates.setdefault((id(optimizer), moment), rates := self.rates()) != rates:
+            warnings.warn(
+                f"Clients take the same step at different learning rates, but {method} divides all their updates by "
+                "the last one's. Let the rate depend only on the step, or scale the loss instead.",
+                stacklevel=1,
+            )
 
     # ------------------------------------------------------------------------------------------------------ its turn
 
@@ -244,8 +256,9 @@ class LocalStep:
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Let rules and the algorithm correct the gradients that the optimizer is going to use."""
-        if self.stepped is not None or self.hooks_in_use:  # user code may have changed the rates
-            self._record_rates(optimizer)
+        if self.stepped is not None or self.hooks_in_use or self.federation.single_step_required_by:
+            self._record_rates(optimizer)  # user code may have changed them
+            self._compare_rates(optimizer, "before hooks")
         if self.stepped is not None:
             self.stepped.append(optimizer)
             self.follow_changes()
@@ -330,6 +343,7 @@ class LocalStep:
         """Run the ``on_before_optimizer_step`` hooks, which may set the rates of this step."""
         self.bank.training.entries.as_user(hooks, module, optimizer)
         self._record_rates(optimizer)
+        self._compare_rates(optimizer, "after hooks")
         self.applied_rates = self.rates() if self.part is not None else None
 
     def rates(self) -> tuple[float, ...]:
