@@ -76,7 +76,8 @@ class IdleRanks:
             self._postpone_stop(done)
         if min(stops) < max(stops) and is_due:
             self._repeat = partial(self._copy, done, [], False) if self._copy(done, counters, has_later_rates) else None
-        if is_manual and joint.is_last_of_round and self._local.gradient_step is None:  # else all must step alike
+        is_compared = is_manual and self._local.gradient_step is None  # else all must step alike
+        if is_compared and (joint.is_last_of_round or acts_on_global_step(self._local.module.trainer)):
             self._compare(counters)
 
     def after_schedulers(self) -> None:
@@ -150,6 +151,11 @@ class IdleRanks:
         work = [{(sampler.sizes[client], int(now[client])) for client in exchange.share_of(cohort, h)} for h in hosts]
         self._stops = [first + max((sampler.work.batches_per_phase(*each) for each in own), default=0) for own in work]
         self._phase, self._end = (joint.round, joint.phase), first + sampler.joint_steps_for(now)
+
+
+def acts_on_global_step(trainer: Any) -> bool:
+    """Whether it stops or saves within a round, which all ranks must do together."""
+    return trainer.max_steps > 0 or any(getattr(each, "_every_n_train_steps", None) for each in trainer.callbacks)
 
 
 def monitored_in_epoch(trainer: Any) -> list[Any]:
