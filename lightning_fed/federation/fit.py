@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import GeneratorType
 from typing import Any
 
 import torch
@@ -128,6 +129,8 @@ class Fit:
         hooks = self.joint_step.hooks
         self.between_steps.check()
         hooks.callbacks.check_unchanged(batch)
+        if federation.consensus.is_shown and federation.num_clients > 1:
+            self._record_generators(f"{batch.round}.{batch.index}")
         take_over_written(federation, self.begin_algorithm)
         self.take_new_optimizers()
         self.joint_step.follow_callbacks()
@@ -145,6 +148,14 @@ class Fit:
         if hooks.transfer.are_in_use:
             hooks.callbacks.after_transfer(batch)
         return batch
+
+    def _record_generators(self, start: str) -> None:
+        for attributes in map(vars, self.joint_step.module.modules()):
+            for name, value in [*attributes.items()]:
+                if type(value) is GeneratorType and value.__name__ == "<genexpr>":  # a function may read a client
+                    from lightning_fed.federation.clients.number_generators import RecordedGenerator
+
+                    attributes[name] = RecordedGenerator(attributes, name, start)
 
     def take_new_optimizers(self) -> None:
         """Each client has its own, also if user code trains with others later on (``trainer.optimizers = [...]``)."""

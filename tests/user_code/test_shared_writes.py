@@ -1,6 +1,7 @@
 """A step that changes state which clients cannot own gets a warning that names the value."""
 
 import itertools
+import random
 import warnings
 
 import pytest
@@ -66,7 +67,8 @@ def warnings_of(module, strategy=None, data=None):
         (closure, "the closure variable shift.previous"),
         (ClassAttribute, "the class attribute ClassAttribute.calls"),
         (lambda: Iterates(itertools.count()), "the module's attribute Iterates.values"),
-        (lambda: Iterates(0.9**step for step in range(100)), "the module's attribute Iterates.values"),
+        (lambda: Iterates(random.random() for step in range(100)), "the module's attribute Iterates.values"),
+        (lambda: Iterates(batch for batch in DataLoader(regression())), "the module's attribute Iterates.values"),
         (lambda: Iterates(itertools.cycle(DataLoader(regression()))), "the module's attribute Iterates.values"),
     ],
 )
@@ -77,4 +79,5 @@ def test_the_value_and_the_fix_are_named_once(make, value):
 
 def test_no_warning_without_shared_state():
     assert not warnings_of(Harmless())
+    assert not warnings_of(Iterates(0.9**step for step in range(100)))
     assert not warnings_of(Global(), FedAvgStrategy(num_clients=1), DataLoader(regression(), 4))
