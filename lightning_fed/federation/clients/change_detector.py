@@ -7,6 +7,7 @@ from functools import cached_property, partial
 from types import FunctionType, MethodType
 from typing import Any
 
+import numpy as np
 from torch import Tensor, nn
 
 from lightning_fed._lightning.patches import ACTIVE
@@ -20,6 +21,7 @@ from lightning_fed.federation.clients.frozen_copies import (
 from lightning_fed.federation.clients.leaf_watcher import LeafWatcher
 from lightning_fed.federation.clients.object_graph import ObjectGraph, is_searched
 from lightning_fed.federation.clients.places import Place
+from lightning_fed.federation.clients.shared_memory import warn_of_parted_views
 from lightning_fed.federation.clients.values import atoms_of, copied, equal, inner_of, is_constant, is_leaf
 
 
@@ -121,6 +123,8 @@ class ChangeDetector:
                 f"A training step of {type(self._module).__name__} replaced a submodule, so the clients of a rank "
                 "would share the new one. Create it in __init__, and copy weights into it with load_state_dict."
             )
+        viewed = [each for each in written if type(each.value) in (Tensor, np.ndarray)]
+        warn_of_parted_views((watch.places[0].name, watch.value) for watch in viewed)
         changes = [*self.graph.changes()]
         olds = {place.id: old for place, old in changes}
         found = [place for place, old in changes if self._is_state(place, old)]

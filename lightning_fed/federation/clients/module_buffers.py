@@ -47,12 +47,13 @@ class ModuleBuffers:
         self._slots: list[tuple[nn.Module, str, Tensor]] = []
         self._resized: dict[int, tuple[int, ...]] = {}  # by slot: the mark of the module's buffer
         self.paths: list[str] = []
+        weights = {*module.parameters()}  # a loss registers its weight as a buffer, even if that is a parameter
         first_paths = {id(buffer): path for path, buffer in module.named_buffers()}
         for owner in (owner for owner in module.modules() if owner not in left_out):
             for name, buffer in owner.named_buffers(recurse=False):
                 is_of_kind = buffer.is_floating_point() if floating else buffer.dtype == torch.int64
                 is_dense = buffer.layout == torch.strided  # no graph's adjacency
-                if is_of_kind and is_dense and name not in owner._non_persistent_buffers_set:
+                if is_of_kind and is_dense and name not in owner._non_persistent_buffers_set and buffer not in weights:
                     self.paths.append(first_paths[id(buffer)])
                     holder, shape = owner, torch.Size((shapes or {}).get(self.paths[-1], buffer.shape))
                     if self.paths[-1] in replaced:

@@ -1,15 +1,18 @@
-"""Parameters and buffers that share memory without being the same tensor."""
+"""Tensors that share memory without being the same tensor."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import pairwise
 from types import SimpleNamespace
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.module_state.tensor_subclasses import is_sharded
 
 
@@ -43,11 +46,29 @@ def check_apart(module: nn.Module) -> None:
     Raises:
         ValueError: naming both.
     """
-    named = {name: t for name, t in (*module.named_parameters(), *module.named_buffers()) if has_memory(t)}
-    places = sorted((t.data_ptr(), t.data_ptr() + t.numel() * t.element_size(), name) for name, t in named.items())
+    if pair := overlapping((*module.named_parameters(), *module.named_buffers())):
+        raise ValueError(
+            f"{pair[0]!r} and {pair[1]!r} of {type(module).__name__} share memory (`b.weight.data = a.weight.data`) "
+            "but are separate tensors, so flattening would untie them. Tie them with `b.weight = a.weight`."
+        )
+
+
+def warn_of_parted_views(values: Iterable[tuple[str, Any]]) -> None:
+    """Each client gets separate copies of the tensors and arrays that steps write."""
+    if pair := overlapping(values):
+        rank_zero_warn(
+            f"{pair[0]!r} and {pair[1]!r} share memory that training steps write, but each client gets separate "
+            "copies, so a write to one no longer changes the other. Keep one, and take the view where it is used."
+        )
+
+
+def overlapping(values: Iterable[tuple[str, Any]]) -> tuple[str, str] | None:
+    """The names of two distinct tensors or arrays that share memory."""
+    distinct = {id(value): (name, value) for name, value in values}.values()
+    arrays = {name: layout_of(value) for name, value in distinct if isinstance(value, Tensor) and has_memory(value)}
+    arrays |= {name: value for name, value in distinct if isinstance(value, np.ndarray)}
+    places = sorted((each.ctypes.data, each.ctypes.data + each.nbytes, name) for name, each in arrays.items())
     for (_, stop, one), (start, _, other) in pairwise(places):
-        if start < stop and np.shares_memory(layout_of(named[one]), layout_of(named[other])):
-            raise ValueError(
-                f"{one!r} and {other!r} of {type(module).__name__} share memory (`b.weight.data = a.weight.data`) but "
-                "are separate tensors, so flattening would untie them. Tie them with `b.weight = a.weight`."
-            )
+        if start < stop and np.shares_memory(arrays[one], arrays[other]):
+            return one, other
+    return None
