@@ -1,4 +1,4 @@
-"""Recognizes collections with a tensor for each weight, such as a moving average, by their shapes."""
+"""Recognizes collections with a tensor for each weight, such as a moving average, by their shapes or keys."""
 
 from __future__ import annotations
 
@@ -26,6 +26,12 @@ class WeightCopies:
         return Counter(tensor.shape for _, tensor in named if not nn.parameter.is_lazy(tensor))
 
     @cached_property
+    def _buffer_names(self) -> set[str]:
+        """As the module and each of its submodules call them."""
+        paths = (name.split(".") for name, _ in self._module.named_buffers())
+        return {".".join(path[start:]) for path in paths for start in range(max(len(path) - 1, 1))}
+
+    @cached_property
     def _dimensions(self) -> int:
         """A copy must include a matrix, unless the module has none."""
         return 2 if any(len(shape) > 1 for shape in self._shapes) else 1
@@ -34,7 +40,9 @@ class WeightCopies:
         """Their float tensors, each after a path that is the same for all clients."""
         parts = [*entries_of(value).values()] if id(value) not in self._common and depth <= DEPTH else []
         tensors = [each for each in parts if type(each) is Tensor and each.layout == strided]
-        if any(each.dim() >= self._dimensions for each in tensors) and len(tensors) >= min(2, self._shapes.total()):
+        has_matrix = any(each.dim() >= self._dimensions for each in tensors)
+        is_of_buffers = bool(tensors) and isinstance(value, dict) and value.keys() <= self._buffer_names
+        if is_of_buffers or (has_matrix and len(tensors) >= min(2, self._shapes.total())):
             if Counter(each.shape for each in tensors) <= self._shapes and not all(map(is_mask, tensors)):
                 floats = (each for each in tensors if each.is_floating_point())
                 yield from ((f"{path}#{number}{[*each.shape]}", each) for number, each in enumerate(floats))
