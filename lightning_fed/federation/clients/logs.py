@@ -27,6 +27,7 @@ from lightning_fed.module_state.tensor_subclasses import whole_of
 from lightning_fed.second_pass import ignore_log
 
 OF_STEPS = " of steps"  # follows the name of the hook in which their epoch values are published
+STEP_OF = {f"on_{stage.removesuffix('ing')}_epoch_end": f"{stage}_step" for stage in ("training", "validation", "test")}
 REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "mean": torch.add,
     "sum": torch.add,
@@ -401,9 +402,7 @@ class ClientLogs:
             for name, (of_clients, entry) in self._earlier_values.items()
         }
         results: Any = self.module.trainer._results
-        log = results.log
-        # Under the name of the current hook they would collide with what the hook itself logs.
-        with Patch(results, "log", lambda hook, *args, **kwargs: log(f"{hook}{OF_STEPS}", *args, **kwargs)):
+        with Patch(results, "log", partial(log_as_step, results, results.log)):
             for name, entry in merge_logs(ranks).items():
                 attribute = entry.metric_attribute
                 value: Any = attrgetter(attribute)(self.module) if attribute else entry.result()
@@ -427,6 +426,13 @@ class ClientLogs:
             batch_size=1,
             metric_attribute=entry.metric_attribute if isinstance(value, Metric) else None,
         )
+
+
+def log_as_step(results: Any, log: Callable[..., None], hook: str, name: str, *args: Any, **kwargs: Any) -> None:
+    """Log under the step's key, as Lightning does, unless a step value has it. The hook's own logs have another."""
+    step = STEP_OF.get(hook)
+    is_taken = f"{step}.{name}" in results and results[f"{step}.{name}"].meta.on_step
+    log(step if step and not is_taken and kwargs["logger"] else f"{hook}{OF_STEPS}", name, *args, **kwargs)
 
 
 def overrides_log(module: LightningModule) -> bool:
