@@ -18,10 +18,11 @@ def watch_first_rank_writes(federation: Any, patches: Patches) -> None:
         return
 
     def written(slots: list[int]) -> list[str]:
-        names = []
+        names, tolerance = [], 1e-5 if ranks.global_rank == 0 else 0  # on other ranks, any update counts
         for kind, layers in ((1, bank.buffer_layers), (2, bank.counter_layers)):
             rows = bank.matrices[kind].matrix[slots]
-            is_kept = torch.isclose(rows, bank.consensus[kind].to(rows), equal_nan=True).all(dim=0).cpu()
+            initial = bank.consensus[kind].to(rows)
+            is_kept = torch.isclose(rows, initial, tolerance, tolerance / 1000, equal_nan=True).all(dim=0).cpu()
             parts = is_kept.split([layer.size for layer in layers]) if layers else ()
             names += [layer.name for layer, part in zip(layers, parts) if not part.all()]
         return names

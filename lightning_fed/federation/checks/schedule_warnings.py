@@ -9,7 +9,7 @@ from functools import partial
 from types import FunctionType
 from typing import Any
 
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from lightning_fed._lightning import LightningModule, Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
@@ -24,9 +24,10 @@ def watch_schedules(federation: Federation, trainer: Trainer, is_sized: Callable
     """Warn about schedules that count the steps of all clients; ``is_sized`` if the program knows the fit's length."""
     sampler, epochs = federation.sampler, trainer.max_epochs or -1
     was_sized = is_sized()
-    if federation.num_clients == 1 or epochs < 0 or warn_of_schedule_length(federation, trainer):
+    if federation.num_clients == 1 or epochs < 0:
         return
-    if not step_schedulers(trainer) or not (was_sized or federation.policy.schedule_by == "client_steps"):
+    is_known = step_schedulers(trainer) and (was_sized or federation.policy.schedule_by == "client_steps")
+    if not ((has_warned := warn_of_schedule_length(federation, trainer)) or is_known):
         watch_rate_formula(trainer, partial(pooled_steps, federation), patches)
     steps = epochs * sampler.rounds_per_epoch * sampler.work.optimizer_steps_per_round(max(sampler.sizes))
     least, most = pooled_steps(federation, epochs)
@@ -34,7 +35,7 @@ def watch_schedules(federation: Federation, trainer: Trainer, is_sized: Callable
         return
     if not trainer.lightning_module._compiler_ctx:
         watch_step_reads(trainer, steps, most, is_sized, patches)
-    if federation.policy.schedule_by != "client_steps":
+    if federation.policy.schedule_by != "client_steps" and not has_warned:
         warn_of_stored_length(federation, trainer.lightning_module, epochs, steps)
 
 
@@ -78,7 +79,7 @@ def warn_of_schedule_length(federation: Federation, trainer: Trainer) -> bool:
         return False
     per_step = [config.scheduler for config in trainer.lr_scheduler_configs if config.interval == "step"]
     steps, (least, most) = trainer.estimated_stepping_batches, pooled_steps(federation, epochs)
-    for scheduler in schedulers:
+    for scheduler in (each for each in schedulers if not isinstance(each, ReduceLROnPlateau)):
         name, lengths = type(scheduler).__name__, set(numbers_of(scheduler))
         if federation.policy.schedule_by == "client_steps":
             if steps in lengths and steps < 0.7 * least:

@@ -96,6 +96,7 @@ class OwnValues:
         self._results = Results(self.detector.common)
         self._union = Union(self.detector.common, self._results)
         self.may_change = self.detector.graph.has_room_for_tensors()
+        self._allocated = {place.name for place, _ in self.detector.graph.leaves}  # unlike a stored activation
 
     def begin_step(self, compares_all: bool) -> None:
         """A joint step begins; see :attr:`compares_all`."""
@@ -450,14 +451,17 @@ class OwnValues:
         """Inside, the consensus model is evaluated, and what that writes reaches no client."""
         self.take_written()
         yield
+        names = []
         for name, _, now in self._written():
-            if name not in self._results and (self.places[name].is_registered or type(now) in (int, float, deque)):
-                rank_zero_warn(
-                    f"An evaluation step changes {name.removesuffix(CONTENTS)!r}, as training steps do. Each client "
-                    "keeps its own, so unlike in plain Lightning training does not go on from the changed value. "
-                    "Change it only if self.training."
-                )
+            is_state = self.places[name].is_registered or type(now) in (int, float, deque) or name in self._allocated
+            names += [name.removesuffix(CONTENTS)] * (is_state and name not in self._results)
             self._of_all[name] = now if self.places[name].key is None else copied(now, common=self.detector.common)
+        if names:
+            rank_zero_warn(
+                f"An evaluation step changes {', '.join(map(repr, names[:3]))}, as training steps do. Each client "
+                "keeps its own, so unlike in plain Lightning training goes on only from what the sanity check has "
+                "changed on its rank. Change it only if self.training."
+            )
 
     # --------------------------------------------------------------------------------------------------- checkpoints
 
