@@ -44,6 +44,7 @@ def test_monitors_do_not_read_private_training_data():
     trainer = silent_trainer(private(), max_epochs=1, callbacks=[NeuralCollapseMonitor(every_n_epochs=1)])
     with pytest.raises(ValueError, match="statistics of the training data"):
         trainer.fit(FastClassifier(norm=False), DataLoader(DATA, 4))
+    assert trainer.global_step == 0
 
 
 def saved_step(strategy, folder):

@@ -47,6 +47,12 @@ class Samples(NamedTuple):
     limit: int | None
 
 
+def check_not_private(trainer: Trainer, data: str) -> None:
+    """Raise a ValueError if a monitor must not read this data."""
+    if data == "train" and getattr(trainer.strategy, "sample_privacy", None) is not None:
+        raise ValueError("A monitor would log statistics of the training data, past sample_privacy. Set data='val'.")
+
+
 def samples_of(trainer: Trainer, data: str, batch_size: int | None = None, max_batches: int | None = None) -> Samples:
     """Every sample of the training or the (first) validation set once, in a fixed order; each rank has its part.
 
@@ -63,8 +69,7 @@ def samples_of(trainer: Trainer, data: str, batch_size: int | None = None, max_b
     Raises:
         ValueError: if there is no such loader, or several training loaders.
     """
-    if data == "train" and getattr(trainer.strategy, "sample_privacy", None) is not None:
-        raise ValueError("A monitor would log statistics of the training data, past sample_privacy. Set data='val'.")
+    check_not_private(trainer, data)
     loader = training_loader(trainer) if data == "train" else validation_loader(trainer)
     if isinstance(loader, PlanLoader):
         return Samples(loader.hosted_minibatches(), True, max_batches)

@@ -22,6 +22,7 @@ from lightning_fed.callbacks.geometry.feature_pass import (
     Seen,
     SplitBatch,
     as_consensus,
+    check_not_private,
     federation_in,
     is_due,
     is_elastic,
@@ -163,6 +164,8 @@ class NeuralCollapseMonitor(Callback):
         return self._generate_state_key(prefix=self.prefix)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if trainer.max_steps < 0 and trainer.early_stopping_callback is None:  # else it may never measure
+            check_not_private(trainer, self.data)
         split_batch = self.split_batch or (None if self.labels else without_labels)
         self._tap = FeatureTap(pl_module, self.head, self.layer, self.layers, split_batch, self.pool)
 
