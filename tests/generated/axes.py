@@ -7,6 +7,7 @@ from lightning.pytorch.strategies import StrategyRegistry
 import lightning_fed as fed
 from lightning_fed.strategies import SHORT_NAMES
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy
+from tests.generated.arguments import own_arguments
 from tests.generated.callbacks import FACTORS, OWN_CALLBACKS
 from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
@@ -29,7 +30,7 @@ NOT_DRAWN = {
     "needs a GPU or several machines": "accelerator num_nodes benchmark parallel_devices process_group_backend",
     "depends on the wall clock": "max_time timeout",
     "has no effect on a fit": "limit_test_batches limit_predict_batches default_root_dir",
-    "is deprecated (tests/compat)": "compressor gamma method proximal start",
+    "is deprecated (tests/compat)": "compressor method proximal",
     "needs an online service": "model_registry",
     "overrides or forbids most other drawn options": "fast_dev_run barebones",
     "takes a user's implementation of a Lightning interface": "plugins cluster_environment checkpoint_io",
@@ -86,6 +87,7 @@ def draw(seed, number):
     if "cohort_size" in p:
         p.maybe("cohort_size", 0.15, 1)  # so that a rank is often idle
     draw_practices(p)
+    draw_argument(p)
     return dict(p)
 
 
@@ -328,3 +330,11 @@ def draw_practices(p):
     present = {*p, *map(p.get, ("optimizer", "scheduler", "averaging")), "clustered" * (p["strategy"] in CLUSTERED)}
     for key in (key for cause in present & EXCLUDES.keys() for key in EXCLUDES[cause].split()):
         p.pop(key, None)
+
+
+def draw_argument(p):
+    """Another value for one argument of the strategy's own class. The reference knows only the defaults."""
+    entry = StrategyRegistry[p["strategy"]]
+    arguments = own_arguments(entry["strategy"]).items()
+    choices = [[name, value] for name, values in arguments if name not in entry["init_params"] for value in values]
+    p.maybe("argument", (0.05 if p["strategy"] in HEADLINE else 0.4) * bool(choices), *choices)

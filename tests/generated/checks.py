@@ -27,6 +27,7 @@ VALIDATION = ("val_check_interval", "check_val_every_n_epoch", "cross_evaluate")
 # What plain Lightning lacks, or defines differently: the federation's options, random numbers and weight averaging.
 NOT_ALONE = (
     *OF_STRATEGY,
+    "argument",
     *("unequal", "client_validation", "per_client", "clock", "participation", "server_optimizer", "server_scheduler"),
     *("robust", "attack", "compressor", "weight_rule", "cohort_rule", "federation_monitor", "isolation", "monitor"),
     *("shuffle", "dropout", "random_hook", "draws", "augment", "sampler", "averaging", "precision", "overfit_batches"),
@@ -56,10 +57,11 @@ OF_ALL_CLIENTS = (
 )
 BY_LARGEST_CLIENT = {
     *("warm_up_by_hand", "reads_progress", "rate_by_step", "factor", "thaws", "thaws_in_hook"),
-    *("ends_epoch", "freezes_in_step", "decays_in_step", "on_new_step"),
+    *("ends_epoch", "freezes_in_step", "decays_in_step", "on_new_step", "warms_up_in_step"),
 }
 FINAL_WRITES = {"shrinks", "writes_vector", "swa", "pruning"}  # after the last validation, and not to clients
 UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
+UNEQUAL_RATES = "Clients take the same step at different learning rates"
 UNEQUAL_WEIGHTS = "The ranks' weights differ"
 OF_MODULE = ("train_", "val_", "test_", "lr-", "logit")
 PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
@@ -317,8 +319,7 @@ class Trial:
             raise Skipped("two ranks refuse it") from refusal
         if any("so this one step is inexact" in text or "can omit the last" in text for text in run.warnings):
             raise Skipped("the resumed fit has warned that it differs")
-        if "skips" in p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
-            raise Skipped("the fit has warned that global_step depends on the ranks")
+        self.skip_if_warned_of_ranks(run)
         compare_weights(run, self.run.weights, 1e-6)
 
     def evaluated(self):
@@ -463,15 +464,20 @@ class Trial:
     def traced(self):
         return self.vectorized(compile_clients="trace")
 
+    def skip_if_warned_of_ranks(self, run):
+        if "skips" in self.p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
+            raise Skipped("the fit has warned that global_step depends on the ranks")
+        if {"initializes", "rate_by_loss"} & {*self.p} and any(UNEQUAL_WEIGHTS in text for text in run.warnings):
+            raise Skipped("the fit has warned that its ranks drift apart")
+        if "rate_by_loss" in self.p and any(text.startswith(UNEQUAL_RATES) for text in self.run.warnings):
+            raise Skipped("the fit has warned that the method divides by the rate of a rank's last client")
+
     def ranks(self, **options):
         """Two ranks equal one."""
         if any("metrics can omit the last" in text for text in self.run.warnings):
             raise Skipped("the fit has warned that a limit of batches counts per rank")
         run = self.on_two_ranks(self.without_side_effects | {"devices": 2, **options})
-        if "skips" in self.p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
-            raise Skipped("the fit has warned that global_step depends on the ranks")
-        if {"initializes", "rate_by_loss"} & {*self.p} and any(UNEQUAL_WEIGHTS in text for text in run.warnings):
-            raise Skipped("the fit has warned that its ranks drift apart")
+        self.skip_if_warned_of_ranks(run)
         if any("has called a collective" in text for text in run.warnings):
             raise Wrong("warns of a collective")
         if options or {"early_stopping", "stops_itself", "ends_epoch"} & {*self.p}:

@@ -94,6 +94,8 @@ def strategy_options(p):
             options["availability"] = fed.RandomChurn(crash_rate=0.1, return_rate=0.5)
     if "buffer_size" in inspect.signature(strategy_class(p)).parameters:  # so that the server steps in a short fit
         options["buffer_size"] = 2
+    if "argument" in p:
+        options.setdefault(*p["argument"])
     return options | ({"timeout": 30} if "devices" in p else {})
 
 

@@ -23,8 +23,8 @@ def unsupported(p):
     """Why the reference does not cover a program; None if it does."""
     if p["strategy"] not in ALGORITHMS:
         return "another algorithm"
-    if {"weight_rule", "cohort_rule", "gradient_callback"} & {*p}:
-        return "another rule for weights, cohorts or gradients"
+    if {"weight_rule", "cohort_rule", "gradient_callback", "argument"} & {*p}:
+        return "another rule for weights, cohorts or gradients, or another argument of the method"
     of_callbacks = "swa", "pruning", "projects", "mixes", "finetuning"
     of_module = *IDIOMS, *HOOKS, *METHODS, *MANUAL, *PRACTICES
     if {*of_module, *of_callbacks, "frequency", "param_groups", "augment", "stream", "sampler"} & {*p}:

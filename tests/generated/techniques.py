@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.ao.quantization import MovingAverageMinMaxObserver
 
-from tests.generated.problem import CLASSES
+from tests.generated.problem import CLASSES, dtype_of
 
 
 class ObservesRange:
@@ -119,7 +119,34 @@ class KeepsReplacedBuffer:
         return super().regularized(loss, y) * factor
 
 
+class ResetsOptimizer:
+    def on_train_epoch_end(self):
+        super().on_train_epoch_end()
+        optimizer = self.trainer.optimizers[0]
+        optimizer.state = defaultdict(dict)
+
+
+class WarmsUpInStep:
+    def training_step(self, batch, batch_idx):
+        if self.trainer.optimizers:
+            self.trainer.optimizers[0].param_groups[0]["lr"] = 0.005 * min(4, self.global_step + 1)
+        return super().training_step(batch, batch_idx)
+
+
+class WeightsClassesByParameter:
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.class_weights = nn.Parameter(1 + torch.arange(CLASSES, dtype=dtype_of(self.p)), requires_grad=False)
+        self.weighted = nn.NLLLoss(self.class_weights)
+
+    def regularized(self, loss, y):
+        return super().regularized(loss, y) * self.weighted.weight[y].mean() / 2
+
+
 TECHNIQUES = {
+    "warms_up_in_step": WarmsUpInStep,
+    "resets_optimizer": ResetsOptimizer,
+    "weight_as_buffer": WeightsClassesByParameter,
     "keeps_replaced": KeepsReplacedBuffer,
     "replaces_loss": ReplacesLoss,
     "replaces_statistics": ReplacesStatistics,

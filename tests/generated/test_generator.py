@@ -11,8 +11,10 @@ import pytest
 from lightning.pytorch import Trainer
 
 import lightning_fed as fed
+from lightning_fed.strategies import SHORT_NAMES
 from tests.generated import schedule
 from tests.generated.__main__ import stored_results
+from tests.generated.arguments import own_arguments
 from tests.generated.axes import NOT_DRAWN, draw
 from tests.generated.checks import Trial
 from tests.generated.fits import Record, Validation
@@ -40,6 +42,12 @@ def test_every_argument_is_drawn_or_excluded_with_a_reason(tmp_path):
     fixed = {name for (_, name), seen in values.items() if len(seen) == 1} - {"strategy", "callbacks"}
     assert fixed - excluded == set(), "draw these in axes.py, or add them to NOT_DRAWN"
     assert excluded - fixed <= {"timeout"}, "remove these from NOT_DRAWN"  # only two ranks have a timeout
+
+
+def test_every_argument_of_a_single_strategy_is_drawn_or_excluded_with_a_reason():
+    kinds = {strategy_class({"strategy": name}) for name in SHORT_NAMES}
+    fixed = {(kind.__name__, name) for kind in kinds for name, values in own_arguments(kind).items() if not values}
+    assert fixed == set(), "give these values in arguments.py, or add them to NOT_VARIED"
 
 
 def test_the_reference_imports_neither_the_package_nor_lightning():

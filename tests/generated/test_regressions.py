@@ -13,6 +13,7 @@ from tests.generated.verdicts import Outcome
 
 UNEQUAL = {"strategy": "fedavg", "clients": 3, "unequal": 15}  # with 2, 2 and 4 minibatches
 BY_HAND = UNEQUAL | {"two_optimizers": "together"}
+DIVIDES_BY_RATE = "scaffold", "dadao"
 OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
@@ -288,6 +289,23 @@ PROGRAMS = {
         "observers",
         {"strategy": "fedavg", "rounds_per_epoch": 2, "val_check_interval": 0.5, "layer": "spectral_norm"},
     ),
+    "a curriculum beside a held-out client": (
+        "resume",
+        {"strategy": "fedetf", "unequal": 45, "participation": True, "cohort_rule": "curriculum", "new_clients": 1}
+        | {"ramp": True, "layer": "recurrent"},
+    ),
+    "the head of a step that skips the first minibatch": (
+        "runs",
+        {"strategy": "fedins", "clients": 5, "unequal": 14, "shuffle": True, "skips": True, "snapshot": True}
+        | {"scheduler": "epochs"},
+    ),
+    **{
+        f"an epoch hook's reset of the optimizer ({check})": (
+            check,
+            {"strategy": "gossip", "optimizer": "adam", "optimizer_state": "keep", "resets_optimizer": True},
+        )
+        for check in ("apart", "resume", "ranks", "vectorized")
+    },
     "a held-out client's average": ("observers", {"strategy": "pfedgate", "new_clients": 1, "averaged_model": True}),
     "kept gradients of a client that has its own rank": (
         "ranks",
@@ -549,6 +567,9 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"strategy": "gossip", "observes_range": True, "causal_mask": True}, "is infinite, as at", False),
         ({"strategy": "hyperfl", "teacher": True, "new_clients": 1}, "Fine-tuning also changes", True),
         ({"teacher": True}, "keeps its own", False),
+        *(({"strategy": name, "rate_by_loss": True}, "at different learning rates", True) for name in DIVIDES_BY_RATE),
+        *(({"strategy": name, "rate_by_step": True}, "at different learning rates", False) for name in DIVIDES_BY_RATE),
+        ({"rate_by_loss": True}, "at different learning rates", False),
         ({"rewritten": "second_fit", "snapshot": True}, "a new federation starts", True),
         ({"rewritten": "second_fit", "teacher": True}, "a new federation starts", False),
         (OWN_SCHEDULER_STEP | {"uses_next_rate": True}, "before the scheduler's step", True),

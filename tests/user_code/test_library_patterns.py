@@ -13,8 +13,8 @@ from ranks import run_ranks
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import MeanMetric
 
-from lightning_fed import FedAvgStrategy
-from lightning_fed.callbacks import IsolationCheck
+from lightning_fed import FedAvgStrategy, ScaffoldStrategy
+from lightning_fed.callbacks import IsolationCheck, SharpnessAware
 from lightning_fed.data import FederatedDataset
 
 
@@ -200,3 +200,127 @@ def test_masks_of_the_weights_are_not_averaged():
             self.masks = {"weight": (batch < 2).float().view(1, 1)}
 
     assert fitted(Masked()).masks["weight"].item() == 1
+
+
+class Scheduled(Halfway):
+    def configure_optimizers(self):
+        steps = self.trainer.estimated_stepping_batches
+        self.momentum = ((step + 1) / steps for step in range(steps))
+        return super().configure_optimizers()
+
+    def training_step(self, batch, batch_idx):
+        return super().training_step(batch, batch_idx) * next(self.momentum)
+
+
+@pytest.mark.parametrize("clients_per_step", [1, 3])
+@pytest.mark.parametrize("sam", [False, True])
+def test_each_client_follows_a_generator_of_numbers_from_its_start(clients_per_step, sam):
+    callbacks = [SharpnessAware(1e-6)] * sam
+    module = fitted(Scheduled(), options={"clients_per_step": clients_per_step}, callbacks=callbacks)
+    assert module.trainer.global_step == 2
+    assert module.weight.item() == pytest.approx(2.5, abs=1e-5)  # a quarter of the way to 4, then half of the rest
+
+
+def test_a_loss_may_hold_a_parameter_as_its_buffer():
+    module = Halfway()
+    module.pos_weight = torch.nn.Parameter(torch.tensor(15.0), requires_grad=False)
+    module.loss = torch.nn.BCEWithLogitsLoss(pos_weight=module.pos_weight)
+    assert fitted(module).weight.item() == pytest.approx(3)
+    assert module.loss.pos_weight is module.pos_weight and module.pos_weight.item() == 15
+
+
+def test_hooks_see_the_mean_of_a_copy_of_the_buffers():
+    class CopiesStatistics(Halfway):
+        def training_step(self, batch, batch_idx):
+            self.norm(batch.float().expand(2, 1))
+            self.copies = {name: buffer.clone() for name, buffer in self.named_buffers()}
+            return super().training_step(batch, batch_idx)
+
+    module = CopiesStatistics()
+    module.norm = torch.nn.BatchNorm1d(1, momentum=1.0, affine=False)
+    assert fitted(module).copies["norm.running_mean"].item() == pytest.approx(4)
+
+
+@pytest.mark.parametrize("view", [lambda whole: whole[:1], torch.Tensor.numpy])
+def test_written_attributes_that_share_memory_get_a_warning(view):
+    class WritesView(Halfway):
+        def training_step(self, batch, batch_idx):
+            self.part[0] += 1
+            return super().training_step(batch, batch_idx)
+
+    module = WritesView()
+    module.whole = torch.zeros(2)
+    module.part = view(module.whole)
+    with pytest.warns(UserWarning, match="share memory that training steps write"):
+        fitted(module)
+
+
+def test_epoch_values_of_steps_have_lightnings_keys():
+    class ReadsResults(Halfway):
+        def training_step(self, batch, batch_idx):
+            self.log("target", batch.mean(), on_step=False, on_epoch=True)
+            return super().training_step(batch, batch_idx)
+
+        def on_train_epoch_end(self):
+            found.append(self.trainer._results["training_step.target"].compute().item())
+
+    found = []
+    fitted(ReadsResults())
+    assert found == pytest.approx([4, 4])
+
+
+def test_a_memory_bank_that_validation_changes_gets_one_warning(recwarn):
+    class Remembers(Halfway):
+        def validation_step(self, batch, batch_idx):
+            self.first, self.second, self.activation = self.first + batch, self.second + batch, batch
+
+        def training_step(self, batch, batch_idx):
+            self.validation_step(batch, batch_idx)
+            return super().training_step(batch, batch_idx)
+
+        def val_dataloader(self):
+            return DataLoader([5.0])
+
+    module = Remembers()
+    module.first, module.second = torch.zeros(1), torch.zeros(1)
+    fitted(module)
+    (message,) = {str(each.message) for each in recwarn if "An evaluation step changes" in str(each.message)}
+    assert "'first', 'second'," in message and "activation" not in message
+
+
+class StepsIrregularly(Halfway):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, batch, batch_idx):
+        if batch_idx or batch < 5:  # the second client leaves out its first minibatch
+            self.optimizers().zero_grad()
+            self.manual_backward(super().training_step(batch, batch_idx))
+            self.optimizers().step()
+
+
+def steps_of_irregular_fit(folder):
+    saver = pl.callbacks.ModelCheckpoint(folder, every_n_train_steps=2, save_top_k=-1)
+    strategy = FedAvgStrategy(timeout=20)
+    trainer = silent_trainer(strategy, devices=2, max_steps=3, callbacks=saver, enable_checkpointing=True)
+    trainer.fit(StepsIrregularly(), DataLoader(FederatedDataset([1.0] * 5 + [9.0] * 5, [range(5), range(5, 10)])))
+    return trainer.global_step
+
+
+@pytest.mark.integration
+def test_ranks_stop_and_save_together_if_their_clients_step_irregularly(tmp_path):
+    assert run_ranks(2, steps_of_irregular_fit, tmp_path) == [3, 3]
+    assert [file.name for file in tmp_path.glob("*.ckpt")] == ["epoch=0-step=2.ckpt"]
+
+
+@pytest.mark.parametrize("hook", ["on_train_batch_start", "training_step"])
+def test_scaffold_divides_by_the_rates_that_the_module_sets(hook):
+    def with_warm_up(self, batch, batch_idx):
+        self.trainer.optimizers[0].param_groups[0]["lr"] = 0.25 * (batch_idx + 1)
+        return getattr(Halfway, hook)(self, batch, batch_idx)
+
+    strategy = ScaffoldStrategy(local_steps=2)
+    module, data = type("WarmsUp", (Halfway,), {hook: with_warm_up})(), FederatedDataset([2.0, 10.0], [[0], [1]])
+    silent_trainer(strategy, max_epochs=1).fit(module, DataLoader(data))
+    assert strategy.c.item() == pytest.approx(-6 / 0.75)  # both clients reach their targets

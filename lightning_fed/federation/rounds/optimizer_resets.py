@@ -34,7 +34,7 @@ def share_optimizer_resets(federation: Federation, module: LightningModule, patc
             present = optimizer.state
             if not (is_private or any(present is state for state in states if state)):
                 optimizer.state = max(reversed(states), key=len)
-            shown = optimizer.state
+            shown: State = optimizer.state
             watched.append((optimizer, states, present, shown, shown.get(ADDED), norms_of(shown)))
         result = hook(*args, **kwargs)
         for optimizer, states, present, shown, added, norms in watched:
@@ -46,7 +46,8 @@ def share_optimizer_resets(federation: Federation, module: LightningModule, patc
                     "An epoch hook has changed the optimizer's state, which reaches at most one client unless it "
                     "removes or zeroes entries. Change it in the module's on_train_batch_start, which runs for each."
                 )
-            shown.update({**optimizer.state, **({ADDED: added} if added else {})})
+            shown.update(optimizer.state)
+            shown.update({ADDED: added} if added else {})
             optimizer.state = present
         return result
 
