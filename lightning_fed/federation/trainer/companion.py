@@ -135,7 +135,7 @@ class Companion(EngineCallback):
         protect_batch_norm(self.federation, pl_module, patches)
         patches.enter_context(guard_early_probes(self.federation, pl_module, self._is_in_step))
         if self.federation.policy.optimizer_state == "keep":
-            from lightning_fed.federation.rounds.optimizer_resets import share_optimizer_resets
+            from lightning_fed.federation.callbacks.optimizer_resets import share_optimizer_resets
 
             share_optimizer_resets(self.federation, pl_module, patches)
         if not pl_module.automatic_optimization:  # only now: Lightning's first call would drop resumed gradients
