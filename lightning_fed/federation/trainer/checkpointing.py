@@ -19,7 +19,6 @@ from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.checkpoints.optimizer_states import guard, unguard
 from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.requeue import agree_with_requeues
-from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
 from lightning_fed.federation.checkpoints.saving import (
     FLAGS,
     UNFROZEN,
@@ -271,6 +270,7 @@ class Checkpointing:
         self.federation.bank.training.share_groups()
         if self.resume is not None:
             from lightning_fed.federation.checkpoints.restoring import restore_training
+            from lightning_fed.federation.checkpoints.resumed_epoch import correct_resumed_epoch
 
             restore_training(self.resume, self.federation.bank, keeps_states)
             self.fit.running.published = checkpoint[METRICS_KEY]
