@@ -131,6 +131,11 @@ def test_an_epoch_hook_that_reloads_the_optimizer_changes_nothing(hook, recwarn)
     assert not any("optimizer's state" in str(each.message) for each in recwarn)
 
 
+def test_the_engines_own_change_within_an_epoch_hook_is_no_reset():
+    module = with_edit("on_train_epoch_end", lambda optimizer: module.trainer.strategy.bank.hide_clients())
+    assert fitted(module).weight.item() == pytest.approx(4)
+
+
 @pytest.mark.parametrize("hook", ["on_train_epoch_start", "on_train_epoch_end"])
 def test_an_epoch_hook_that_edits_the_optimizer_otherwise_gets_a_warning(hook):
     with pytest.warns(UserWarning, match="changed the optimizer's state"):

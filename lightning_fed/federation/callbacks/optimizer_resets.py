@@ -36,10 +36,10 @@ def share_optimizer_resets(federation: Federation, module: LightningModule, patc
                 optimizer.state = max(reversed(states), key=len)
             shown: State = optimizer.state
             watched.append((optimizer, states, present, shown, shown.get(ADDED), norms_of(shown)))
-        result = hook(*args, **kwargs)
+        swaps, result = training.swaps, hook(*args, **kwargs)
+        if training.swaps != swaps:  # the hook has called the strategy, whose changes are no reset
+            return result
         for optimizer, states, present, shown, added, norms in watched:
-            if optimizer.state is not shown and any(optimizer.state is state for state in states):
-                continue  # the hook has called the strategy, which has bound another client
             is_cleared = not optimizer.state and (bool(norms) or optimizer.state is not shown)
             if pass_on(norms, optimizer.state, states, is_cleared) and not is_only_state:
                 rank_zero_warn(

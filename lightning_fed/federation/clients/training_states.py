@@ -54,7 +54,10 @@ class TrainingStates:
         entries: what optimizers write into their parameter groups.
         before_lookup: called with a client before its optimizer state or gradients are looked at, and
         before_reset: before all are dropped. Whoever keeps those of several clients together gives them back then.
+        swaps: how often the optimizers were given other states.
     """
+
+    swaps = 0
 
     def __init__(
         self,
@@ -158,6 +161,7 @@ class TrainingStates:
         for optimizer, state in zip(self.optimizers, states):
             optimizer.state = state
         self._put_entries(states)
+        self.swaps += 1
         if self.keep_gradients:
             for parameter, gradient in zip(self.parameters, self._gradients.pop(client, [None] * len(self.parameters))):
                 parameter.grad = gradient if gradient is None else gradient.to(parameter.device)
@@ -344,6 +348,7 @@ class TrainingStates:
         """Leave no client's state in the optimizers; returns what they had in their parameter groups."""
         for optimizer in self.optimizers:
             optimizer.state = defaultdict(dict)
+        self.swaps += 1
         return self.entries.take()
 
     # --------------------------------------------------------------------------------------------------- checkpoints
