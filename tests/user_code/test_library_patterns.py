@@ -226,6 +226,10 @@ def test_each_client_follows_a_generator_of_numbers_from_its_start(clients_per_s
     assert module.weight.item() == pytest.approx(2.5, abs=1e-5)  # a quarter of the way to 4, then half of the rest
 
 
+def test_a_second_federation_starts_a_new_generator_from_its_start():
+    assert fitted(fitted(Scheduled())).weight.item() == pytest.approx(4 - 1.5 * 0.75 * 0.5)
+
+
 def test_a_loss_may_hold_a_parameter_as_its_buffer():
     module = Halfway()
     module.pos_weight = torch.nn.Parameter(torch.tensor(15.0), requires_grad=False)

@@ -29,6 +29,8 @@ class RecordedGenerator:
         self._shared: Any = None  # the generator, where the warning about shared iterators finds it
         self._lock = Lock()  # snapshots leave its owner alone, so SAM rewinds the position but not the record
         self.close = attributes[name].close
+        if attributes.get(self._key, "").startswith(f"{start}+"):  # of an earlier federation
+            attributes[self._key] = ""
 
     def __iter__(self) -> RecordedGenerator:
         return self
@@ -44,7 +46,7 @@ class RecordedGenerator:
                 self._shared = self._next.__self__
                 return first
             self._numbers.append(first)
-        if position == len(self._numbers):
+        while position >= len(self._numbers):  # an idle rank's hook may see another rank's position
             self._numbers.append(self._next())
         self._attributes[self._key] = f"{self._start}+{position + 1}"
         return self._numbers[position]
