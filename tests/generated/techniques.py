@@ -136,8 +136,8 @@ class WarmsUpInStep:
 class WeightsClassesByParameter:
     def __init__(self, *args):
         super().__init__(*args)
-        self.class_weights = nn.Parameter(1 + torch.arange(CLASSES, dtype=dtype_of(self.p)), requires_grad=False)
-        self.weighted = nn.NLLLoss(self.class_weights)
+        self.label_weights = nn.Parameter(1 + torch.arange(CLASSES, dtype=dtype_of(self.p)), requires_grad=False)
+        self.weighted = nn.NLLLoss(self.label_weights)
 
     def regularized(self, loss, y):
         return super().regularized(loss, y) * self.weighted.weight[y].mean() / 2
