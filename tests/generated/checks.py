@@ -5,7 +5,7 @@ from functools import cached_property
 
 import torch
 
-from lightning_fed import AsynchronousStrategy, FedLExStrategy, OverlappedStrategy
+from lightning_fed import AsynchronousStrategy, FedAMDStrategy, FedLExStrategy, OverlappedStrategy
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation import selection
 from tests.generated import schedule
@@ -33,7 +33,7 @@ NOT_ALONE = (
     *("shuffle", "dropout", "random_hook", "draws", "augment", "sampler", "averaging", "precision", "overfit_batches"),
 )
 # SWA may average only the untrained model of their first round.
-DELAYED = AsynchronousStrategy, OverlappedStrategy, FedLExStrategy
+DELAYED = AsynchronousStrategy, OverlappedStrategy, FedLExStrategy, FedAMDStrategy
 # EControl has whole accumulation windows, and takes zero for a missing gradient.
 UNLIKE_ECONTROL = {
     *("accumulate_grad_batches", "limit_train_batches"),

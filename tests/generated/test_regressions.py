@@ -306,6 +306,10 @@ PROGRAMS = {
         )
         for check in ("apart", "resume", "ranks", "vectorized")
     },
+    "Grokfast outlasts a reset of the optimizer": (
+        "alone",
+        {"strategy": "fedavg", "optimizer": "momentum", "grokfast": True, "resets_optimizer": True},
+    ),
     "a held-out client's average": ("observers", {"strategy": "pfedgate", "new_clients": 1, "averaged_model": True}),
     "kept gradients of a client that has its own rank": (
         "ranks",

@@ -74,6 +74,7 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
     """
 
     place = 2
+    _federated_state_keys = (STATE,)
 
     def __init__(
         self,

@@ -27,6 +27,9 @@ def share_optimizer_resets(federation: Federation, module: LightningModule, patc
     """Compare the optimizers' states around each of the user's epoch hooks."""
     training, is_private = federation.bank.training, federation.algorithm.hides_clients
     is_only_state = federation.num_clients == 1 or federation.algorithm.one_model
+    callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
+    # Without a federation these are not in the state, so a reset leaves them alone.
+    kept = {ADDED, *(key for callback in callbacks for key in getattr(callback, "_federated_state_keys", ()))}
 
     def shared(hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         watched = []
@@ -35,11 +38,12 @@ def share_optimizer_resets(federation: Federation, module: LightningModule, patc
             if not (is_private or any(present is state for state in states if state)):
                 optimizer.state = max(reversed(states), key=len)
             shown: State = optimizer.state
-            watched.append((optimizer, states, present, shown, shown.get(ADDED), norms_of(shown)))
+            aside = [{key: state[key] for key in kept if key in state} for state in states]
+            watched.append((optimizer, states, present, shown, aside, norms_of(shown)))
         swaps, result = training.swaps, hook(*args, **kwargs)
         if training.swaps != swaps:  # the hook has called the strategy, whose changes are no reset
             return result
-        for optimizer, states, present, shown, added, norms in watched:
+        for optimizer, states, present, shown, aside, norms in watched:
             is_cleared = not optimizer.state and (bool(norms) or optimizer.state is not shown)
             if pass_on(norms, optimizer.state, states, is_cleared) and not is_only_state:
                 rank_zero_warn(
@@ -47,11 +51,11 @@ def share_optimizer_resets(federation: Federation, module: LightningModule, patc
                     "removes or zeroes entries. Change it in the module's on_train_batch_start, which runs for each."
                 )
             shown.update(optimizer.state)
-            shown.update({ADDED: added} if added else {})
+            for state, entries in zip(states, aside):
+                state.update(entries)
             optimizer.state = present
         return result
 
-    callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
     for owner, hook in product((module, *callbacks), HOOKS):
         if is_users(type(owner).__module__) and is_in_use(hook, owner, None if owner is module else Callback):
             patches.hide_from_copies(owner)
@@ -64,7 +68,7 @@ def pass_on(before: Norms, shown: State, states: tuple[State, ...], is_cleared: 
     kept = [(key, name) for key in now.keys() & before for name in before[key]]
     changed = [(key, name) for key, name in kept if now[key].get(name) != before[key][name]]
     for state in states:
-        for key in [*state.keys() - {ADDED}] if is_cleared else removed:
+        for key in [*state] if is_cleared else removed:
             state.pop(key, None)
         for key, name in (each for each in changed if each[1] in state.get(each[0], ())):
             if name not in now[key]:
