@@ -293,11 +293,14 @@ class Trial:
         except Refused as refusal:
             raise Crashed("refuses to resume", *refusal.args) from refusal
         except Crashed as crash:
-            if "reconfigures" in p and crash.args[0] == self.crash_of_plain_resume():
-                raise Skipped("plain Lightning cannot load the rebuilt optimizer either") from crash
+            self.skip_if_plain_resume_fails(crash)
             raise
         except Wrong as error:
             raise Wrong(error.args[0], f"{error.args[1]}, resumed at {saved.place}") from None
+
+    def skip_if_plain_resume_fails(self, crash):
+        if "reconfigures" in self.p and crash.args[0] == self.crash_of_plain_resume():
+            raise Skipped("plain Lightning cannot load the rebuilt optimizer either") from crash
 
     def crash_of_plain_resume(self):
         p = without(self.p, "strategy", "sam", "save", "max_steps", "early_stopping", *NOT_ALONE)
@@ -317,6 +320,9 @@ class Trial:
             run = self.on_two_ranks(p | {"devices": 2, "clients_per_step": 2}, saved.path)
         except Refused as refusal:
             raise Skipped("two ranks refuse it") from refusal
+        except Crashed as crash:
+            self.skip_if_plain_resume_fails(crash)
+            raise
         if any("so this one step is inexact" in text or "can omit the last" in text for text in run.warnings):
             raise Skipped("the resumed fit has warned that it differs")
         self.skip_if_warned_of_ranks(run)

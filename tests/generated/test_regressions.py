@@ -310,6 +310,14 @@ PROGRAMS = {
         "alone",
         {"strategy": "fedavg", "optimizer": "momentum", "grokfast": True, "resets_optimizer": True},
     ),
+    **{
+        f"{key} at the end of an epoch that max_steps={steps - 2} has cut short": (
+            "resume",
+            {"strategy": "fedavg", "max_steps": steps, "save": "shorter_fit", key: True},
+        )
+        for key in ("replaces_loss", "replaces_statistics")
+        for steps in (4, 7)
+    },
     "a held-out client's average": ("observers", {"strategy": "pfedgate", "new_clients": 1, "averaged_model": True}),
     "kept gradients of a client that has its own rank": (
         "ranks",

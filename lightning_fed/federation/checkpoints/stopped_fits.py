@@ -42,7 +42,7 @@ class LastStep:
     """What a checkpoint that was saved at the end of a fit's last batch would have, where the final one differs.
 
     Attributes:
-        entries: of Lightning's checkpoint; ``state_dict`` has only frozen weights.
+        entries: of Lightning's checkpoint; ``state_dict`` has only frozen weights, and buffers of replaced layers.
         header: entries of the federation header.
         files: entries of this rank's files, by name.
         was_aggregated: whether the round was aggregated afterwards; otherwise the clients' state is the final one.
@@ -107,7 +107,9 @@ def copy_last_step(
                 header = header_of(federation, {}, disk)
                 header = {key: value for key, value in header.items() if key not in OF_FINAL_HEADER}
                 files = contents_of(federation, running.saved(), {}, disk)
-            entries = trainer_state(trainer) | {"state_dict": frozen_weights(federation)}
+            header["replaced_buffers"] = replaced = bank.replaced_buffers()  # the epoch's hooks may replace more
+            buffers = {key: each.to("cpu", copy=True) for key, each in bank.module.named_buffers() if key in replaced}
+            entries = trainer_state(trainer) | {"state_dict": frozen_weights(federation) | buffers}
             last_step = LastStep(entries, *copy.deepcopy((header, files)), will_aggregate)
         if bound is not None:
             bank.bind_client(bound)
