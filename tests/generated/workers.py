@@ -25,6 +25,7 @@ from tests.generated.fits import fit
 from tests.generated.verdicts import Outcome, Verdict
 
 DEADLINE = 180  # seconds for one program
+ON_TWO_RANKS = "ranks", "replicas", "moved"
 IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # checkpoints wait for the disk
 
 
@@ -45,7 +46,10 @@ class Worker:
             self.pipe.send((p, names, folder))
             with suppress(EOFError, ConnectionError):
                 if self.pipe.poll(DEADLINE):
-                    return {name: Verdict(*verdict) for name, verdict in self.pipe.recv().items()}
+                    verdicts = {name: Verdict(*verdict) for name, verdict in self.pipe.recv().items()}
+                    if any(verdicts[name].outcome == "crashed" for name in verdicts.keys() & ON_TWO_RANKS):
+                        self.close()  # the second rank may have died
+                    return verdicts
             self.close()
         if len(names) == 1:
             return {names[0]: Verdict("crashed", "hangs or dies")}
