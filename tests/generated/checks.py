@@ -113,7 +113,7 @@ def checks_for(p, rng=None):
         and not {"penalty", "recomputes", "queue", "mixes", "many_logs"} & {*p}  # nor are these means over samples
         and not {"adversarial", "carries", "remembers", "counts_classes", "adapts", "hooks_gradients"} & {*p}
         and not {"drops_gradients", "initializes", "extra_state", "caches", "rate_by_loss"} & {*p}
-        and not {"starts_from_none", "by_parameter", "observes_range", "replaces_loss"} & {*p}
+        and not {"starts_from_none", "by_parameter", "observes_range", "replaces_loss", "weight_as_buffer"} & {*p}
         and not has_statistics(p)
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
