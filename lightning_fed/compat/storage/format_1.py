@@ -10,8 +10,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_fed.compat.storage.format_1_algorithms import migrate_algorithm
-from lightning_fed.compat.storage.format_1_diffusion import migrate_diffusion
 from lightning_fed.compat.storage.migration import Migration, StoredFederation
 
 # The arguments that strategies had in format 1, without those that may change on resume.
@@ -30,6 +28,8 @@ class FromFormat1(Migration):
         if "lightning_fed" in checkpoint:
             checkpoint.setdefault("callback_metrics", {})
         if "diffusion_module" in checkpoint and "one_step_generator" in checkpoint:
+            from lightning_fed.compat.storage.format_1_diffusion import migrate_diffusion
+
             migrate_diffusion(checkpoint)
         migrate_grokfast(checkpoint.get("callbacks"))
         for monitor in dicts_with({"consensus_distances", "participation"}, checkpoint.get("callbacks")):
@@ -63,6 +63,8 @@ class FromFormat1(Migration):
             block["clients"] = [
                 ([client], {"own": {}, **with_client_axis(state)}) for client, state in block["clients"].items()
             ]
+        from lightning_fed.compat.storage.format_1_algorithms import migrate_algorithm
+
         migrate_algorithm(stored)
 
 
