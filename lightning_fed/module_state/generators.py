@@ -62,3 +62,9 @@ def with_state(generator: torch.Generator, state: torch.Tensor) -> torch.Generat
         return generator.set_state(state)
     digest = hashlib.blake2b(state.numpy().tobytes(), digest_size=8).digest()
     return generator.manual_seed(int.from_bytes(digest, "little"))
+
+
+def host_random_state() -> tuple[Any, ...]:
+    """A comparable state of the global generators of Python, NumPy and torch's CPU backend."""
+    numpy: Any = np.random.get_state()
+    return random.getstate(), numpy[1].tobytes(), numpy[2:], torch.get_rng_state().numpy().tobytes()

@@ -19,12 +19,13 @@ from torchmetrics import Metric
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.features.sample_privacy.checks import reject
 from lightning_fed.features.sample_privacy.samples import Samples
-from lightning_fed.features.sample_privacy.step_state import StepState, host_random_state
+from lightning_fed.features.sample_privacy.step_state import StepState
 from lightning_fed.features.vectorized.below_vmap import for_each_client
 from lightning_fed.features.vectorized.stacked_functions import ClientGenerators, StackedFunctions
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.federation.steps.direct_calls import backpropagate, loss_and_extra
 from lightning_fed.federation.steps.vectorizable import CannotVectorize
+from lightning_fed.module_state.generators import host_random_state
 
 MAX_ENTRIES = 2**27  # of the per-sample gradients that are in memory at once
 

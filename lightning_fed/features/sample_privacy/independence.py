@@ -22,7 +22,7 @@ from lightning_fed.features.sample_privacy.gradients import SampleGradients, Ste
 from lightning_fed.features.sample_privacy.mechanism import ClippedSum
 from lightning_fed.features.sample_privacy.poisson import ClientData
 from lightning_fed.features.sample_privacy.samples import Samples, copied
-from lightning_fed.features.sample_privacy.step_state import host_random_state
+from lightning_fed.module_state.generators import host_random_state
 from lightning_fed.module_state.snapshot import Snapshot, tensors_in
 
 SAMPLES = 48  # the trial ends after so many, not counting minibatches without a gradient,

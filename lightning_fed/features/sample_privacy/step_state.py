@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
 import torch
 
 from lightning_fed._lightning import LightningModule
@@ -61,9 +59,3 @@ class StepState(Snapshot):
             lost = self.learn()
             self.restore()
             reject((lost, "a training_step that writes a large tensor for some samples only", "Keep it constant"))
-
-
-def host_random_state() -> tuple[Any, ...]:
-    """A comparable state of the global generators of Python, NumPy and torch's CPU backend."""
-    numpy: Any = np.random.get_state()
-    return random.getstate(), numpy[1].tobytes(), numpy[2:], torch.get_rng_state().numpy().tobytes()

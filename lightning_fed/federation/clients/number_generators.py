@@ -5,13 +5,11 @@ A generator cannot be copied, so its numbers are recorded. The position is an at
 
 from __future__ import annotations
 
-import random
 from numbers import Real
 from threading import Lock
 from typing import Any
 
-import numpy as np
-import torch
+from lightning_fed.module_state.generators import host_random_state
 
 
 class RecordedGenerator:
@@ -41,8 +39,8 @@ class RecordedGenerator:
         start, _, count = self._attributes.get(self._key, "").partition("+")  # text, since numbers are averaged
         position = int(count) if start == self._start else 0
         if not self._numbers:
-            before, first = random_state(), self._next()
-            if not isinstance(first, Real) or random_state() != before:
+            before, first = host_random_state(), self._next()
+            if not isinstance(first, Real) or host_random_state() != before:
                 self._shared = self._next.__self__
                 return first
             self._numbers.append(first)
@@ -50,7 +48,3 @@ class RecordedGenerator:
             self._numbers.append(self._next())
         self._attributes[self._key] = f"{self._start}+{position + 1}"
         return self._numbers[position]
-
-
-def random_state() -> tuple[Any, ...]:
-    return random.getstate(), repr(np.random.get_state()), torch.get_rng_state().tolist()
