@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from itertools import chain
@@ -57,6 +58,16 @@ class InstalledHooks:
     def begin_pass(self, client: int | None, is_repeated: bool = False) -> None:
         """A client's code runs next, or nobody's. A pass is repeated if the module's attributes are restored later."""
         self._client, self._pass, self._is_repeated = client, self._pass + 1, is_repeated
+
+    @contextmanager
+    def repeated_pass(self) -> Iterator[None]:
+        """Inside, the present client's code runs once more, and what it does to the module is then undone."""
+        client, was_repeated = self._client, self._is_repeated
+        self.begin_pass(client, is_repeated=True)
+        try:
+            yield
+        finally:
+            self.begin_pass(client, was_repeated)
 
     def are_new_in(self, owner: Any) -> bool:
         """Whether the client has left hooks in a module; anywhere, if the owner is a plain object."""

@@ -242,3 +242,21 @@ def test_transformers(name, options):
 def test_transformers_with_dropout_train_alike_with_gradient_checkpointing(name):
     kept, recomputing = (fit(partial(transformer, name, 0.1, each), TOKENS, max_epochs=1) for each in (None, False))
     torch.testing.assert_close(weights(kept), weights(recomputing))
+
+
+class InstallsHook(Program):
+    has_hook = False
+
+    def training_step(self, batch, batch_idx):
+        if not self.has_hook:
+            self.net.register_forward_hook(lambda layer, inputs, output: output / 2)
+            self.has_hook = True
+        return self.loss(self.net, batch) + 0 * batch[0].sum().item()  # so that samples run one by one
+
+
+@pytest.mark.parametrize("cohort_size", [1, 4])
+def test_a_hook_that_each_clients_first_step_installs_applies_once(cohort_size):
+    def kind(num_clients, **options):
+        return fed.FedAvgStrategy(num_clients=6, cohort_size=cohort_size, **options)
+
+    check(InstallsHook, samples(24), kind, max_epochs=4)

@@ -35,7 +35,7 @@ class StepState(Snapshot):
         if trainer.datamodule is not None:
             self.add_dict(vars(trainer.datamodule))
         self.generators = [*generators, *(generator for generator, _ in self._generators)]
-        self.was_changed, self._device = False, module.device
+        self.was_changed, self._device, self._hooks = False, module.device, trainer.strategy.federation.bank.own.hooks
         self._marks = [mark(tensor) for tensor, *_ in self._tensors]
 
     def differs(self) -> bool:
@@ -52,7 +52,7 @@ class StepState(Snapshot):
         """Run a block with all generators seeded, and restore the state afterwards."""
         seed_generators(seed, self._device)
         try:
-            with seeded(self.generators, seed):
+            with seeded(self.generators, seed), self._hooks.repeated_pass():
                 yield
         finally:
             self.was_changed = self.was_changed or self.differs()
