@@ -39,7 +39,14 @@ NOT_DRAWN = {
     "needs failing ranks (tests/fault_tolerance)": "on_peer_loss ping_timeout min_sites start_timeout",
     "needs sites with their own data (tests/sites)": "data secure_aggregation",
     "needs FSDP, whose start takes longer than many programs": "shard_client",
-    "its accountant takes longer than many programs (tests/privacy)": "privacy sample_privacy",
+}
+# What privacy refuses. It is left out, so that most private programs train.
+NOT_PRIVATE = {
+    "privacy": "robust max_update_norm attack early_stopping",
+    "sample_privacy": "sam two_optimizers random_hook reload_dataloaders_every_n_epochs stream sampler on_nonfinite",
+    "both": "weighting weight_rule participation cohort_rule batchnorm",
+    # No check before the first step can know that a program is going to write or unfreeze frozen weights.
+    "refused when it happens": "teacher resets_teacher copies_to_target thaws thaws_in_hook",
 }
 # The practices that are not drawn beside another choice. All but the last entry fail in plain Lightning too.
 EXCLUDES = {
@@ -88,6 +95,7 @@ def draw(seed, number):
         p.maybe("cohort_size", 0.15, 1)  # so that a rank is often idle
     draw_practices(p)
     draw_argument(p)
+    draw_privacy(p)
     return dict(p)
 
 
@@ -337,4 +345,22 @@ def draw_argument(p):
     entry = StrategyRegistry[p["strategy"]]
     arguments = own_arguments(entry["strategy"]).items()
     choices = [[name, value] for name, values in arguments if name not in entry["init_params"] for value in values]
+    if p.get("two_optimizers") == "in_turn":  # the program would make no optimizer for the frozen head
+        choices = [choice for choice in choices if choice != ["trains", "*hidden*"]]
     p.maybe("argument", (0.05 if p["strategy"] in HEADLINE else 0.4) * bool(choices), *choices)
+
+
+def draw_privacy(p):
+    if p["strategy"] in ("fedavg", "diloco"):
+        p.maybe("privacy", 0.1, "fixed", "fixed", "poisson", "adaptive")
+    if p["strategy"] in ("fedavg", "diloco", "gossip", "fedpeft", *LORA) and "privacy" not in p:
+        p.flags(sample_privacy=0.1)
+    for kind in {"privacy", "sample_privacy"} & {*p}:
+        for key in " ".join(NOT_PRIVATE[each] for each in (kind, "both", "refused when it happens")).split():
+            p.pop(key, None)
+        if p.get("encoder") == "unfrozen_later":
+            p["encoder"] = "frozen"
+    if p.get("privacy") in ("poisson", "adaptive") and "cohort_fraction" not in p:
+        p.setdefault("cohort_size", 2)
+    if "sample_privacy" in p:  # this monitor reads training data, which is refused when it first measures
+        p.pop("collapse", None)

@@ -27,7 +27,7 @@ VALIDATION = ("val_check_interval", "check_val_every_n_epoch", "cross_evaluate")
 # What plain Lightning lacks, or defines differently: the federation's options, random numbers and weight averaging.
 NOT_ALONE = (
     *OF_STRATEGY,
-    "argument",
+    *("argument", "privacy", "sample_privacy"),
     *("unequal", "client_validation", "per_client", "clock", "participation", "server_optimizer", "server_scheduler"),
     *("robust", "attack", "compressor", "weight_rule", "cohort_rule", "federation_monitor", "isolation", "monitor"),
     *("shuffle", "dropout", "random_hook", "draws", "augment", "sampler", "averaging", "precision", "overfit_batches"),
@@ -105,10 +105,10 @@ def checks_for(p, rng=None):
         "resume": "pruning" not in p,
         "observers": True,
         # These compare closely, which only float64 allows.
-        **dict.fromkeys(["vectorized", "traced"], "precision" not in p),
+        **dict.fromkeys(["vectorized", "traced"], not {"precision", "sample_privacy"} & {*p}),
         "ranks": not {"precision", *PER_RANK} & {*p},
         # Each replica has its own batch statistics, random numbers and branches.
-        "replicas": not {"precision", *PER_RANK, "dropout", "random_hook"} & {*p}
+        "replicas": not {"precision", *PER_RANK, "dropout", "random_hook", "sample_privacy"} & {*p}
         and not {"baseline", "lazy_loss", "branch", "skips", "augment", "sampler", "stream"} & {*p}
         and not {"penalty", "recomputes", "queue", "mixes", "many_logs"} & {*p}  # nor are these means over samples
         and not {"adversarial", "carries", "remembers", "counts_classes", "adapts", "hooks_gradients"} & {*p}
@@ -130,6 +130,7 @@ def checks_for(p, rng=None):
     if "gathers" in p:  # on two ranks it warns, and may then hang
         applies["ranks"] = applies["replicas"] = False
     applies["moved"] = applies["resume"] and applies["ranks"] and p.get("save") not in SHORTER
+    applies["moved"] &= "sample_privacy" not in p  # which excludes vectorized clients
     applies["rewritten"] = "rewrite" in p and not {*p} & CHANGED_BY.get(p["rewrite"], set())
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
@@ -286,6 +287,8 @@ class Trial:
                 raise Skipped("SAM has warned that it resumes within an accumulation window")
             if has_fine_tuned and any(text.startswith("Fine-tuning also") for text in resumed.warnings):
                 raise Skipped("it has warned that the shorter fit's final fine-tuning has changed the module's state")
+            if {"privacy", "sample_privacy"} & {*p} and any("with the next epoch" in text for text in resumed.warnings):
+                raise Skipped("it has warned that the shorter fit has released the aggregate of an unfinished round")
             if any("what on_save_checkpoint has added" in text for text in resumed.warnings):
                 raise Skipped("it has warned that the module's own entries follow the end of the stopped epoch")
             compare_runs(resumed, whole, 0)
@@ -303,7 +306,7 @@ class Trial:
             raise Skipped("plain Lightning cannot load the rebuilt optimizer either") from crash
 
     def crash_of_plain_resume(self):
-        p = without(self.p, "strategy", "sam", "save", "max_steps", "early_stopping", *NOT_ALONE)
+        p = without(self.p, "strategy", "sam", "save", "max_steps", "early_stopping", *NOT_ALONE, *VALIDATION)
         p |= {"only_client": 0, "save_at": 2, "max_epochs": 3}
         saved = fit(p, saves=True).saved
         try:

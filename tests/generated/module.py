@@ -35,7 +35,8 @@ def network(p):
 class Classifier(LightningModule):
     def __init__(self, p, records):
         super().__init__()
-        self.p, self.records, self.net = p, records, network(p)
+        self.p, self.net = p, network(p)
+        self.records = records and "sample_privacy" not in p  # whose first pass may be a trial on other samples
         self.automatic_optimization = "two_optimizers" not in p
         if "metrics" in p:
             self.train_acc, self.val_acc = (MulticlassAccuracy(CLASSES, average="micro") for _ in range(2))

@@ -48,6 +48,11 @@ AVERAGING = {
     "ema_every_2": partial(lightning_callbacks.EMAWeightAveraging, decay=0.8, update_every_n_steps=2),
     "mean": lightning_callbacks.WeightAveraging,
 }
+USER_PRIVACY = {
+    "fixed": {},
+    "poisson": {"sampling": "poisson"},
+    "adaptive": {"adaptive_clipping": fed.AdaptiveClipping()},
+}
 GRADIENT_CALLBACKS = {"orthogonal": callbacks.OrthogonalGradient, "median": partial(callbacks.MedianGradient, 1.0)}
 PRUNING = partial(lightning_callbacks.ModelPruning, "l1_unstructured", parameter_names=["bias"], amount=0.2)
 MIN_DELTA = 0.1
@@ -80,8 +85,12 @@ def strategy_options(p):
         "clock": lambda: fed.VirtualClock(fed.LogNormal(0.1, 0.5)),
         "robust": CoordinateMedian,
         "attack": lambda: SignFlip([0]),
+        "privacy": lambda: fed.UserLevelPrivacy(0.5, 0.01, 1e-3, secret_seed=1, **USER_PRIVACY[p["privacy"]]),
+        "sample_privacy": lambda: fed.SampleLevelPrivacy(clip=1.0, noise_multiplier=1.0, delta=1e-3, secret_seed=1),
     }
     options |= {key: make() for key, make in objects.items() if key in p}
+    if "privacy" in p:
+        options["weighting"] = "uniform"
     if "weight_rule" in p:
         options["weighting"] = getattr(fed, p["weight_rule"])()
     if p.get("sam") == "local_rule":

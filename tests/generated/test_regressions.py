@@ -18,6 +18,10 @@ OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 PROGRAMS = {
+    "a schedule by client steps in a round that Poisson sampling has padded": (
+        "runs",
+        {"strategy": "fedavg", "cohort_size": 1, "schedule_by": "client_steps", "privacy": "poisson"},
+    ),
     "asynchronous clients that keep their models, on two ranks": ("ranks", {"strategy": "fedbuff", "evaluate": "both"}),
     "EControl with personalized parameters": ("reference", {"strategy": "econtrol", "own_parameters": "*head.bias"}),
     "weight averaging with an auxiliary module": ("runs", {"strategy": "pfedgate", "batchnorm": 1, "averaging": "ema"}),

@@ -62,8 +62,9 @@ class SchedulerSteps:
         if joint.index == 0 or not self._has_begun:
             self._begin_round()
         if federation.policy.schedule_by == "client_steps":
-            self._active = self._active or active_clients(federation.sampler, joint.round).sum(axis=1).tolist()
-            self.repeats = self._active[joint.index // federation.sampler.work.accumulate]
+            sampler = federation.sampler  # which may pad a round with steps that nobody takes
+            self._active = self._active or [*active_clients(sampler, joint.round).sum(axis=1).tolist(), 0]
+            self.repeats = self._active[min(joint.index // sampler.work.accumulate, len(self._active) - 1)]
 
     def settle(self) -> None:
         """What clients have done so far in the joint step is everybody's, and they go on from there."""
