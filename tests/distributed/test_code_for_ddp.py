@@ -8,7 +8,8 @@ from federations import silent_trainer
 from lightning.pytorch import Callback
 from module_zoo import FEATURES, Net
 from ranks import run_ranks
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+from torchmetrics import MeanMetric
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientLoaders
@@ -172,3 +173,42 @@ def warns_of_sharding(flag):
 @pytest.mark.parametrize("flag", [False, True])
 def test_a_hook_that_expects_all_validation_data_gets_a_warning(flag):
     assert run_ranks(2, warns_of_sharding, flag)[0] != flag
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(torch.ones(8, 1))
+
+
+class ReadsStream(Net):
+    def __init__(self):
+        super().__init__()
+        self.mean, self.state = MeanMetric(), (torch.zeros(1),)
+
+    def validation_step(self, batch, batch_idx):
+        self.log("mean", self.mean(batch))
+
+
+class CarriesState(ReadsStream):
+    def validation_step(self, batch, batch_idx):
+        self.state = (self.state[0] + batch[0],)
+
+
+class ReducesOutputs(ReadsStream):
+    def on_validation_epoch_end(self):
+        pass
+
+
+def warnings_on_a_stream():
+    heard = []
+    for kind in (ReadsStream, CarriesState, ReducesOutputs):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            silent_trainer(FedAvgStrategy(), 2).validate(kind(), DataLoader(Stream()), verbose=False)
+        text = " ".join(str(each.message) for each in caught)
+        heard.append(("changes 'state[0]'" in text, "share the evaluation stream" in text))
+    return heard
+
+
+def test_a_stream_that_ddp_would_not_divide_gets_a_warning_where_that_matters():
+    assert run_ranks(2, warnings_on_a_stream)[0] == [(False, False), (True, False), (False, True)]

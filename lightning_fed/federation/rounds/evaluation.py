@@ -17,9 +17,11 @@ from torch.utils._pytree import tree_map_only
 
 from lightning_fed._lightning import LightningModule, is_param_in_hook_signature, isolate_rng, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
+from lightning_fed.federation.checks.divided_evaluation import warning_of_carried_state
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import JointDataset
+from lightning_fed.federation.plan.sources.loaders import Strided
 from lightning_fed.federation.rounds.client_results import ClientResults, epoch_results
 from lightning_fed.federation.rounds.client_steps import ClientSteps
 from lightning_fed.federation.rounds.collected_outputs import CollectedOutputs
@@ -93,6 +95,7 @@ class Evaluation:
             with (
                 nullcontext() if is_noticed else self.federation.bank.own.unnoticed(),
                 self._global_values.step(owner, suffix) if is_split and owner is not None else nullcontext(),
+                warning_of_carried_state(self.module) if self._is_second_turn(args) else nullcontext(),
                 self.logs.capture(batch, suffix),
             ):
                 output = step(batch, *args, **kwargs)
@@ -215,6 +218,12 @@ class Evaluation:
         if ranks.world_size == 1 or self.federation.policy.evaluate == "consensus":
             return True
         return self._rank_in_turn(args) == ranks.global_rank
+
+    def _is_second_turn(self, args: tuple[Any, ...]) -> bool:
+        """Whether this is a rank's second minibatch of a loader on which ranks take turns; a first step sets up."""
+        return args[:1] == (1,) and any(
+            isinstance(each, Strided) and index == args[1:] for each, index in self._loaders()
+        )
 
     def _has_idle_ranks(self, args: tuple[Any, ...]) -> bool:
         """Whether the current loader has too few batches to give each rank a turn."""

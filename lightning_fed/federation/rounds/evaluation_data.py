@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, SequentialSampler
 
-from lightning_fed._lightning import Trainer, is_overridden, isolate_rng, rank_zero_warn
+from lightning_fed._lightning import isolate_rng, rank_zero_warn
 from lightning_fed.data.client_loaders import ClientLoaders, minibatches
 from lightning_fed.data.federated_dataset import FederatedDataset
 from lightning_fed.federation.federation import Federation
@@ -174,17 +174,6 @@ def shard_for_evaluation(loader: DataLoader[Any], num_ranks: int, rank: int, eva
         drop_last=loader.drop_last,
         **loading_of(loader),
     )
-
-
-def warn_of_unwanted_sharding(loader: Any, trainer: Trainer) -> None:
-    """Ranks share a loader that under DDP each would read whole. Values that steps log are the same either way."""
-    hook = f"on_{'test' if trainer.testing else 'validation'}_epoch_end"
-    is_wanted = isinstance(getattr(loader, "sampler", None), DistributedSampler)
-    if not is_wanted and is_overridden(hook, trainer.lightning_module):
-        rank_zero_warn(
-            f"Ranks share the evaluation data despite use_distributed_sampler=False, so {hook} sees only its rank's "
-            "outputs. If it needs all, gather them there, use a torchmetrics object, or evaluate on one device."
-        )
 
 
 def divide_minibatches(loader: Any, federation: Federation) -> Any:

@@ -14,6 +14,7 @@ from lightning_fed._lightning import Trainer, isolate_rng
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.labels import labels_in_batches, labels_of
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
+from lightning_fed.federation.checks.divided_evaluation import warn_of_unwanted_sharding
 from lightning_fed.federation.data.data_checks import (
     OWN_DATA,
     is_compared,
@@ -37,7 +38,6 @@ from lightning_fed.federation.rounds.evaluation_data import (
     divide_minibatches,
     has_plain_order,
     shard_for_evaluation,
-    warn_of_unwanted_sharding,
 )
 
 if TYPE_CHECKING:
@@ -97,8 +97,8 @@ class DataLoading:
             share = shard_for_evaluation(dataloader, site.world_size, site.global_rank, evaluate)
         else:
             share = divide_minibatches(dataloader, federation)
-        if share is not dataloader and not self._is_sharding_wanted:
-            warn_of_unwanted_sharding(dataloader, trainer)
+        if share is not dataloader:
+            warn_of_unwanted_sharding(dataloader, trainer, self._is_sharding_wanted)
         return share
 
     def _training_loader(self, dataloader: Any, trainer: Trainer) -> object:

@@ -1,0 +1,53 @@
+"""Warnings for an evaluation loader that the ranks share, although under DDP each would read all of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torchmetrics import Metric
+
+from lightning_fed._lightning import Trainer, is_overridden, rank_zero_warn
+from lightning_fed.federation.clients.values import copied, equal, named_tensors
+from lightning_fed.module_state.snapshot import INTERNAL, LARGE_BYTES
+
+
+def warn_of_unwanted_sharding(loader: Any, trainer: Trainer, uses_distributed_sampler: bool) -> None:
+    """Values that steps log are the same either way, but not what they collect for the epoch's hook."""
+    hook = f"on_{'test' if trainer.testing else 'validation'}_epoch_end"
+    has_sampler = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
+    is_wanted = has_sampler and (uses_distributed_sampler or isinstance(loader.sampler, DistributedSampler))
+    if not is_wanted and is_overridden(hook, trainer.lightning_module):
+        what = "data despite use_distributed_sampler=False" if has_sampler else "stream, unlike under DDP"
+        rank_zero_warn(
+            f"Ranks share the evaluation {what}, so {hook} sees only its rank's outputs. If it needs all, gather them "
+            "there, use a torchmetrics object, or evaluate on one device."
+        )
+
+
+@contextmanager
+def warning_of_carried_state(module: nn.Module) -> Iterator[None]:
+    """Around a step on such a loader, which may leave a recurrent state for the next minibatch."""
+    before = copied(tensors_of(module))
+    yield
+    after = tensors_of(module)
+    if name := next((name for name in before.keys() & after if not equal(before[name], after[name])), None):
+        rank_zero_warn(
+            f"An evaluation step changes {name!r}, but ranks take turns on the loader's minibatches. If a minibatch "
+            "continues the previous one, evaluate on one device, or let each rank's loader yield its own sequences."
+        )
+
+
+def tensors_of(module: nn.Module) -> dict[str, Tensor]:
+    """The first entries of its buffers and of the tensors in its attributes, without the states of metrics."""
+    found = {}
+    for prefix, part in module.named_modules():
+        attributes = {key: value for key, value in vars(part).items() if key not in INTERNAL} | part._buffers
+        for key, value in () if isinstance(part, Metric) else attributes.items():
+            for name, tensor in named_tensors(value, f"{prefix}.{key}".lstrip(".")):
+                if type(tensor) is Tensor and not (tensor.is_nested or tensor.is_sparse or tensor.is_sparse_csr):
+                    found[name] = tensor.detach().flatten()[:LARGE_BYTES]
+    return found
