@@ -89,7 +89,7 @@ class BatchHook:
         )
 
     def _updates_teacher(self) -> bool:
-        from lightning_fed.federation.callbacks.teacher_updates import updates_teacher
+        from lightning_fed.federation.callbacks.weight_writers import updates_teacher
 
         return updates_teacher(self.callback, self._module, self.may_write and self.reads_weights)
 
