@@ -8,7 +8,7 @@ import lightning_fed as fed
 from lightning_fed.strategies import SHORT_NAMES
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy
 from tests.generated.arguments import own_arguments
-from tests.generated.callbacks import FACTORS, OWN_CALLBACKS
+from tests.generated.callbacks import CONSTRAINTS, FACTORS, OWN_CALLBACKS
 from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
@@ -45,8 +45,8 @@ NOT_PRIVATE = {
     "privacy": "robust max_update_norm attack early_stopping",
     "sample_privacy": "sam two_optimizers random_hook reload_dataloaders_every_n_epochs stream sampler on_nonfinite",
     "both": "weighting weight_rule participation cohort_rule batchnorm",
-    # No check before the first step can know that a program is going to write or unfreeze frozen weights.
-    "refused when it happens": "teacher resets_teacher copies_to_target thaws thaws_in_hook",
+    # No check before the first step can know that a program is going to write or unfreeze such weights.
+    "refused when it happens": "teacher resets_teacher copies_to_target constraint thaws thaws_in_hook",
 }
 # The practices that are not drawn beside another choice. All but the last entry fail in plain Lightning too.
 EXCLUDES = {
@@ -95,6 +95,7 @@ def draw(seed, number):
         p.maybe("cohort_size", 0.15, 1)  # so that a rank is often idle
     draw_practices(p)
     draw_argument(p)
+    p.maybe("constraint", 0.04, *CONSTRAINTS)
     draw_privacy(p)
     return dict(p)
 

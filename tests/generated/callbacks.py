@@ -35,6 +35,17 @@ class ProjectsWeights(Callback):
         module.net.head.bias.data.clamp_(-0.25, 0.25)
 
 
+class MasksWeights(Callback):
+    def on_train_batch_start(self, trainer, module, batch, batch_idx):
+        with torch.no_grad():
+            module.net.head.bias[:1].zero_()
+
+
+class BoundsWeights(Callback):
+    def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+        module.net.head.bias.data.clamp_(max=0.1)
+
+
 class MixesSamples(Callback):
     def on_train_batch_start(self, trainer, module, batch, batch_idx):
         batch[1].copy_(batch[1].flip(0))
@@ -50,4 +61,5 @@ class UnfreezesHidden(BaseFinetuning):
 
 
 FACTORS = {"random": RandomScale, "ramp": RampUp}
+CONSTRAINTS = {"mask": MasksWeights, "bound": BoundsWeights}  # which do not say that they run per client
 OWN_CALLBACKS = {"projects": ProjectsWeights, "mixes": MixesSamples, "finetuning": UnfreezesHidden}

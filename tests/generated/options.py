@@ -15,7 +15,7 @@ from lightning_fed.aggregation.robust import CoordinateMedian
 from lightning_fed.attacks import SignFlip
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.steps.rules import SharpnessAwareRule
-from tests.generated.callbacks import FACTORS, OWN_CALLBACKS
+from tests.generated.callbacks import CONSTRAINTS, FACTORS, OWN_CALLBACKS
 from tests.generated.problem import max_epochs, num_clients
 from tests.generated.rewrites import CALLBACKS
 
@@ -125,7 +125,10 @@ def callbacks_of(p, folder):
         "isolation": lambda: callbacks.IsolationCheck(2),
         "best": lambda: lightning_callbacks.ModelCheckpoint(folder / "best", monitor="val_loss"),
     }
-    makers |= OWN_CALLBACKS | {"factor": lambda: FACTORS[p["factor"]]()}
+    makers |= OWN_CALLBACKS | {
+        "factor": lambda: FACTORS[p["factor"]](),
+        "constraint": lambda: CONSTRAINTS[p["constraint"]](),
+    }
     if p.get("rewritten") in CALLBACKS:
         makers["rewritten"] = CALLBACKS[p["rewritten"]]
     sam = {"sam": callbacks.SharpnessAware(0.05)} if p.get("sam") == "callback" else {}

@@ -18,6 +18,12 @@ OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 PROGRAMS = {
+    "a callback that masks weights before each step": ("apart", UNEQUAL | {"constraint": "mask"}),
+    "a callback that bounds weights after each step": ("apart", UNEQUAL | {"constraint": "bound"}),
+    "a callback that bounds the weights of one client per rank": (
+        "ranks",
+        {"strategy": "gossip", "clients": 2, "constraint": "bound"},
+    ),
     "a schedule by client steps in a round that Poisson sampling has padded": (
         "runs",
         {"strategy": "fedavg", "cohort_size": 1, "schedule_by": "client_steps", "privacy": "poisson"},

@@ -200,6 +200,7 @@ def test_tensor_data_is_restored_after_an_exception():
 
 def test_a_callback_that_writes_into_one_client_raises():
     shrink = LambdaCallback(on_train_batch_end=lambda trainer, module, *_: module.net[0].bias.data.mul_(0.5))
+    shrink.runs_per_client = False
     with pytest.raises(ValueError, match="A callback has written weights"):
         fit("gossip", callbacks=[shrink])
 

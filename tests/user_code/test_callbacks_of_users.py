@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -158,10 +159,19 @@ def test_a_batch_is_of_the_users_own_type_in_every_hook(collate: Any) -> None:
         assert callback.types == {type(next(iter(loader)))}
 
 
+class ShrinksByCount(pl.Callback):
+    calls = 0
+
+    def on_train_batch_end(self, trainer, module, *_):
+        if self.calls % 2 == 0:
+            module.net[0].bias.data.mul_(0.5)
+        self.calls += 1
+
+
 @pytest.mark.parametrize(
     "callback",
     [
-        Clips("on_train_batch_start"),
+        ShrinksByCount(),
         Prunes(),
         DisturbsOnce(),
         ForgetsMomentum(),
@@ -173,8 +183,8 @@ def test_what_would_change_one_client_of_several_is_refused(callback: pl.Callbac
         fit(FedAvgStrategy(num_clients=4), callback, clients(4))
 
 
-@pytest.mark.parametrize("make", [Teaches, lambda: Clips("on_train_batch_end")], ids=["Teaches", "Clips"])
-def test_what_changes_a_teacher_runs_for_each_client(make: Any) -> None:
+@pytest.mark.parametrize("make", [Teaches, *(partial(Clips, f"on_train_batch_{at}") for at in ("start", "end"))])
+def test_what_changes_a_teacher_or_constrains_weights_runs_for_each_client(make: Any) -> None:
     declared = make()
     declared.runs_per_client = True
     found, expected = (fit(FedAvgStrategy(num_clients=4), each, clients(4)) for each in (make(), declared))

@@ -1,56 +1,89 @@
-"""Tries out whether a callback's ``on_train_batch_end`` updates a frozen copy of the weights in the module."""
+"""Tries out whether a callback's batch hook constrains the weights, or updates a frozen copy of them in the module."""
 
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from types import FunctionType
-from typing import Any
 
 import torch
+from torch import nn
 
 from lightning_fed._lightning import Callback, DummyLogger, LightningModule
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.callbacks.weights_kept_aside import trained, weights_in
 from lightning_fed.federation.clients.leaf_watcher import summary_of
+from lightning_fed.federation.steps.hooks_in_use import END
 from lightning_fed.module_state.frozen_parameters import copied_frozen
 from lightning_fed.module_state.shared_values import MAX_VALUES, is_users, reachable
 from lightning_fed.module_state.snapshot import Snapshot, is_writable, untracked
 from lightning_fed.second_pass import isolated
 
+LARGE = 1024  # exact in every float type
 
-def updates_teacher(callback: Callback, module: LightningModule, may_write: bool) -> bool:
-    """Only a hook that may write, or whose callback holds such parameters, gets an extra call, which is then undone."""
+
+def writes_weights(callback: Callback, name: str, module: LightningModule, may_write: bool, of_trained: bool) -> bool:
+    """Only a hook that may write, or whose callback holds such a copy, gets extra calls, which are undone.
+
+    Args:
+        callback: the user's.
+        name: of its batch hook.
+        module: the user's.
+        may_write: the hook reads weights, and changes some tensor in place.
+        of_trained: a write to the trained weights counts too.
+    """
     weights = trained(module)
     shapes = {weight.shape for weight in weights}
     held = {id(tensor) for value in vars(callback).values() for tensor in weights_in(value, opens=False)}
     floats = {each for each in module.parameters() if is_writable(each) and each.is_floating_point() and each.numel()}
     frozen = floats & copied_frozen(module, weights, sum(map(torch.numel, weights)))
-    is_copy = any(each.shape in shapes for each in frozen)
-    if not (is_copy and (may_write or not held.isdisjoint(map(id, frozen)))):
-        return False
-    base = {each: summary_of(each.detach()) for each in floats.difference(frozen, weights)}
-    snapshot, trainer = state_of(callback, {*map(id, base)}), module.trainer
-    for parameter in {*frozen, *weights, *snapshot.parameters}:  # the callback may keep a model of its own
+    is_copy = name == END and any(each.shape in shapes for each in frozen)
+    changes = partial(changes_filled, callback, name, module, floats.difference(frozen, weights))
+    # A copy that equals the weights would not change, nor would weights that meet a constraint.
+    if is_copy and (may_write or not held.isdisjoint(map(id, frozen))) and changes(frozen, 8, may_count=True):
+        return True
+    return may_write and of_trained and any(changes(floats.intersection(weights), each) for each in (LARGE, -LARGE))
+
+
+def changes_filled(
+    callback: Callback,
+    name: str,
+    module: LightningModule,
+    base: set[nn.Parameter],
+    filled: set[nn.Parameter],
+    value: int,
+    may_count: bool = False,
+) -> bool:
+    """Whether a hook changes parameters that are filled with a value, but not the base, which is not restored.
+
+    Unless it ``may_count``, it must also leave its callback's attributes alone, which clients would share.
+    """
+    summaries = {each: summary_of(each.detach()) for each in base}
+    snapshot, trainer = state_of(callback, name, {*map(id, base)}), module.trainer
+    for parameter in {*module.parameters(), *snapshot.parameters} - base:  # the callback may keep a model of its own
         snapshot.add_tensor(parameter)
     with isolated(module), Patches() as patches:
         patches.callback(snapshot.restore)
         patches.override(trainer, global_step=0)  # so that a resumed fit decides alike
         patches.set(trainer, "_loggers", [DummyLogger() for _ in trainer.loggers])
         patches.set(callback, "log", module.log)
-        for parameter in frozen:  # a copy that equals the weights would not change
-            untracked(parameter).fill_(8)
-        batch: Any = None  # which the hook does not read
+        for parameter in filled:
+            untracked(parameter).fill_(value)
+        outputs = [{"loss": torch.zeros((), device=module.device)}] * (name == END)
+        attributes = Snapshot({id(module)}, copies=False)
+        attributes.add_attributes(callback)
         with suppress(Exception):
-            callback.on_train_batch_end(trainer, module, {"loss": torch.zeros((), device=module.device)}, batch, 0)
-        keeps_base = all(torch.equal(summary_of(each.detach()), before) for each, before in base.items())
-        return keeps_base and any(bool((parameter != 8).any()) for parameter in frozen)
+            getattr(callback, name)(trainer, module, *outputs, None, 0)  # the hook does not read the batch
+        keeps_base = all(torch.equal(summary_of(each.detach()), before) for each, before in summaries.items())
+        keeps_rest = keeps_base and (may_count or attributes.is_current())
+        return keeps_rest and any(bool((parameter != value).any()) for parameter in filled)
 
 
-def state_of(callback: Callback, skip: set[int]) -> Snapshot:
+def state_of(callback: Callback, name: str, skip: set[int]) -> Snapshot:
     """Its attributes, and what its code keeps in globals, closures and classes."""
     snapshot = Snapshot(skip)
     snapshot.add_attributes(callback)
-    for _, value in reachable([(("the hook", ""), callback.on_train_batch_end)], MAX_VALUES):
+    for _, value in reachable([(("the hook", ""), getattr(callback, name))], MAX_VALUES):
         snapshot.add(value)
         if isinstance(value, FunctionType) and is_users(value.__module__):
             snapshot.add_dict(value.__globals__)

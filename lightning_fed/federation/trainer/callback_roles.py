@@ -88,18 +88,24 @@ class BatchHook:
             Argument(lambda name: name in WEIGHTS or has_weights(name)), UNKNOWN
         )
 
-    def _updates_teacher(self) -> bool:
-        from lightning_fed.federation.callbacks.weight_writers import updates_teacher
+    def _writes_weights(self, of_trained: bool) -> bool:
+        from lightning_fed.federation.callbacks.weight_writers import writes_weights
 
-        return updates_teacher(self.callback, self._module, self.may_write and self.reads_weights)
+        return writes_weights(self.callback, self.name, self._module, self.may_write and self.reads_weights, of_trained)
 
-    def runs_per_client(self, keeps_weights: Callable[[Callback], bool], hides_clients: bool) -> bool:
+    def runs_per_client(
+        self, keeps_weights: Callable[[Callback], bool], hides_clients: bool, one_model: bool = False
+    ) -> bool:
         if self.choice is not None:
             return self.choice
         if isinstance(self.callback, ONCE_PER_STEP) or self.names & OF_ALL_CLIENTS:
             return False
         if not self.reads_batch:
-            return self.name == END and self._is_users and not hides_clients and self._updates_teacher()
+            return (
+                self._is_users
+                and not hides_clients
+                and self._writes_weights(not (one_model or keeps_weights(self.callback)))
+            )
         is_distributed = any(isinstance(value, DistributedDataParallel) for value in vars(self.callback).values())
         is_average = self.name == END and keeps_weights(self.callback)
         return not (is_distributed or is_average or (hides_clients and self.reads_weights))
@@ -117,11 +123,12 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
         if callable(getattr(callback, name))
     ]
     has_readers = has_averages = has_writers = False
+    one_model = federation.num_clients == 1 or federation.bank.one_model  # which one write serves
     for hook in in_use:
         callback, name = hook.callback, hook.name
         # Lightning's own call at the end of a step is that of a single client, and follows the schedulers.
         is_alone = name == END and federation.num_clients == 1
-        if not is_alone and hook.runs_per_client(kept_aside.are_in, federation.algorithm.hides_clients):
+        if not is_alone and hook.runs_per_client(kept_aside.are_in, federation.algorithm.hides_clients, one_model):
             hooks.callbacks.call_per_client(callback, name, fit.patches)
             continue
         if name == END and hook.choice is None and hook.names and len(federation.exchange.clients) > 1:
