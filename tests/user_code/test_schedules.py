@@ -210,3 +210,37 @@ def test_privacy_warns_without_rounds_of_a_fixed_length():
     privacy = fed.UserLevelPrivacy(1.0, noise_multiplier=1.0, delta=1e-5)
     with pytest.warns(UserWarning, match="epsilon does not hold.*Set local_steps"):
         fit(fed.FedAvgStrategy(num_clients=3, weighting="uniform", privacy=privacy))
+
+
+class OwnSchedule(Slope):
+    def configure_optimizers(self):
+        self.own = lr_scheduler.ExponentialLR(optimizer := torch.optim.SGD(self.parameters(), 0.1), 0.5)
+        return optimizer
+
+
+class StepsAfterUpdate(OwnSchedule):
+    def optimizer_step(self, *args):
+        super().optimizer_step(*args)
+        self.own.step()
+
+
+class StepsBeforeUpdate(OwnSchedule):
+    def on_before_optimizer_step(self, optimizer):
+        self.own.step()
+
+
+def check_short_windows(devices):
+    for sizes in ((4, 3), (3, 4), (5, 1, 4), (2, 7, 5)):
+        for kind, first_rate in ((StepsAfterUpdate, 0.1), (StepsBeforeUpdate, 0.05)):
+            trainer = silent_trainer(fed.FedAvgStrategy(), devices, max_epochs=2, accumulate_grad_batches=3)
+            loaders = [DataLoader(TensorDataset(torch.ones(size, dtype=torch.float64))) for size in sizes]
+            trainer.fit(module := kind(), ClientLoaders(loaders))
+            windows = -(-max(sizes) // 3)
+            moves = [sum(first_rate / 3 * 0.5 ** (index // 3) for index in range(size)) for size in sizes]
+            assert module.own.last_epoch == trainer.global_step == 2 * windows
+            assert module.w.item() == pytest.approx(-np.average(moves, weights=sizes) * (1 + 0.5**windows))
+
+
+@pytest.mark.parametrize("devices", [1, 2])
+def test_a_scheduler_that_the_update_steps_advances_once_per_window_of_unequal_clients(devices):
+    check_short_windows(1) if devices == 1 else run_ranks(2, check_short_windows, 2)

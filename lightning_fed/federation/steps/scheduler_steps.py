@@ -22,6 +22,8 @@ from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.step_counts import active_clients
 from lightning_fed.module_state.objects import walk
 
+OF_UPDATE = "optimizer_step", "on_before_optimizer_step"  # hooks that run once per accumulation window
+
 
 class SchedulerSteps:
     """The steps of schedulers in joint steps.
@@ -43,7 +45,10 @@ class SchedulerSteps:
         self._settled: list[partial[Any]] = []
         self._asked: list[partial[Any]] = []
         self._last: list[partial[Any]] = []
-        self._is_stepping = False
+        self._of_update: list[partial[Any]] = []  # like `_asked`, in these hooks, if gradients are accumulated
+        self._last_of_update: list[partial[Any]] = []
+        self._undo_update: Callable[[], object] = bool  # that of a small client's short last window
+        self._is_stepping = self._accumulates = self._ends_window = False
         self._metrics: dict[tuple[int, int], tuple[int | None, float]] = {}  # the first client's in this joint step
         self._active: list[int] = []  # clients in each optimizer step of the round, with schedule_by="client_steps"
         self.repeats = 1
@@ -61,10 +66,15 @@ class SchedulerSteps:
         """Count the clients of all ranks that take this step, if they advance the schedule."""
         if joint.index == 0 or not self._has_begun:
             self._begin_round()
+        accumulate = federation.sampler.work.accumulate
+        self._accumulates, self._ends_window = (
+            accumulate > 1,
+            joint.is_last_of_round or not (joint.index + 1) % accumulate,
+        )
         if federation.policy.schedule_by == "client_steps":
             sampler = federation.sampler  # which may pad a round with steps that nobody takes
             self._active = self._active or [*active_clients(sampler, joint.round).sum(axis=1).tolist(), 0]
-            self.repeats = self._active[min(joint.index // sampler.work.accumulate, len(self._active) - 1)]
+            self.repeats = self._active[min(joint.index // accumulate, len(self._active) - 1)]
 
     def settle(self) -> None:
         """What clients have done so far in the joint step is everybody's, and they go on from there."""
@@ -90,10 +100,10 @@ class SchedulerSteps:
 
     def restorer(self) -> Callable[[], None]:
         """A function that undoes the turns that follow."""
-        load, client, asked = self.snapshot(), self._client, [*self._asked]
+        load, turn = self.snapshot(), (self._client, [*self._asked], [*self._of_update], self._undo_update)
 
         def restore() -> None:
-            self._client, self._asked = client, asked
+            self._client, self._asked, self._of_update, self._undo_update = turn
             load()
 
         return restore
@@ -109,7 +119,7 @@ class SchedulerSteps:
     @contextmanager
     def _turn(self, client: int, context: AbstractContextManager[Any]) -> Iterator[None]:
         if client != self._client:
-            self._client, self._asked = client, []
+            self._client, self._asked, self._of_update = client, [], []
             self._load(self._states)
         with Patches() as patches, context:
             for scheduler in self._schedulers:
@@ -125,9 +135,26 @@ class SchedulerSteps:
             return
         if isinstance(scheduler, ReduceLROnPlateau) and args:
             self._compare_metrics(scheduler, float(args[0]))
-        self._asked.append(step)
+        is_of_update = self._accumulates and self._module._current_fx_name in OF_UPDATE
+        if is_of_update and not self._of_update:
+            self._undo_update = self._undoer()
+        (self._of_update if is_of_update else self._asked).append(step)
         with self.unrecorded():
             self._take(step)
+
+    def _undoer(self) -> Callable[[], None]:
+        """A function that returns to the present schedulers and rates, and then takes this turn's later steps again."""
+        load, count = self.snapshot(), len(self._asked)
+        groups = [(group, {**group}) for each in self._module.trainer.optimizers for group in each.param_groups]
+
+        def undo() -> None:
+            load()
+            for group, entries in groups:
+                group.update(entries)
+            for step in self._asked[count:]:
+                self._take(step)
+
+        return undo
 
     def _compare_metrics(self, scheduler: Any, metric: float) -> None:
         client, earlier = self._metrics.setdefault((id(scheduler), len(self._asked)), (self._client, metric))
@@ -159,11 +186,15 @@ class SchedulerSteps:
     def end_step(self, is_typical: bool) -> None:
         """The joint step is over. A rank whose clients had no work takes the steps of the one before, as others do."""
         if self._client is None and not self._settled:
-            for step in self._last:
+            for step in self._last_of_update * self._ends_window + self._last:
                 self._take(step)
         elif is_typical:
             self._last = self._settled + self._asked
-        self._settled, self._asked, self._client, self._metrics = [], [], None, {}
+        if self._client is not None and (self._of_update or self._ends_window):
+            self._last_of_update = self._of_update
+        if self._of_update and not self._ends_window:  # the others' window goes on, and its end takes these steps
+            self._undo_update()
+        self._settled, self._asked, self._of_update, self._client, self._metrics = [], [], [], None, {}
 
 
 def schedulers_in(owner: Any) -> Iterator[LRScheduler]:
