@@ -49,3 +49,14 @@ def test_a_loader_that_a_hook_puts_into_the_trainer_is_ignored_with_a_warning(ho
 
     with pytest.warns(UserWarning, match="replaced the loader inside the Trainer"):
         assert trained(LambdaCallback(**{hook: replace})) == trained()
+
+
+@pytest.mark.parametrize("hook", ["setup", "on_train_epoch_end"])
+def test_a_hook_that_asks_the_trainers_data_source_gets_the_users_data(hook):
+    seen = []
+
+    def read(trainer, *_, **__):
+        seen.append(sum(map(len, trainer.fit_loop._data_source.dataloader())))
+
+    fit(FedAvgStrategy(num_clients=3), DATA["own loaders"][0](), callbacks=[LambdaCallback(**{hook: read})])
+    assert {*seen} == {19}

@@ -12,6 +12,7 @@ import numpy as np
 from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler
 
 from lightning_fed._lightning import CombinedLoader, Trainer, isolate_rng, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.federated_dataset import FederatedDataset
 from lightning_fed.federation.data.data_checks import compare_samples, require_common_dataset
@@ -42,6 +43,13 @@ class WholeData:
 
     def __iter__(self) -> Iterator[Any]:
         return iter(())
+
+
+def set_up_whole(trainer: Trainer, setup_data: Callable[[], None]) -> None:
+    """Only Lightning gets wrapped data; a hook that asks the same source gets the user's."""
+    with Patches() as patches:
+        patches.wrap(trainer.fit_loop._data_source, "dataloader", request_whole)
+        setup_data()
 
 
 def request_whole(request: Callable[[], Any]) -> Any:

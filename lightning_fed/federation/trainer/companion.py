@@ -22,7 +22,7 @@ from lightning_fed.federation.checks.runtime_checks import (
     warn_of_unequal_replicas,
     warn_of_unset_buffers,
 )
-from lightning_fed.federation.data.training_data import request_whole
+from lightning_fed.federation.data.training_data import set_up_whole
 from lightning_fed.federation.data.visible_loader import show_minibatches
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
@@ -85,7 +85,7 @@ class Companion(EngineCallback):
         note_original_parameters(pl_module)
         if stage == "fit":
             adapt_schedules(trainer, self.fit)
-            patches.wrap(trainer.fit_loop._data_source, "dataloader", request_whole)
+            patches.wrap(trainer.fit_loop, "setup_data", partial(set_up_whole, trainer))
             # The federation restores the data positions itself, and warns if it cannot.
             patches.ignore_warning("You're resuming from a checkpoint that ended before the epoch ended")
             seed_hooks(trainer, self.federation, patches)
