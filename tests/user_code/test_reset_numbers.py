@@ -14,7 +14,7 @@ from torchmetrics import SumMetric
 from lightning_fed import FedAvgStrategy
 
 
-def warnings_of(make, count, reset, num_clients=3, epochs=3):
+def warnings_of(make, count, reset, num_clients=3, epochs=3, words="epoch hook resets"):
     class Counting(FastClassifier):
         def training_step(self, batch, batch_idx):
             count(self, len(batch[0]))
@@ -29,7 +29,7 @@ def warnings_of(make, count, reset, num_clients=3, epochs=3):
         warnings.simplefilter("always")
         trainer = silent_trainer(FedAvgStrategy(num_clients=num_clients), max_epochs=epochs)
         trainer.fit(module, DataLoader(clients(num_clients), 8))
-    return [text for each in caught if "epoch hook resets" in (text := str(each.message))]
+    return [text for each in caught if words in (text := str(each.message))]
 
 
 def in_entry(module, size):
@@ -146,3 +146,25 @@ def test_zeroing_an_integer_buffer_reaches_entries_in_which_the_first_client_has
 
     warnings_of(integers, count, lambda module: module.counts.zero_(), epochs=2)
     assert seen[0] and sorted(seen[0]) == sorted(seen[1])
+
+
+def add_to_sums(module, size):
+    module.counts["sum"] = module.counts["sum"] + torch.rand(2)
+    module.counts["constant"] = torch.ones(2)
+
+
+@pytest.mark.parametrize(
+    ("hook", "warns"),
+    [
+        (lambda module: module.counts["sum"] / 8, True),
+        (lambda module: torch.stack([module.counts["sum"]]), True),
+        (lambda module: module.counts["constant"] / 8, False),
+        (lambda module: module.counts["sum"].zero_(), False),
+        (lambda module: module.counts.update(sum=torch.zeros(module.counts["sum"].shape)), False),
+        (lambda module: module.trainer.save_checkpoint("saved.ckpt"), False),
+    ],
+)
+def test_a_hook_that_computes_with_one_clients_tensor_is_told_once(hook, warns, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    heard = warnings_of(lambda: {"sum": torch.zeros(2)}, add_to_sums, hook, words="on_train_epoch_end reads")
+    assert ["counts['sum']" in text for text in heard] == [True] * warns

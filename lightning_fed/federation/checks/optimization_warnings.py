@@ -49,6 +49,10 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             from lightning_fed.step_watchers.metric_reads import MetricReads
 
             MetricReads(module, hooks, lambda: federation.bank.bound, patches)
+        if is_in_use("on_train_epoch_end", module) and not (module._compiler_ctx or federation.algorithm.hides_clients):
+            from lightning_fed.step_watchers.client_tensors import watch_client_tensors
+
+            watch_client_tensors(federation.bank.own, module, patches)
         if not (module.automatic_optimization or federation.algorithm.gathers_gradients):
             from lightning_fed.step_watchers.missing_updates import watch_missing_updates
 
