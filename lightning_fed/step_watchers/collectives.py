@@ -18,9 +18,10 @@ COLLECTIVES = "allreduce", "allgather", "all_gather_single", "_allgather_base", 
 def watch_collectives(local: Any, patches: Patches) -> None:
     """Warn on each rank whose ``LocalStep`` has a turn that uses the default process group.
 
-    The first steps warn before the call, which may never return. Later ones only compare the group's count of calls.
+    The first steps warn before the call, which may never return. Later ones only compare the group's count of calls,
+    until they have found one.
     """
-    own, world, is_first = patches.enter_context(Patches()), dist.group.WORLD, True
+    world, is_first, was_seen = dist.group.WORLD, True, False
     try:
         count = world._get_sequence_number_for_group  # type: ignore[union-attr]
         count()
@@ -28,30 +29,36 @@ def watch_collectives(local: Any, patches: Patches) -> None:
         return
 
     def warn() -> None:
-        own.close()
-        warnings.warn(
-            "A training step or its hook has called a collective over all ranks, such as self.all_gather, all_reduce "
-            "or compute() of a metric without sync_on_compute=False. This mixes different clients, and hangs if ranks "
-            "take different numbers of steps. Remove it or use one device: without ranks_per_client, a rank has a "
-            "client's whole minibatch.",
-            stacklevel=1,
-        )
+        nonlocal was_seen
+        if not was_seen:
+            was_seen = True
+            warnings.warn(
+                "A training step or its hook has called a collective over all ranks, such as self.all_gather, "
+                "all_reduce or compute() of a metric without sync_on_compute=False. This mixes different clients, or "
+                "copies of one in steps in which ranks train different numbers of clients, and can hang. Remove it or "
+                "use one device: without ranks_per_client, a rank has a client's whole minibatch.",
+                stacklevel=1,
+            )
 
-    def announced(group: dist.ProcessGroup, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def announced(group: Any, name: str, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if group is world:
+            from lightning_fed.step_watchers.unpaired_collectives import ALONE, is_unpaired
+
             warn()
+            if name in ALONE and is_unpaired(local):
+                return ALONE[name](group.size(), *args, **kwargs)
         return collective(group, *args, **kwargs)
 
     @contextmanager
     def watched(context: AbstractContextManager[Any]) -> Iterator[None]:
         nonlocal is_first
         before = count()
-        with Patches() as first, context:
-            for name in vars(dist.ProcessGroup).keys() & COLLECTIVES if is_first else ():
-                first.set(dist.ProcessGroup, name, partialmethod(announced, getattr(dist.ProcessGroup, name)))
+        with Patches() as of_turn, context:
+            for name in vars(dist.ProcessGroup).keys() & COLLECTIVES if is_first or was_seen else ():
+                of_turn.set(dist.ProcessGroup, name, partialmethod(announced, name, getattr(dist.ProcessGroup, name)))
             yield
         is_first = is_first and not local.federation.position.previous_step
         if count() != before:
             warn()
 
-    own.wrap(local, "turn", lambda turn, part: watched(turn(part)))
+    patches.wrap(local, "turn", lambda turn, part: watched(turn(part)))

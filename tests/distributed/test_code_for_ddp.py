@@ -1,11 +1,13 @@
 """Modules that were written for DDP or one device, on two ranks with unequal clients."""
 
 import warnings
+from contextlib import nullcontext
 
 import pytest
 import torch
+import torch.distributed as dist
 from federations import silent_trainer
-from lightning.pytorch import Callback
+from lightning.pytorch import Callback, LightningModule
 from module_zoo import FEATURES, Net
 from ranks import run_ranks
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
@@ -212,3 +214,37 @@ def warnings_on_a_stream():
 
 def test_a_stream_that_ddp_would_not_divide_gets_a_warning_where_that_matters():
     assert run_ranks(2, warnings_on_a_stream)[0] == [(False, False), (True, False), (False, True)]
+
+
+class Normalizes(LightningModule):
+    """By the mean count of objects over ranks, as DETR does. All minibatches have as many, so pairs change nothing."""
+
+    def __init__(self):
+        super().__init__()
+        self.w = torch.nn.Parameter(torch.zeros(()))
+
+    def training_step(self, batch, batch_idx):
+        count, size = torch.tensor(2.0), dist.get_world_size()
+        dist.all_reduce(count, async_op=True).wait()
+        dist.all_gather_object(objects := [None] * size, 3)
+        dist.all_gather_into_tensor(joined := torch.empty(2 * size), torch.ones(2))
+        dist.barrier()
+        factor = self.all_gather(torch.tensor(5.0)).mean() * objects[-1] * joined.mean() * size / count
+        return factor * (self.w - batch).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01)
+
+
+def fit_with_collectives(devices):
+    weights = []
+    for sizes, options in (((3, 3, 3), {}), ((1, 4), {}), ((2, 4, 1, 3, 2), {"cohort_size": 3})):
+        trainer = silent_trainer(FedAvgStrategy(timeout=30, seed=0, **options), devices, max_epochs=3)
+        with pytest.warns(match="has called a collective") if devices > 1 else nullcontext():
+            trainer.fit(module := Normalizes(), ClientLoaders([DataLoader(torch.arange(1.0 * n)) for n in sizes]))
+        weights.append(module.w.item())
+    return weights
+
+
+def test_a_steps_collectives_return_although_ranks_train_different_numbers_of_clients():
+    assert run_ranks(2, fit_with_collectives, 2) == [pytest.approx(fit_with_collectives(1))] * 2

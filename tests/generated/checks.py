@@ -127,7 +127,7 @@ def checks_for(p, rng=None):
     is_sampled = {"participation", "cohort_size", "cohort_fraction", "churn"} & {*p}
     if "stops_itself" in p and (is_sampled or issubclass(strategy_class(p), AsynchronousStrategy)):
         applies["ranks"] = False  # an idle rank postpones the stop to the end of the round, with a warning
-    if "gathers" in p:  # on two ranks it warns, and may then hang
+    if "gathers" in p:  # on two ranks it mixes clients, and warns
         applies["ranks"] = applies["replicas"] = False
     applies["moved"] = applies["resume"] and applies["ranks"] and p.get("save") not in SHORTER
     applies["moved"] &= "sample_privacy" not in p  # which excludes vectorized clients
