@@ -23,9 +23,9 @@ def copied_frozen(module: nn.Module, trained: Iterable[Tensor], size: int) -> se
         own = [*part.parameters()]
         shapes = tuple(weight.shape for weight in own)
         students[shapes] += frozen.isdisjoint(own)
-        teachers[shapes] += [part] * frozen.issuperset(own)
+        teachers[shapes] += [part] * (not frozen.isdisjoint(own))  # a strategy may train all biases, a teacher's too
     few = (parts for shapes, parts in teachers.items() if len(parts) <= MAX_FROZEN_RATIO * students[shapes])
     holders = [module, *(part for part in module.children() if isinstance(part, (nn.ParameterDict, nn.ParameterList)))]
     loose = {weight for part in holders for weight in part.parameters(recurse=False) if weight.numel() <= size}
     small = {weight for weight in frozen if weight.numel() == 1 or weight in loose}
-    return small | {weight for parts in few for part in parts for weight in part.parameters()}
+    return small | frozen.intersection(weight for parts in few for part in parts for weight in part.parameters())

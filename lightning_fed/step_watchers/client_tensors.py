@@ -24,16 +24,16 @@ IGNORE_FIRST |= {"__len__", "__get__", "zeros_like", "ones_like", "empty_like", 
 
 
 def watch_client_tensors(own: OwnValues, module: LightningModule, patches: Patches) -> None:
-    """Warn once for each tensor; the hook is watched only in epochs that leave another such tensor."""
+    """Warn once for each attribute; the hook is watched only in epochs that leave such a tensor in another."""
     known: set[str] = set()
 
     def watched(hook: Callable[[], None]) -> None:
-        tensors = {name: tensor for name, tensor in of_one_client(own).items() if name not in known}
+        tensors = {name: tensor for name, tensor in of_one_client(own).items() if name.split("[")[0] not in known}
         if not tensors:
             return hook()
         with Reads(tensors) as reads:
             hook()
-        known.update(reads.names)
+        known.update(name.split("[")[0] for name in reads.names)
         if reads.names:
             warnings.warn(
                 f"on_train_epoch_end reads {', '.join(map(repr, sorted(reads.names)[:3]))}. Each client has its own, "
