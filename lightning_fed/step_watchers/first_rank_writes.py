@@ -25,7 +25,7 @@ def watch_first_rank_writes(federation: Any, patches: Patches) -> None:
             is_kept = torch.isclose(rows, initial, tolerance, tolerance / 1000, equal_nan=True).all(dim=0).cpu()
             parts = is_kept.split([layer.size for layer in layers]) if layers else ()
             names += [layer.name for layer, part in zip(layers, parts) if not part.all()]
-        return names
+        return [name for name in names if not name.endswith(("._u", "._v"))]  # a power iteration may have converged
 
     def compare(agree: Callable[[bool], None], ends_round: bool) -> None:
         agree(ends_round)
