@@ -96,6 +96,7 @@ def draw(seed, number):
     draw_practices(p)
     draw_argument(p)
     p.maybe("constraint", 0.04, *CONSTRAINTS)
+    p.flags(skewed=0.25 * ("unequal" in p))  # from one minibatch to several accumulation windows
     draw_privacy(p)
     return dict(p)
 

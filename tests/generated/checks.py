@@ -57,7 +57,7 @@ OF_ALL_CLIENTS = (
 )
 BY_LARGEST_CLIENT = {
     *("warm_up_by_hand", "reads_progress", "rate_by_step", "factor", "thaws", "thaws_in_hook"),
-    *("ends_epoch", "freezes_in_step", "decays_in_step", "on_new_step", "warms_up_in_step"),
+    *("ends_epoch", "freezes_in_step", "decays_in_step", "on_new_step", "warms_up_in_step", "decays_in_update"),
 }
 FINAL_WRITES = {"shrinks", "writes_vector", "swa", "pruning"}  # after the last validation, and not to clients
 UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"

@@ -32,8 +32,8 @@ def dtype_of(p):
 
 def shards(p):
     """The sample numbers of each client."""
-    rng = random.Random(p.get("unequal"))
-    sizes = [rng.randint(9, 26) if "unequal" in p else 20 for _ in range(num_clients(p))]
+    rng, bounds = random.Random(p.get("unequal")), (4, 56) if "skewed" in p else (9, 26)
+    sizes = [rng.randint(*bounds) if "unequal" in p else 20 for _ in range(num_clients(p))]
     return [list(range(end - size, end)) for size, end in zip(sizes, accumulate(sizes))]
 
 

@@ -143,7 +143,15 @@ class WeightsClassesByParameter:
         return super().regularized(loss, y) * self.weighted.weight[y].mean() / 2
 
 
+class DecaysInUpdate:
+    def on_before_optimizer_step(self, optimizer):
+        super().on_before_optimizer_step(optimizer)
+        for group in optimizer.param_groups:
+            group["weight_decay"] = 0.05 + 0.5 * group.get("weight_decay", 0)
+
+
 TECHNIQUES = {
+    "decays_in_update": DecaysInUpdate,
     "warms_up_in_step": WarmsUpInStep,
     "resets_optimizer": ResetsOptimizer,
     "weight_as_buffer": WeightsClassesByParameter,

@@ -214,7 +214,7 @@ def test_privacy_warns_without_rounds_of_a_fixed_length():
 
 class OwnSchedule(Slope):
     def configure_optimizers(self):
-        self.own = lr_scheduler.ExponentialLR(optimizer := torch.optim.SGD(self.parameters(), 0.1), 0.5)
+        self.own = lr_scheduler.LambdaLR(optimizer := torch.optim.SGD(self.parameters(), 0.1), lambda step: 0.5**step)
         return optimizer
 
 
@@ -229,9 +229,14 @@ class StepsBeforeUpdate(OwnSchedule):
         self.own.step()
 
 
+class StepsInOptimizer(OwnSchedule):
+    def on_train_start(self):
+        self.trainer.optimizers[0].register_step_post_hook(lambda *_: self.own.step())
+
+
 def check_short_windows(devices):
     for sizes in ((4, 3), (3, 4), (5, 1, 4), (2, 7, 5)):
-        for kind, first_rate in ((StepsAfterUpdate, 0.1), (StepsBeforeUpdate, 0.05)):
+        for kind, first_rate in ((StepsAfterUpdate, 0.1), (StepsBeforeUpdate, 0.05), (StepsInOptimizer, 0.1)):
             trainer = silent_trainer(fed.FedAvgStrategy(), devices, max_epochs=2, accumulate_grad_batches=3)
             loaders = [DataLoader(TensorDataset(torch.ones(size, dtype=torch.float64))) for size in sizes]
             trainer.fit(module := kind(), ClientLoaders(loaders))

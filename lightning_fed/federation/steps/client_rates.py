@@ -67,8 +67,3 @@ def rates_of(bank: ClientBank) -> Rates:
     """Each parameter group whose learning rate is a number, with that rate."""
     groups = (group for optimizer in bank.training.optimizers for group in optimizer.param_groups)
     return [(group, group["lr"]) for group in groups if type(group.get("lr")) in (int, float)]
-
-
-def set_rates(rates: Rates) -> None:
-    for group, rate in rates:
-        group["lr"] = rate

@@ -321,7 +321,7 @@ class JointStep:
     def _finish(self, joint: JointBatch) -> None:
         self.hooks.end_after_exchange()
         self.local.part = None
-        self.local.schedulers.end_step(is_typical=not self._last_batches.end_step(joint))
+        self._last_batches.end_step(joint)
         self.hooks.end_step()
         if self._idle_ranks is not None:
             self._idle_ranks.follow(joint, self._manual_counters(), self.hooks.schedulers.is_pending)

@@ -1,4 +1,4 @@
-"""Makes ``trainer.is_last_batch`` true on each client's last minibatch of an epoch, however small the client is."""
+"""Lets a small client end its epoch and its accumulation window early, without ending those of the others."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from lightning_fed.federation.steps.vectorizable import CannotVectorize
 
 
 class LastBatches:
-    """A client that ends early may apply its accumulated gradients, but must not end the epoch's schedule for others.
+    """Makes ``trainer.is_last_batch`` true on each client's own last minibatch.
+
+    What a client then does to hyperparameters, schedulers and flags is undone, since others go on. The same holds if it
+    steps its optimizer before their accumulation window ends.
 
     Attributes:
         early: the clients that have learned in this joint step that their epoch ends, before the Trainer's does.
@@ -24,7 +27,7 @@ class LastBatches:
         self.early: set[int] = set()
         self._client: int | None = None  # whose turn was the latest
         self._undo: list[Callable[[], None]] = []
-        self._was_stopping = self._stops_later = False
+        self._was_stopping = self._stops_later = self._is_short = False  # that client's last window
 
     def install(self, patches: Patches) -> None:
         trainer = self._local.module.trainer
@@ -61,7 +64,7 @@ class LastBatches:
         if part.is_last and is_new and local.joint is not None and not local.joint.is_last_of_round:
             self._undo = [each.restorer() for each in (local.bank.training.entries, local.schedulers, local.flags)]
             self._was_stopping = local.module.trainer.should_stop
-        self._client = part.client
+        self._client, self._is_short = part.client, part.steps_optimizer and not ends_window(local)
 
     def _postpone_stop(self) -> None:
         """An early client's request to stop waits for the end of the round."""
@@ -69,16 +72,25 @@ class LastBatches:
             trainer.should_stop, self._stops_later = self._was_stopping, self._stops_later or trainer.should_stop
 
     def _undo_early_turn(self) -> None:
-        for undo in self._undo if self.is_early() else ():
+        for undo in self._undo if self.is_early() or self._is_short else ():
             undo()
 
-    def end_step(self, joint: JointBatch) -> bool:
-        """Returns whether the settings of an early client stay, which they do if training on this rank ends with it."""
+    def end_step(self, joint: JointBatch) -> None:
+        """The last client's settings stay in any case if training on this rank ends with it."""
         self._postpone_stop()
         if self._stops_later and joint.is_last_of_round:
             self._local.module.trainer.should_stop, self._stops_later = True, False
-        stay = self.is_early() and all(part.is_last for part in joint.parts)
-        if not (stay := stay and not self._local.federation.sampler.turns_in(joint.round)[joint.phase + 1 :].any()):
+        local, is_early = self._local, self.is_early()
+        stay = (is_early or self._is_short) and all(part.is_last for part in joint.parts)
+        if stay and is_early:
+            stay = not local.federation.sampler.turns_in(joint.round)[joint.phase + 1 :].any()
+        if not stay:
             self._undo_early_turn()
-        self._client, self.early, self._undo = None, set(), []
-        return stay
+        local.schedulers.end_step(not (stay and is_early), ends_window(local), stay and self._is_short)
+        self._client, self.early, self._undo, self._is_short = None, set(), [], False
+
+
+def ends_window(local: LocalStep) -> bool:
+    """Whether the joint step ends a window of gradient accumulation; a small client's last window is shorter."""
+    joint, accumulate = local.joint, local.module.trainer.accumulate_grad_batches
+    return joint is None or joint.is_last_of_round or (joint.index + 1) % accumulate == 0

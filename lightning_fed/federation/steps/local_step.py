@@ -58,7 +58,7 @@ class LocalStep:
         self.logs = ClientLogs(module, on_step=True, on_epoch=False, per_client=per_client, is_alone=is_alone)
         self.passes = federation.class_for(Backward)(federation, module)
         self.find_hooks(module.trainer.callbacks)  # type: ignore[attr-defined]
-        self.schedulers = SchedulerSteps(module, is_paused=self.passes.is_repeating)
+        self.schedulers = SchedulerSteps(module, self.bank, is_paused=self.passes.is_repeating)
         self.joint: JointBatch | None = None
         self.batch_idx = 0
         self.step_arguments: tuple[int, ...] = ()

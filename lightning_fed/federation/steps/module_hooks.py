@@ -18,8 +18,8 @@ from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.steps.callback_hooks import CallbackHooks
-from lightning_fed.federation.steps.client_rates import Rates, rates_of, set_rates
 from lightning_fed.federation.steps.hooks_in_use import END, START, is_in_use
+from lightning_fed.federation.steps.last_batches import ends_window
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.steps.scheduler_update import SchedulerUpdate
 from lightning_fed.federation.steps.transfer_hooks import TransferHooks
@@ -44,7 +44,6 @@ class ModuleHooks:
         self.schedulers = SchedulerUpdate(local)
         self._pending: set[int] = set()  # clients whose `on_train_batch_start` runs just before their step
         self._arguments: tuple[Any, ...] = ()
-        self._next_rates: Rates = []
         self._rates_of_hooks: dict[str, set[tuple[float, ...]]] = {}  # set after clients' updates in this joint step
         self._waiting: list[tuple[Any, ClientBatch]] = []  # the outputs of steps whose gradients are being exchanged
         self.is_stepping = False
@@ -197,7 +196,7 @@ class ModuleHooks:
         """``global_step`` counts the step that was just taken, which Lightning does after the last client's."""
         loop = self.module.trainer.fit_loop
         steps = loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
-        is_early = part.steps_optimizer and not self._ends_window()  # a small client's last window is shorter
+        is_early = part.steps_optimizer and not ends_window(self.local)
         before, steps.completed = steps.completed, steps.completed + 1 if is_early else steps.ready
         try:
             with Patch(loop, "_should_accumulate", bool) if is_early else nullcontext():
@@ -217,21 +216,11 @@ class ModuleHooks:
         return self._step_client if "optimizer_step" in self._own else lightning
 
     def _step_client(self, closure: Callable[[], Any]) -> None:
-        before, self.is_stepping = rates_of(self.local.bank), True
-        try:
+        with Patch(self, "is_stepping", True):
             self._own["optimizer_step"](*self._arguments, closure)
-        finally:
-            self.is_stepping = False
-        after = rates_of(self.local.bank)
-        is_unchanged = [rate for _, rate in after] == [rate for _, rate in before]  # which may be those of a phase
-        self._next_rates = [] if is_unchanged or self._ends_window() else after
-        set_rates(before if self._next_rates else [])
 
     def end_step(self) -> None:
-        """A rate that a client sets after its short last window must not reach the others' steps of that window."""
-        if self._next_rates and self._ends_window():
-            set_rates(self._next_rates)
-            self._next_rates = []
+        """Warn if the clients of this joint step have set different rates for the next one."""
         for hook in (hook for hook, rates in self._rates_of_hooks.items() if len(rates) > 1):
             warnings.warn(
                 f"{hook} sets different learning rates for different clients after their update, but all clients of a "
@@ -239,10 +228,6 @@ class ModuleHooks:
                 stacklevel=1,
             )
         self._rates_of_hooks.clear()
-
-    def _ends_window(self) -> bool:
-        joint, accumulate = self.local.joint, self.module.trainer.accumulate_grad_batches
-        return joint is None or joint.is_last_of_round or (joint.index + 1) % accumulate == 0
 
 
 def unless_joint(before_transfer: Callable[..., Any], batch: Any, dataloader_idx: int = 0) -> Any:

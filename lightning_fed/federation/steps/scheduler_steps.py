@@ -16,13 +16,12 @@ from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from lightning_fed._lightning import LightningModule, Trainer
 from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.values import SHORT, inner_of
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.step_counts import active_clients
 from lightning_fed.module_state.objects import walk
-
-OF_UPDATE = "optimizer_step", "on_before_optimizer_step"  # hooks that run once per accumulation window
 
 
 class SchedulerSteps:
@@ -30,25 +29,23 @@ class SchedulerSteps:
 
     Args:
         module: in whose Trainer they are, or in whose attributes.
+        bank: its clients.
         is_paused: tells whether a step is being repeated, in which schedulers do not advance.
 
     Attributes:
         repeats: how far each scheduler step of this joint step advances the schedule.
     """
 
-    def __init__(self, module: LightningModule, is_paused: Callable[[], bool]) -> None:
-        self._module, self._is_paused = module, is_paused
+    def __init__(self, module: LightningModule, bank: ClientBank, is_paused: Callable[[], bool]) -> None:
+        self._module, self._bank, self._is_paused = module, bank, is_paused
         self._has_begun = False  # a resumed fit may begin within a round
         self._schedulers: list[Any] = []
         self._states: list[dict[str, Any]] = []
         self._client: int | None = None
         self._settled: list[partial[Any]] = []
         self._asked: list[partial[Any]] = []
-        self._last: list[partial[Any]] = []
-        self._of_update: list[partial[Any]] = []  # like `_asked`, in these hooks, if gradients are accumulated
-        self._last_of_update: list[partial[Any]] = []
-        self._undo_update: Callable[[], object] = bool  # that of a small client's short last window
-        self._is_stepping = self._accumulates = self._ends_window = False
+        self._last: dict[bool, list[partial[Any]]] = {False: [], True: []}  # by whether optimizers have stepped too
+        self._is_stepping = self._has_updated = False  # the latter, early in this accumulation window
         self._metrics: dict[tuple[int, int], tuple[int | None, float]] = {}  # the first client's in this joint step
         self._active: list[int] = []  # clients in each optimizer step of the round, with schedule_by="client_steps"
         self.repeats = 1
@@ -66,15 +63,10 @@ class SchedulerSteps:
         """Count the clients of all ranks that take this step, if they advance the schedule."""
         if joint.index == 0 or not self._has_begun:
             self._begin_round()
-        accumulate = federation.sampler.work.accumulate
-        self._accumulates, self._ends_window = (
-            accumulate > 1,
-            joint.is_last_of_round or not (joint.index + 1) % accumulate,
-        )
         if federation.policy.schedule_by == "client_steps":
             sampler = federation.sampler  # which may pad a round with steps that nobody takes
             self._active = self._active or [*active_clients(sampler, joint.round).sum(axis=1).tolist(), 0]
-            self.repeats = self._active[min(joint.index // accumulate, len(self._active) - 1)]
+            self.repeats = self._active[min(joint.index // sampler.work.accumulate, len(self._active) - 1)]
 
     def settle(self) -> None:
         """What clients have done so far in the joint step is everybody's, and they go on from there."""
@@ -100,10 +92,10 @@ class SchedulerSteps:
 
     def restorer(self) -> Callable[[], None]:
         """A function that undoes the turns that follow."""
-        load, turn = self.snapshot(), (self._client, [*self._asked], [*self._of_update], self._undo_update)
+        load, client, asked = self.snapshot(), self._client, [*self._asked]
 
         def restore() -> None:
-            self._client, self._asked, self._of_update, self._undo_update = turn
+            self._client, self._asked = client, asked
             load()
 
         return restore
@@ -119,7 +111,7 @@ class SchedulerSteps:
     @contextmanager
     def _turn(self, client: int, context: AbstractContextManager[Any]) -> Iterator[None]:
         if client != self._client:
-            self._client, self._asked, self._of_update = client, [], []
+            self._client, self._asked = client, []
             self._load(self._states)
         with Patches() as patches, context:
             for scheduler in self._schedulers:
@@ -135,26 +127,9 @@ class SchedulerSteps:
             return
         if isinstance(scheduler, ReduceLROnPlateau) and args:
             self._compare_metrics(scheduler, float(args[0]))
-        is_of_update = self._accumulates and self._module._current_fx_name in OF_UPDATE
-        if is_of_update and not self._of_update:
-            self._undo_update = self._undoer()
-        (self._of_update if is_of_update else self._asked).append(step)
+        self._asked.append(step)
         with self.unrecorded():
-            self._take(step)
-
-    def _undoer(self) -> Callable[[], None]:
-        """A function that returns to the present schedulers and rates, and then takes this turn's later steps again."""
-        load, count = self.snapshot(), len(self._asked)
-        groups = [(group, {**group}) for each in self._module.trainer.optimizers for group in each.param_groups]
-
-        def undo() -> None:
-            load()
-            for group, entries in groups:
-                group.update(entries)
-            for step in self._asked[count:]:
-                self._take(step)
-
-        return undo
+            self._bank.training.entries.as_user(self._take, step)  # the rate is common, also if an optimizer calls this
 
     def _compare_metrics(self, scheduler: Any, metric: float) -> None:
         client, earlier = self._metrics.setdefault((id(scheduler), len(self._asked)), (self._client, metric))
@@ -181,20 +156,23 @@ class SchedulerSteps:
 
     def follow(self, stepped: list[int]) -> None:
         """Let a rank without work take the steps that another has :meth:`stepped`."""
-        self._last = [partial(type(each := self._schedulers[number]).step, each) for number in stepped]
+        self._last[True] = [partial(type(each := self._schedulers[number]).step, each) for number in stepped]
 
-    def end_step(self, is_typical: bool) -> None:
-        """The joint step is over. A rank whose clients had no work takes the steps of the one before, as others do."""
+    def end_step(self, is_typical: bool, ends_window: bool, has_updated: bool) -> None:
+        """The joint step is over. A rank whose clients had no work takes the steps of an earlier one, as others do.
+
+        Args:
+            is_typical: the next joint steps would take the same steps.
+            ends_window: of gradient accumulation.
+            has_updated: the last clients of this rank have stepped their optimizers, and have no further minibatch.
+        """
         if self._client is None and not self._settled:
-            for step in self._last_of_update * self._ends_window + self._last:
+            for step in self._last[ends_window and not self._has_updated]:
                 self._take(step)
         elif is_typical:
-            self._last = self._settled + self._asked
-        if self._client is not None and (self._of_update or self._ends_window):
-            self._last_of_update = self._of_update
-        if self._of_update and not self._ends_window:  # the others' window goes on, and its end takes these steps
-            self._undo_update()
-        self._settled, self._asked, self._of_update, self._client, self._metrics = [], [], [], None, {}
+            self._last[ends_window or has_updated] = self._settled + self._asked
+        self._has_updated = not ends_window and (has_updated or self._has_updated)
+        self._settled, self._asked, self._client, self._metrics = [], [], None, {}
 
 
 def schedulers_in(owner: Any) -> Iterator[LRScheduler]:
