@@ -23,9 +23,7 @@ def check_once_per_round(callback: EarlyStopping, position: Callable[[], tuple[i
 
     def check(method: Callable[[Trainer], None], trainer: Trainer) -> None:
         rounds, steps = position()
-        of_training = {result.meta.name for result in trainer.fit_loop.epoch_loop._results.result_metrics}
-        is_live = not of_training.isdisjoint((callback.monitor, callback.monitor.removesuffix("_step")))
-        is_due = is_live or rounds != checked[KEY]  # may differ at a site that has just joined
+        is_due = is_of_training(callback.monitor, trainer) or rounds != checked[KEY]  # may differ at a new site
         if not steps or trainer.strategy.reduce_boolean_decision(is_due, all=False):
             checked[KEY] = rounds
             method(trainer)
@@ -38,3 +36,8 @@ def check_once_per_round(callback: EarlyStopping, position: Callable[[], tuple[i
     patches.wrap(callback, "state_dict", lambda method: method() | checked)
     patches.wrap(callback, "load_state_dict", load)
     patches.hide_from_copies(callback)
+
+
+def is_of_training(metric: str, trainer: Trainer) -> bool:
+    names = {result.meta.name for result in trainer.fit_loop.epoch_loop._results.result_metrics}
+    return not names.isdisjoint((metric, metric.removesuffix("_step")))

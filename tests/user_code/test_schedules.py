@@ -249,3 +249,31 @@ def check_short_windows(devices):
 @pytest.mark.parametrize("devices", [1, 2])
 def test_a_scheduler_that_the_update_steps_advances_once_per_window_of_unequal_clients(devices):
     check_short_windows(1) if devices == 1 else run_ranks(2, check_short_windows, 2)
+
+
+class Plateaus(Slope):
+    """Every round improves the validation loss."""
+
+    def __init__(self, by_hand):
+        super().__init__()
+        self.by_hand = by_hand
+
+    def validation_step(self, batch, batch_idx):
+        self.log("val", self.w.sum())
+
+    def on_validation_epoch_end(self):
+        if self.by_hand and not self.trainer.sanity_checking:
+            self.plateau.step(self.w.sum())
+
+    def configure_optimizers(self):
+        self.plateau = lr_scheduler.ReduceLROnPlateau(optimizer := torch.optim.SGD(self.parameters(), 0.1), patience=0)
+        config = {"scheduler": self.plateau, "monitor": "val", "interval": "step", "strict": False}
+        return optimizer if self.by_hand else {"optimizer": optimizer, "lr_scheduler": config}
+
+
+@pytest.mark.parametrize("by_hand", [False, True])
+@pytest.mark.parametrize(("strategy", "steps"), [(fed.FedAvgStrategy, 3), (fed.GossipStrategy, 15)])
+def test_a_plateau_scheduler_counts_each_validated_model_once(by_hand, strategy, steps):
+    trainer = silent_trainer(strategy(num_clients=3), max_epochs=3, val_check_interval=1)
+    trainer.fit(module := Plateaus(by_hand), loader(), DataLoader(torch.ones(1)))
+    assert (module.plateau.last_epoch, trainer.optimizers[0].param_groups[0]["lr"]) == (steps, 0.1)

@@ -76,6 +76,11 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
             patches.wrap(callback, "_update", partial(count_minibatches, federation))
         if isinstance(callback, EarlyStopping) and is_of_global_model(callback.monitor, federation):
             check_once_per_round(callback, lambda: (federation.round, federation.joint_index), patches)
+    interval = getattr(trainer, "val_check_interval", None)
+    if not (isinstance(interval, float) and interval == 1):
+        from lightning_fed.federation.callbacks.plateau_schedulers import step_once_per_round
+
+        step_once_per_round(trainer, federation, partial(is_of_global_model, federation=federation), patches)
 
 
 def is_of_global_model(metric: str, federation: Federation) -> bool:

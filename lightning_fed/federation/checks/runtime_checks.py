@@ -118,8 +118,8 @@ def compare_hook_logs(federation: Federation, trainer: Trainer, publish: Callabl
     of_ranks = {name: [theirs.get(name, value) for theirs in others] for name, value in first.items()}
     if names := [name for name in first if not np.allclose(of_ranks[name], first[name], 1e-4, 0, equal_nan=True)]:
         rank_zero_warn(
-            f"{hook} logs {', '.join(map(repr, names))}, which differs between ranks, so it covers only the first "
-            "rank's data. Log it in the step with on_epoch=True, use a torchmetrics object, or pass sync_dist=True."
+            f"{hook} logs {', '.join(map(repr, names[:3]))}, which differs between ranks, so it covers only the first "
+            "rank's data. Use a torchmetrics object. A mean can also be logged in the step, or with sync_dist=True."
         )
 
 
@@ -154,5 +154,6 @@ def check_monitors(federation: Federation, trainer: Trainer) -> None:
             raise ValueError(
                 f"the monitored metric {name!r} differs between ranks ({values}; None: not logged), so they would "
                 "save and stop at different times: log it in `validation_step`, where it is reduced over ranks, or "
-                f"with on_step=False, on_epoch=True{'' if federation.ranks.are_sites else ', or with sync_dist=True'}."
+                f"with on_step=False, on_epoch=True{'' if federation.ranks.are_sites else ', or with sync_dist=True'}. "
+                "For a score that is no mean over samples, such as AUC, use a torchmetrics object."
             )
