@@ -46,7 +46,7 @@ def watch_collectives(local: Any, patches: Patches) -> None:
 
             warn()
             if name in ALONE and is_unpaired(local):
-                return ALONE[name](group.size(), *args, **kwargs)
+                return ALONE[name](dist.get_world_size(), *args, **kwargs)
         return collective(group, *args, **kwargs)
 
     @contextmanager
