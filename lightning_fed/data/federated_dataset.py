@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
-from torch.utils.data import Dataset
+from torch.utils.data import ConcatDataset, Dataset
 
 from lightning_fed.checks import check_arrays, given
 from lightning_fed.data.labels import labels_of, one_for_each
@@ -139,9 +139,19 @@ def unwrapped(dataset: Any) -> Any:
 
 
 def owner_of(dataset: Any, name: str) -> Any:
-    """The dataset inside a ``FederatedDataset`` if only that has the attribute; otherwise the dataset itself."""
-    is_inner = isinstance(dataset, FederatedDataset) and name not in dir(dataset) and hasattr(dataset.dataset, name)
-    return dataset.dataset if is_inner else dataset
+    """The dataset or datasets inside a ``FederatedDataset`` if only they have the attribute; otherwise itself."""
+    if not isinstance(dataset, FederatedDataset) or name in dir(dataset):
+        return dataset
+    inner = dataset.dataset
+    if (
+        type(inner) is ConcatDataset
+        and not hasattr(inner, name)
+        and all(hasattr(each, name) for each in inner.datasets)
+    ):
+        from lightning_fed.data.each_client import EachClient
+
+        return EachClient(inner.datasets)
+    return inner if hasattr(inner, name) else dataset
 
 
 def check_samples(**datasets: Any) -> None:

@@ -1,4 +1,4 @@
-"""Datasets that reorder their samples between epochs, although clients own indices."""
+"""Datasets that reorder, add or remove samples between epochs, although clients own indices."""
 
 from __future__ import annotations
 
@@ -36,6 +36,31 @@ def watch_sample_order(trainer: Trainer, datasets: Callable[[], Iterable[Any]], 
         run_epoch()
 
     patches.wrap(trainer.fit_loop, "advance", advance)
+
+
+def watch_lengths(trainer: Trainer, datasets: Callable[[], Iterable[Any]], patches: Patches) -> None:
+    """Warn if an epoch finds another number of samples than were divided among the clients."""
+
+    def lengths() -> list[int | None]:
+        return [*map(sized_len, islice(datasets(), SAMPLED))]
+
+    loop, planned = trainer.fit_loop, lengths()
+
+    def setup_data(load: Callable[[], None]) -> None:
+        loader = loop._combined_loader
+        load()
+        planned[:] = planned if loop._combined_loader is loader else lengths()
+
+    def advance(run_epoch: Callable[[], None]) -> None:
+        if lengths() != planned:
+            rank_zero_warn(
+                "The training dataset has changed its length, but clients keep the indices that they got when it was "
+                "loaded. Change it at the end of an epoch, and set reload_dataloaders_every_n_epochs=1."
+            )
+        run_epoch()
+
+    patches.wrap(loop, "setup_data", setup_data)
+    patches.wrap(loop, "advance", advance)
 
 
 def columns_of(datasets: Iterable[Any]) -> Iterator[tuple[tuple[int, str], Any]]:

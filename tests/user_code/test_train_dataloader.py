@@ -1,11 +1,16 @@
 """User code that iterates ``trainer.train_dataloader``, as BatchNorm updates and feature banks do."""
 
+import pickle
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import torch
 from data_sources import fit, stream, table, weights
+from federations import silent_trainer
+from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import LambdaCallback
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientLoaders, FederatedDataset
@@ -60,3 +65,89 @@ def test_a_hook_that_asks_the_trainers_data_source_gets_the_users_data(hook):
 
     fit(FedAvgStrategy(num_clients=3), DATA["own loaders"][0](), callbacks=[LambdaCallback(**{hook: read})])
     assert {*seen} == {19}
+
+
+class Scaled(Dataset):
+    def __init__(self, size=4):
+        self.size, self.scale, self.transform, self.names = size, 1.0, SimpleNamespace(shift=0.0), ["a"]
+
+    def set_scale(self, scale):
+        self.scale = scale
+
+    def __len__(self):
+        return self.size
+
+    def __getitem__(self, index):
+        return torch.tensor(self.scale + self.transform.shift)
+
+
+class Collate:
+    factor = 1
+
+    def __call__(self, samples):
+        return torch.stack(samples) * self.factor
+
+
+class SeesBatches(LightningModule):
+    def __init__(self, change):
+        super().__init__()
+        self.w, self.change, self.seen = torch.nn.Parameter(torch.zeros(())), change, set()
+
+    def on_train_epoch_start(self):
+        if self.current_epoch:
+            self.change(self.trainer.train_dataloader)
+
+    def training_step(self, batch, batch_idx):
+        self.seen.update((self.current_epoch, value) for value in batch.tolist())
+        return self.w * batch.mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+
+def seen_after(change, data, **options):
+    silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=2, **options).fit(module := SeesBatches(change), data)
+    return module.seen
+
+
+OF_CLIENTS = {
+    "one dataset": lambda: DataLoader(Scaled(8), 2, collate_fn=Collate()),
+    "datasets": lambda: ClientLoaders([Scaled(), Scaled()], batch_size=2, collate_fn=Collate()),
+    "loaders": lambda: ClientLoaders([DataLoader(Scaled(), 2, collate_fn=Collate()) for _ in range(2)]),
+}
+CHANGES = {
+    "method": lambda loader: hasattr(loader.dataset, "set_scale") and loader.dataset.set_scale(2.0),
+    "attribute": lambda loader: setattr(loader.dataset, "scale", len(loader.dataset) / 2 / loader.batch_size),
+    "nested attribute": lambda loader: setattr(loader.dataset.transform, "shift", loader.dataset.scale),
+    "attribute of collate_fn": lambda loader: setattr(loader.collate_fn, "factor", 2),
+    "collate_fn": lambda loader: setattr(loader, "collate_fn", lambda samples: 2 * torch.stack(samples)),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("data", OF_CLIENTS)
+def test_a_change_through_the_trainers_loader_reaches_every_client(data, change):
+    assert seen_after(CHANGES[change], OF_CLIENTS[data]()) == {(0, 1), (1, 2)}
+
+
+@pytest.mark.parametrize("data", ["one dataset", "loaders"])
+def test_the_shown_dataset_is_of_the_users_class_and_can_be_copied(data):
+    def change(loader):
+        assert isinstance(loader.dataset, Scaled)
+        assert len(copied := pickle.loads(pickle.dumps(loader.dataset))) == 8 and copied[7] == 1
+
+    assert seen_after(change, OF_CLIENTS[data]()) == {(0, 1), (1, 1)}
+
+
+@pytest.mark.parametrize("data", ["datasets", "loaders"])
+def test_a_collection_that_each_client_has_is_not_shown_as_the_first_ones(data):
+    with pytest.raises(AttributeError, match="has its own names"):
+        seen_after(lambda loader: loader.dataset.names.append("b"), OF_CLIENTS[data]())
+
+
+@pytest.mark.parametrize("reload", [0, 1])
+def test_a_dataset_that_grows_without_being_reloaded_gets_a_warning(reload, recwarn):
+    dataset = Scaled(8)
+    grow = LambdaCallback(on_train_epoch_end=lambda *_: setattr(dataset, "size", 12))
+    seen_after(bool, DataLoader(dataset, 2), callbacks=[grow], reload_dataloaders_every_n_epochs=reload)
+    assert any("changed its length" in str(each.message) for each in recwarn) != reload

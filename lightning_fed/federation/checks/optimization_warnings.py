@@ -18,7 +18,7 @@ from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.module_state.weight_views import watch_weight_views
 from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
 from lightning_fed.step_watchers.late_initialization import watch_late_initialization
-from lightning_fed.step_watchers.sample_order import watch_sample_order
+from lightning_fed.step_watchers.sample_order import watch_lengths, watch_sample_order
 
 
 def warn_of_discarded_state(federation: Federation, trainer: Trainer) -> None:
@@ -70,6 +70,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             watch_late_initialization(hooks.local, patches)
         if federation.sources is None:
             watch_sample_order(trainer, partial(training_sets, trainer), patches)
+            watch_lengths(trainer, partial(training_sets, trainer), patches)
         if len(federation.exchange.clients) > 1 and module.automatic_optimization and not module._compiler_ctx:
             watch_gradient_reads(hooks.local, patches)
             if is_in_use("optimizer_zero_grad", module):

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
-from typing import Any
+from typing import Any, SupportsIndex
 
 import numpy as np
 from torch.utils.data import DataLoader, Subset
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 
@@ -61,8 +62,36 @@ class OfEpoch:
         return int(length)
 
 
+class VisibleDataset(JointDataset):
+    """Shares the attributes of a ``JointDataset``, and is an instance of the user's class too."""
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self.data_of_user)
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+        return object.__new__, (JointDataset,), vars(self)
+
+
 class VisibleLoader(OfEpoch, DataLoader[Any]):
     """Yields one pass over the training samples of all clients."""
+
+    @property
+    def dataset(self) -> JointDataset:  # type: ignore[override]
+        visible = object.__new__(VisibleDataset)
+        object.__setattr__(visible, "__dict__", vars(vars(self)["dataset"]))
+        return visible
+
+    @property
+    def collate_fn(self) -> Any:  # type: ignore[override]
+        """The user's, and not that of joint steps."""
+        return self.dataset.collate_of_user
+
+    @collate_fn.setter
+    def collate_fn(self, collate: Any) -> None:
+        if type(vars(self)["dataset"]) is not JointDataset:
+            raise ValueError("With sample_privacy, collate_fn cannot be replaced. Change its attributes instead.")
+        self.dataset.replace_collate_of_user(collate)
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
         joint: Any = self.dataset
@@ -74,7 +103,30 @@ class VisibleLoader(OfEpoch, DataLoader[Any]):
 
 
 class VisibleSources(OfEpoch, PlanLoader):
-    """Yields one pass over the iterated loaders of this rank's clients."""
+    """Yields one pass over the iterated loaders of this rank's clients, and stands for the user's loader of each."""
+
+    def __getattr__(self, name: str) -> Any:
+        is_shown = name.startswith("_") or hasattr(self.original, name) or not self._are_listed()
+        return super().__getattr__(name) if is_shown else getattr(self._of_user(), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name.startswith("_") or not hasattr(loaders := self._of_user(), name):
+            object.__setattr__(self, name, value)
+        else:
+            setattr(loaders, name, value)
+
+    def _are_listed(self) -> bool:
+        return isinstance(self.original, ClientLoaders) and not callable(self.original.clients)
+
+    def _of_user(self) -> Any:
+        from lightning_fed.data.each_client import EachClient
+
+        if not self._are_listed():
+            return self.original
+        feeds, clients = self._sources.feeds, range(self.original.num_clients)
+        return EachClient(
+            feeds[each].source.loader if each in feeds else self.original.loader(each) for each in clients
+        )
 
     def __iter__(self) -> Iterator[Any]:
         return pooled(self.hosted_minibatches())

@@ -66,6 +66,9 @@ class JointDataset(Dataset[JointBatch]):
         """What makes a minibatch of samples."""
         return self.__collate
 
+    def replace_collate_of_user(self, collate: Callable[[Any], Any]) -> None:
+        JointDataset.__init__(self, self.__dataset, collate, self.__seed, self.__replica)
+
     def __len__(self) -> int:
         return len(self.__dataset)  # type: ignore[arg-type]
 
@@ -77,7 +80,7 @@ class JointDataset(Dataset[JointBatch]):
     def __setattr__(self, name: str, value: Any) -> None:
         """What user code sets here (a curriculum's stage) is meant for its own data set."""
         is_mine = "_JointDataset__tensors" not in self.__dict__ or name in self.__dict__
-        object.__setattr__(self if is_mine else owner_of(self.__dataset, name), name, value)
+        object.__setattr__(self, name, value) if is_mine else setattr(owner_of(self.__dataset, name), name, value)
 
     def __getitem__(self, plan: Any) -> Any:
         if not isinstance(plan, JointBatch):
