@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from itertools import chain
 from operator import methodcaller
@@ -17,7 +17,6 @@ from torch.utils._pytree import tree_map_only
 
 from lightning_fed._lightning import LightningModule, is_param_in_hook_signature, isolate_rng, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
-from lightning_fed.federation.checks.divided_evaluation import warning_of_carried_state
 from lightning_fed.federation.clients.logs import ClientLogs
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.loader import JointDataset
@@ -95,7 +94,7 @@ class Evaluation:
             with (
                 nullcontext() if is_noticed else self.federation.bank.own.unnoticed(),
                 self._global_values.step(owner, suffix) if is_split and owner is not None else nullcontext(),
-                warning_of_carried_state(self.module) if self._is_second_turn(args) else nullcontext(),
+                self._watching_state(args),
                 self.logs.capture(batch, suffix),
             ):
                 output = step(batch, *args, **kwargs)
@@ -219,11 +218,13 @@ class Evaluation:
             return True
         return self._rank_in_turn(args) == ranks.global_rank
 
-    def _is_second_turn(self, args: tuple[Any, ...]) -> bool:
-        """Whether this is a rank's second minibatch of a loader on which ranks take turns; a first step sets up."""
-        return args[:1] == (1,) and any(
-            isinstance(each, Strided) and index == args[1:] for each, index in self._loaders()
-        )
+    def _watching_state(self, args: tuple[Any, ...]) -> AbstractContextManager[None]:
+        """Around a rank's second minibatch of a loader on which ranks take turns; a first step may set things up."""
+        if args[:1] != (1,) or not any(isinstance(each, Strided) and at == args[1:] for each, at in self._loaders()):
+            return nullcontext()
+        from lightning_fed.federation.checks.divided_evaluation import warning_of_carried_state
+
+        return warning_of_carried_state(self.module)
 
     def _has_idle_ranks(self, args: tuple[Any, ...]) -> bool:
         """Whether the current loader has too few batches to give each rank a turn."""

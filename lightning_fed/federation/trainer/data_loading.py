@@ -14,7 +14,6 @@ from lightning_fed._lightning import Trainer, isolate_rng
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.data.labels import labels_in_batches, labels_of
 from lightning_fed.federation.checkpoints.settings import data_settings, require_equal
-from lightning_fed.federation.checks.divided_evaluation import warn_of_unwanted_sharding
 from lightning_fed.federation.data.data_checks import (
     OWN_DATA,
     is_compared,
@@ -98,6 +97,8 @@ class DataLoading:
         else:
             share = divide_minibatches(dataloader, federation)
         if share is not dataloader:
+            from lightning_fed.federation.checks.divided_evaluation import warn_of_unwanted_sharding
+
             warn_of_unwanted_sharding(dataloader, trainer, self._is_sharding_wanted)
         return share
 
