@@ -303,6 +303,20 @@ def test_a_stored_length_of_the_whole_loader(length, expected):
     assert count_warnings("equals the minibatches of all clients", module) == expected
 
 
+def test_a_stored_length_of_a_loader_without_a_batch_size():
+    (module := Net()).steps_per_epoch = 30
+    with pytest.warns(UserWarning, match="steps_per_epoch=30 equals the minibatches"):
+        silent_trainer(FedAvgStrategy(num_clients=3), max_epochs=2).fit(module, Minibatches())
+
+
+class Minibatches:
+    def __len__(self):
+        return 30
+
+    def __iter__(self):
+        return iter([[torch.ones(2, FEATURES), torch.zeros(2, dtype=torch.int64)]] * 30)
+
+
 @pytest.mark.parametrize(("window", "expected"), [(3, 0), (5, 1)])
 def test_an_accumulation_window_that_is_longer_than_a_round(window, expected):
     class Accumulating(Net):

@@ -43,7 +43,8 @@ def warn_of_stored_length(federation: Federation, module: LightningModule, epoch
     """Warn if the module keeps ``len(loader)`` of all clients' data, as for a schedule by ``batch_idx``."""
     sizes, work = federation.sampler.sizes, federation.sampler.work
     lengths = {work.batches_per_pass(sum(sizes)), sum(map(work.batches_per_pass, sizes))}
-    others = {*range(10), epochs, steps, len(sizes), sum(sizes), work.batch_size, module.trainer.num_training_batches}
+    others = {*range(10), epochs, steps, len(sizes), work.batch_size, module.trainer.num_training_batches}
+    others |= {sum(sizes)} if federation.sources is None or work.batch_size > 1 else set()  # else it counts minibatches
     others |= {size for weight in module.parameters() for size in weight.shape}
     suspects = {length * factor for length in lengths for factor in (1, epochs)} - others
     hparams = vars(module).get("_hparams")
