@@ -160,4 +160,5 @@ def test_metrics_and_all_gather_keep_the_shapes_of_one_device():
         (metric := Collected()).update(torch.ones(3))
         return *metric.compute(), module.all_gather(torch.ones(3)).shape
 
-    assert during_a_fit(shapes) == ((3,),) * 3
+    with pytest.warns(UserWarning, match="adds no dimension"):
+        assert during_a_fit(shapes) == ((3,),) * 3

@@ -15,6 +15,7 @@ from lightning_fed._lightning import (
     LightningEnvironment,
     TorchElasticEnvironment,
     _set_num_threads_if_needed,
+    rank_zero_warn,
     reset_seed,
 )
 from lightning_fed.federation.exchange.mixing import full_precision_matmul
@@ -97,7 +98,11 @@ class FederationProcesses(RankSettings):
 
     @override
     def all_gather(self, tensor: Tensor, group: Any = None, sync_grads: bool = False) -> Tensor:
-        if has_single_rank_group():  # no dimension is added, as LightningModule.all_gather documents
+        if has_single_rank_group():  # as LightningModule.all_gather documents
+            rank_zero_warn(
+                "On one device, self.all_gather adds no dimension for the ranks, although a process group exists. If "
+                "torch.distributed.is_initialized() guards code that expects one, test trainer.world_size > 1 instead."
+            )
             return tensor
         if (site := self._site_for(group)) is None:
             return super().all_gather(tensor, group, sync_grads)
