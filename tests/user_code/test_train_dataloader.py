@@ -10,7 +10,7 @@ from data_sources import fit, stream, table, weights
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import LambdaCallback
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler, WeightedRandomSampler
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientLoaders, FederatedDataset
@@ -112,6 +112,7 @@ def seen_after(change, data, **options):
 
 OF_CLIENTS = {
     "one dataset": lambda: DataLoader(Scaled(8), 2, collate_fn=Collate()),
+    "sampler": lambda: DataLoader(Scaled(8), 2, sampler=SubsetRandomSampler(range(8)), collate_fn=Collate()),
     "datasets": lambda: ClientLoaders([Scaled(), Scaled()], batch_size=2, collate_fn=Collate()),
     "loaders": lambda: ClientLoaders([DataLoader(Scaled(), 2, collate_fn=Collate()) for _ in range(2)]),
 }
@@ -151,3 +152,16 @@ def test_a_dataset_that_grows_without_being_reloaded_gets_a_warning(reload, recw
     grow = LambdaCallback(on_train_epoch_end=lambda *_: setattr(dataset, "size", 12))
     seen_after(bool, DataLoader(dataset, 2), callbacks=[grow], reload_dataloaders_every_n_epochs=reload)
     assert any("changed its length" in str(each.message) for each in recwarn) != reload
+
+
+@pytest.mark.parametrize("generator", [None, torch.Generator()], ids=["stateless", "with a generator"])
+@pytest.mark.parametrize("in_place", [False, True])
+def test_new_weights_of_a_sampler_reach_every_client(generator, in_place):
+    def only_even(_):
+        weights = sampler.weights if in_place else sampler.weights.clone()
+        weights[1::2] = 0
+        sampler.weights = weights
+
+    sampler = WeightedRandomSampler(torch.ones(32), 32, generator=generator)
+    seen = seen_after(only_even, DataLoader(torch.arange(32.0), 2, sampler=sampler))
+    assert {(epoch, value % 2) for epoch, value in seen} == {(0, 0), (0, 1), (1, 0)}

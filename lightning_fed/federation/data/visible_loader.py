@@ -114,6 +114,9 @@ class VisibleSources(OfEpoch, PlanLoader):
             object.__setattr__(self, name, value)
         else:
             setattr(loaders, name, value)
+        if name == "collate_fn" and isinstance(self.original, DataLoader):  # clients may have copies of that loader
+            for feed in self._sources.feeds.values():
+                feed.source.loader.collate_fn = value
 
     def _are_listed(self) -> bool:
         return isinstance(self.original, ClientLoaders) and not callable(self.original.clients)

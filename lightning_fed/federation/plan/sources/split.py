@@ -17,6 +17,7 @@ from lightning_fed.federation.plan.randomness import Stream, derive_seed, permut
 from lightning_fed.federation.plan.sources.loaders import copy_sampler, is_map_style, replaced
 from lightning_fed.federation.plan.sources.sizes import ENDLESS
 from lightning_fed.federation.plan.sources.state import digest
+from lightning_fed.module_state.generators import is_generator
 
 MAX_EMPTY_DRAWS = 100
 MAX_WORKERS = 32  # with more clients than this, they load in the main process
@@ -52,6 +53,27 @@ class ShardSampler:
                     "partition, or give each client a sampler with ClientLoaders."
                 )
         yield from drawn[: self.length]
+
+
+class CopiedShardSampler(ShardSampler):
+    """Draws from the client's copy of a sampler with state, which gets what hooks have changed in the original."""
+
+    def __init__(self, original: Any, dataset: Any, *shard: Any) -> None:
+        super().__init__(copy_sampler(original, dataset), *shard)
+        self._original, self._dataset = original, dataset
+        self._known = self._digests()
+
+    def _digests(self) -> dict[str, str]:
+        """Generators stay the client's own."""
+        attributes = getattr(self._original, "__dict__", {})
+        return {name: digest(value) for name, value in attributes.items() if not is_generator(value)}
+
+    def __iter__(self) -> Iterator[Any]:
+        known, self._known = self._known, self._digests()
+        for name, _ in self._known.items() - known.items():
+            if (value := vars(self._original)[name]) is not vars(self.unrestricted).get(name):
+                vars(self.unrestricted)[name] = copy_sampler(value, self._dataset)
+        yield from super().__iter__()
 
 
 def finite_length(sampler: Any) -> int | None:
@@ -151,8 +173,10 @@ class SplitLoader:
     def loader(self, client: int) -> DataLoader[Any]:
         """The loader of one client, with its share of the workers."""
         loader, clients = self.whole, len(self.shards)
-        sampler = copy_sampler(self.sampler, loader.dataset) if self.has_memory else self.sampler
-        own = ShardSampler(sampler, self.owned[client], self.lengths[client], self.limit, client)
+        shard = self.owned[client], self.lengths[client], self.limit, client
+        own = ShardSampler(self.sampler, *shard)
+        if self.has_memory:
+            own = CopiedShardSampler(self.sampler, loader.dataset, *shard)
         parts: dict[str, Any] = {"batch_sampler" if self.sampler is loader.batch_sampler else "sampler": own}
         if type(loader.batch_sampler) is BatchSampler:
             parts["batch_sampler"] = BatchSampler(own, loader.batch_sampler.batch_size, loader.batch_sampler.drop_last)
