@@ -19,9 +19,8 @@ from lightning_fed.federation.launch.agreement import SAME_PROGRAM
 from lightning_fed.federation.plan.loader import batching_of, is_indexed, loading_of
 from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.sources.feed import Feed
-from lightning_fed.federation.plan.sources.loaders import members_of
+from lightning_fed.federation.plan.sources.loaders import is_partitioned, members_of
 from lightning_fed.federation.plan.sources.sizes import ABSENT, Size
-from lightning_fed.federation.plan.sources.split import is_partitioned
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.hub.membership import site_name

@@ -24,13 +24,19 @@ from lightning_fed.federation.plan.participation import FullParticipation
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sources.client_sources import ClientSources
 from lightning_fed.federation.plan.sources.feed import Feed
-from lightning_fed.federation.plan.sources.loaders import independent, length_of, members_of, with_members
+from lightning_fed.federation.plan.sources.loaders import (
+    independent,
+    is_partitioned,
+    length_of,
+    members_of,
+    with_members,
+)
 from lightning_fed.federation.plan.sources.sizes import Horizon, Size, measure
 from lightning_fed.federation.plan.sources.source import CPU, READ_AHEAD_BYTES, Source
-from lightning_fed.federation.plan.sources.split import SplitLoader, can_split, is_partitioned
 
 if TYPE_CHECKING:
     from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
+    from lightning_fed.federation.plan.sources.split import SplitLoader
 
 Result = TypeVar("Result")
 
@@ -161,7 +167,7 @@ class SourceSetup:
             sources.restore(self.positions)
             if missing := sorted(sources.feeds.keys() - self.positions.keys()):
                 warnings.warn(f"Clients {missing[:10]} restart their loaders: no position was saved.", stacklevel=2)
-        if isinstance(split := parts[0], SplitLoader) and split.whole is data:
+        if (split := parts[0]) is not None and not isinstance(split, ClientLoaders) and split.whole is data:
             if data.batch_sampler is not None:
                 sources.dataset = JointDataset(data.dataset, data.collate_fn, self.federation.seed, self.work.replica)
             return sources, split.shards
@@ -169,6 +175,8 @@ class SourceSetup:
         return sources, [range(size) for size in given or self._samples(sources)]
 
     def _per_client(self, loader: Any, is_alone: bool) -> ClientLoaders | SplitLoader | None:
+        from lightning_fed.federation.plan.sources.split import SplitLoader, can_split
+
         num_clients = self.federation.num_clients
         if isinstance(loader, ClientLoaders):
             loader.check_count(num_clients)

@@ -10,8 +10,7 @@ from lightning_fed._lightning import Callback, CombinedLoader, Trainer, TrainerF
 from lightning_fed.data.client_loaders import ClientLoaders
 from lightning_fed.federation.data.training_data import WholeData
 from lightning_fed.federation.fit import Fit
-from lightning_fed.federation.plan.sources.loaders import members_of
-from lightning_fed.federation.plan.sources.split import is_partitioned
+from lightning_fed.federation.plan.sources.loaders import is_partitioned, members_of
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.federation.trainer.checkpointing import Checkpointing
 from lightning_fed.federation.trainer.processes import FederationProcesses

@@ -30,8 +30,7 @@ from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.numbering import apply_numbering, check_files, client_ids_of
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
-from lightning_fed.federation.plan.sources.loaders import batch_size_of, nominal_size
-from lightning_fed.federation.plan.sources.split import is_partitioned
+from lightning_fed.federation.plan.sources.loaders import batch_size_of, is_partitioned, nominal_size
 from lightning_fed.federation.rounds.evaluation_data import (
     HostedLoaders,
     divide_minibatches,

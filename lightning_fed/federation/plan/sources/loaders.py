@@ -123,6 +123,11 @@ def end_persistent_workers(loader: Any) -> None:
             member._iterator = None
 
 
+def is_partitioned(loader: Any) -> bool:
+    """Whether the dataset says which samples belong to which client."""
+    return is_map_style(loader) and getattr(loader.dataset, "client_indices", None) is not None
+
+
 def copy_sampler(sampler: Any, dataset: Any) -> Any:
     """A copy of a sampler that shares only the dataset with it."""
     try:

@@ -14,7 +14,7 @@ from torch.utils.data import BatchSampler, DataLoader
 from lightning_fed._lightning import rank_zero_info, sized_len
 from lightning_fed.federation.plan.loader import client_shards, iterates_like_torch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation, seed_generators
-from lightning_fed.federation.plan.sources.loaders import copy_sampler, is_map_style, replaced
+from lightning_fed.federation.plan.sources.loaders import copy_sampler, is_map_style, is_partitioned, replaced
 from lightning_fed.federation.plan.sources.sizes import ENDLESS
 from lightning_fed.federation.plan.sources.state import digest
 from lightning_fed.module_state.generators import is_generator
@@ -93,11 +93,6 @@ def within(drawn: list[Any], shard: np.ndarray) -> list[Any]:
     if not drawn or isinstance(drawn[0], int):
         return [index for index in drawn if index in own]
     return [part for batch in drawn if (part := [index for index in map(int, batch) if index in own])]
-
-
-def is_partitioned(loader: Any) -> bool:
-    """Whether the dataset says which samples belong to which client."""
-    return is_map_style(loader) and getattr(loader.dataset, "client_indices", None) is not None
 
 
 def index_sampler(loader: DataLoader[Any]) -> Any:
