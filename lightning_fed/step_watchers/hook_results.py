@@ -7,10 +7,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, strided
 
 from lightning_fed._lightning import LightningModule, is_overridden, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
+
+NORM, MAX_ENTRIES = "the norm of ", 2**16
 
 
 def watch_hook_results(module: LightningModule, gather: Callable[[Any], list[Any]], patches: Patches) -> None:
@@ -24,7 +26,8 @@ def watch_hook_results(module: LightningModule, gather: Callable[[Any], list[Any
         first, *others = gather({key: [before.get(key), now] for key, now in numbers_of(module).items()})
         for key, (old, new) in first.items():
             theirs = [each[key][1] for each in others if key in each and each[key][0] == old != each[key][1]]
-            if key not in known and old != new and not all(math.isclose(new, x, rel_tol=1e-5) for x in theirs):
+            is_set = old != new and not (old is None and key.startswith(NORM))  # a new tensor may only keep predictions
+            if key not in known and is_set and not all(math.isclose(new, x, rel_tol=1e-5) for x in theirs):
                 known.add(key)
                 rank_zero_warn(
                     f"{name} has set {key} to different values on different ranks. If training depends on it, results "
@@ -32,15 +35,21 @@ def watch_hook_results(module: LightningModule, gather: Callable[[Any], list[Any
                 )
         return result
 
-    for name in ("on_train_epoch_end", "on_validation_epoch_end"):
+    for name in ("on_train_epoch_end", "on_validation_epoch_end", "on_validation_end"):
         if is_overridden(name, module):
             patches.wrap(module, name, partial(watched, name))
 
 
 def numbers_of(module: LightningModule) -> dict[str, float]:
-    """The finite learning rates, and float attributes on the host."""
+    """The finite learning rates and float attributes on the host; of a small tensor, its norm."""
     values = {repr(name): value for name, value in vars(module).items()}
     for number, group in enumerate(group for each in module.trainer.optimizers for group in each.param_groups):
         values[f"the learning rate of group {number}"] = group.get("lr")
     values |= {name: x.item() for name, x in values.items() if isinstance(x, Tensor) and x.is_cpu and not x.dim()}
+    values |= {NORM + name: float(x.detach().double().norm()) for name, x in values.items() if is_small_array(x)}
     return {name: value for name, value in values.items() if isinstance(value, float) and math.isfinite(value)}
+
+
+def is_small_array(value: Any) -> bool:
+    is_dense = type(value) is Tensor and value.is_cpu and value.layout == strided and not value.is_nested
+    return is_dense and value.is_floating_point() and value.numel() <= MAX_ENTRIES

@@ -156,6 +156,19 @@ def test_a_rate_or_a_write_that_depends_on_the_ranks_gets_a_warning(kind):
     assert ("different weights or buffers" in heard) == (kind is WritesOutputs)
 
 
+class EstimatesMatrix(LogsList):
+    def on_train_start(self):
+        self.transition = torch.zeros(2, 2)
+
+    def on_train_epoch_end(self):
+        self.transition, self.kept = torch.full((2, 2), 1.0 + self.global_rank), torch.ones(2) * self.global_rank
+
+
+def test_a_tensor_that_a_hook_sets_from_its_ranks_outputs_gets_a_warning():
+    heard = run_ranks(2, fit, EstimatesMatrix, {})[0][1]
+    assert "has set the norm of 'transition' to different values" in heard and "'kept'" not in heard
+
+
 def warns_of_sharding(flag):
     class Validates(Net):
         def validation_step(self, batch):
