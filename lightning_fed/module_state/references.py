@@ -69,6 +69,8 @@ def contents_of(store: Any) -> Any:
     """A shallow copy of a mapping, list, deque or set, in the built-in type."""
     if isinstance(store, deque):
         return deque(store, store.maxlen)
+    if type(store) is not dict and isinstance(store, dict) and type(store).__getitem__ is not dict.__getitem__:
+        return {key: dict.__getitem__(store, key) for key in dict.keys(store)}  # its own lookup may run code
     return [*store] if isinstance(store, list) else {*store} if isinstance(store, set) else dict(store)
 
 

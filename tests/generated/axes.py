@@ -95,7 +95,7 @@ def draw(seed, number):
         p.maybe("cohort_size", 0.15, 1)  # so that a rank is often idle
     draw_practices(p)
     draw_argument(p)
-    p.maybe("constraint", 0.04, *CONSTRAINTS)
+    p.maybe("constraint", 0.04 * (p["strategy"] not in LORA), *CONSTRAINTS)  # whose frozen base must not change
     p.flags(skewed=0.25 * ("unequal" in p))  # from one minibatch to several accumulation windows
     draw_privacy(p)
     return dict(p)

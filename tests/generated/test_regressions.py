@@ -18,6 +18,7 @@ OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 PROGRAMS = {
+    "the trial of a callback beside transformers' registries": ("runs", {"strategy": "fedit", "constraint": "bound"}),
     "a hyperparameter that a small client's short last window changes": (
         "ranks",
         UNEQUAL | {"skewed": True, "unequal": 10, "accumulate_grad_batches": 2, "decays_in_update": True},

@@ -30,7 +30,7 @@ def writes_weights(callback: Callback, name: str, module: LightningModule, may_w
         name: of its batch hook.
         module: the user's.
         may_write: the hook reads weights, and changes some tensor in place.
-        of_trained: a write to the trained weights counts too.
+        of_trained: a write to other weights than a copy counts too.
     """
     weights = trained(module)
     shapes = {weight.shape for weight in weights}
@@ -38,11 +38,12 @@ def writes_weights(callback: Callback, name: str, module: LightningModule, may_w
     floats = {each for each in module.parameters() if is_writable(each) and each.is_floating_point() and each.numel()}
     frozen = floats & copied_frozen(module, weights, sum(map(torch.numel, weights)))
     is_copy = name == END and any(each.shape in shapes for each in frozen)
-    changes = partial(changes_filled, callback, name, module, floats.difference(frozen, weights))
+    base = floats.difference(frozen, weights)
+    changes = partial(changes_filled, callback, name, module, base)
     # A copy that equals the weights would not change, nor would weights that meet a constraint.
     if is_copy and (may_write or not held.isdisjoint(map(id, frozen))) and changes(frozen, 8, may_count=True):
         return True
-    return may_write and of_trained and any(changes(floats.intersection(weights), each) for each in (LARGE, -LARGE))
+    return may_write and of_trained and any(changes(floats - base, each) for each in (LARGE, -LARGE))
 
 
 def changes_filled(
