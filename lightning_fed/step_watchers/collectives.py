@@ -18,10 +18,9 @@ COLLECTIVES = "allreduce", "allgather", "all_gather_single", "_allgather_base", 
 def watch_collectives(local: Any, patches: Patches) -> None:
     """Warn on each rank whose ``LocalStep`` has a turn that uses the default process group.
 
-    The first steps warn before the call, which may never return. Later ones only compare the group's count of calls,
-    until they have found one.
+    The common calls warn beforehand, since they may never return. The group's count of calls reveals the others.
     """
-    world, is_first, was_seen = dist.group.WORLD, True, False
+    world, has_turn, was_seen = dist.group.WORLD, False, False
     try:
         count = world._get_sequence_number_for_group  # type: ignore[union-attr]
         count()
@@ -41,7 +40,7 @@ def watch_collectives(local: Any, patches: Patches) -> None:
             )
 
     def announced(group: Any, name: str, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if group is world:
+        if has_turn and group is world:
             from lightning_fed.step_watchers.unpaired_collectives import ALONE, is_unpaired
 
             warn()
@@ -51,14 +50,16 @@ def watch_collectives(local: Any, patches: Patches) -> None:
 
     @contextmanager
     def watched(context: AbstractContextManager[Any]) -> Iterator[None]:
-        nonlocal is_first
-        before = count()
-        with Patches() as of_turn, context:
-            for name in vars(dist.ProcessGroup).keys() & COLLECTIVES if is_first or was_seen else ():
-                of_turn.set(dist.ProcessGroup, name, partialmethod(announced, name, getattr(dist.ProcessGroup, name)))
-            yield
-        is_first = is_first and not local.federation.position.previous_step
+        nonlocal has_turn
+        before, had_turn, has_turn = count(), has_turn, True
+        try:
+            with context:
+                yield
+        finally:
+            has_turn = had_turn
         if count() != before:
             warn()
 
+    for name in vars(dist.ProcessGroup).keys() & COLLECTIVES:
+        patches.set(dist.ProcessGroup, name, partialmethod(announced, name, getattr(dist.ProcessGroup, name)))
     patches.wrap(local, "turn", lambda turn, part: watched(turn(part)))

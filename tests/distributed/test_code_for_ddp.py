@@ -237,6 +237,8 @@ class Normalizes(LightningModule):
         self.w = torch.nn.Parameter(torch.zeros(()))
 
     def training_step(self, batch, batch_idx):
+        if not self.current_epoch:
+            return self.w.square()
         count, size = torch.tensor(2.0), dist.get_world_size()
         dist.all_reduce(count, async_op=True).wait()
         dist.all_gather_object(objects := [None] * size, 3)
