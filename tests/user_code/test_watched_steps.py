@@ -332,3 +332,12 @@ def test_an_accumulation_window_that_is_longer_than_a_round(window, expected):
 
 def test_the_global_generator_is_seeded_for_each_client_and_needs_no_warning():
     assert not count_warnings("clients of a process share", Running(lambda self, loss: loss * uniform(0.5, 1)))
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_gradients_that_a_hook_expects_before_they_are_zeroed(reads):
+    class Logs(Net):
+        def on_before_zero_grad(self, optimizer):
+            self.log("found", float(sum(reads and each.grad is not None for each in self.parameters())))
+
+    assert count_warnings("on_before_zero_grad reads parameters' gradients", Logs()) == reads

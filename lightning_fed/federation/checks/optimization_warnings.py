@@ -73,6 +73,8 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             watch_lengths(trainer, partial(training_sets, trainer), patches)
         if len(federation.exchange.clients) > 1 and module.automatic_optimization and not module._compiler_ctx:
             watch_gradient_reads(hooks.local, patches)
+            if is_in_use("on_before_zero_grad", module):
+                watch_gradient_reads(module, patches, "on_before_zero_grad")
             if is_in_use("optimizer_zero_grad", module):
                 from lightning_fed.step_watchers.kept_gradients import watch_kept_gradients
 
