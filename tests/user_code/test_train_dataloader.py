@@ -165,3 +165,16 @@ def test_new_weights_of_a_sampler_reach_every_client(generator, in_place):
     sampler = WeightedRandomSampler(torch.ones(32), 32, generator=generator)
     seen = seen_after(only_even, DataLoader(torch.arange(32.0), 2, sampler=sampler))
     assert {(epoch, value % 2) for epoch, value in seen} == {(0, 0), (0, 1), (1, 0)}
+
+
+@pytest.mark.parametrize("toggles", [False, True])
+def test_a_collate_function_that_keeps_state_for_all_clients_gets_a_warning(toggles, recwarn):
+    class Corruption:
+        of_heads = False
+
+        def collate(self, samples):
+            self.of_heads ^= toggles
+            return torch.stack(samples)
+
+    seen_after(bool, DataLoader(Scaled(8), 2, collate_fn=Corruption().collate))
+    assert any("changes its attribute 'of_heads'" in str(each.message) for each in recwarn) == toggles

@@ -22,7 +22,7 @@ from torch.utils.data import (
     default_collate,
 )
 
-from lightning_fed._lightning import isolate_rng, rank_zero_info
+from lightning_fed._lightning import isolate_rng, rank_zero_info, rank_zero_warn
 from lightning_fed.data.federated_dataset import owner_of, unwrapped
 from lightning_fed.federation.plan.data_generators import DataGenerators, seeded
 from lightning_fed.federation.plan.joint_batch import JointBatch
@@ -106,7 +106,13 @@ class JointDataset(Dataset[JointBatch]):
             return
         for part in plan.parts:
             key = (self.__seed, plan.round, part.client, part.index, self.__replica)
+            before = numbers_of(self.__collate) if (plan.round, plan.index) == (0, 1) and len(plan.parts) > 1 else {}
             yield self.collated_with_seed(part.batch, derive_seed(Stream.DATA, *key), plan.round)
+            if names := [name for name, old in before.items() if numbers_of(self.__collate).get(name) != old]:
+                rank_zero_warn(
+                    f"collate_fn changes its attribute {names[0]!r}, which the clients of a rank share. If minibatches "
+                    "depend on it, give each client its own loader and collate_fn with ClientLoaders."
+                )
 
     @property
     def gathers_tensors(self) -> bool:
@@ -134,6 +140,12 @@ class JointDataset(Dataset[JointBatch]):
         if hasattr(self.__dataset, "__getitems__"):
             return self.__dataset.__getitems__(numbers)
         return [self.__dataset[number] for number in numbers]
+
+
+def numbers_of(collate: Any) -> dict[str, int]:
+    """The integers and flags of a callable object, or of a method's."""
+    attributes = getattr(getattr(collate, "__self__", collate), "__dict__", {})
+    return {name: value for name, value in attributes.items() if isinstance(value, int)}
 
 
 def aligned_as_view(batch: list[torch.Tensor], start: int) -> list[torch.Tensor]:
