@@ -83,7 +83,7 @@ class VisibleLoader(OfEpoch, DataLoader[Any]):
         return visible
 
     @property
-    def collate_fn(self) -> Any:  # type: ignore[override]
+    def collate_fn(self) -> Any:
         """The user's, and not that of joint steps."""
         return self.dataset.collate_of_user
 
