@@ -9,8 +9,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import _create_work_from_future
-from torch.futures import Future
+
+from lightning_fed.federation.exchange.single_rank_group import completed
 
 
 def is_unpaired(local: Any) -> bool:
@@ -28,12 +28,6 @@ def is_unpaired(local: Any) -> bool:
     return len({sum(index < length for length in of_host) for of_host in lengths}) > 1
 
 
-def finished(result: Any = None) -> dist.Work:
-    future = Future[Any]()
-    future.set_result(result)
-    return _create_work_from_future(future)
-
-
 def all_reduce(size: int, tensors: list[Tensor], options: Any = None) -> dist.Work:
     operation = dist.ReduceOp.SUM if options is None else options.reduceOp
     for tensor in tensors:
@@ -41,18 +35,18 @@ def all_reduce(size: int, tensors: list[Tensor], options: Any = None) -> dist.Wo
             tensor.data.mul_(size)
         elif operation == dist.ReduceOp.PRODUCT and tensor.dtype != torch.bool:
             tensor.data.pow_(size)
-    return finished(tensors)
+    return completed(tensors)
 
 
 def all_gather(size: int, outputs: list[list[Tensor]], inputs: list[Tensor], options: Any = None) -> dist.Work:
     for output in outputs[0]:
         output.data.copy_(inputs[0].detach().reshape(output.shape))
-    return finished(outputs[0])
+    return completed(outputs[0])
 
 
 def all_gather_into(size: int, output: Tensor, own: Tensor, options: Any = None) -> dist.Work:
     output.data.view(size, -1).copy_(own.detach().reshape(1, -1))
-    return finished([output])
+    return completed([output])
 
 
 # By the method of a process group. A broadcast has no answer: only its source has the value.
@@ -61,5 +55,5 @@ ALONE: dict[str, Callable[..., dist.Work]] = {
     "allgather": all_gather,
     "all_gather_single": all_gather_into,
     "_allgather_base": all_gather_into,
-    "barrier": lambda *_, **__: finished(),
+    "barrier": lambda *_, **__: completed([]),
 }
