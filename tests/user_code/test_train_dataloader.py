@@ -114,6 +114,7 @@ OF_CLIENTS = {
     "one dataset": lambda: DataLoader(Scaled(8), 2, collate_fn=Collate()),
     "sampler": lambda: DataLoader(Scaled(8), 2, sampler=SubsetRandomSampler(range(8)), collate_fn=Collate()),
     "datasets": lambda: ClientLoaders([Scaled(), Scaled()], batch_size=2, collate_fn=Collate()),
+    "sized datasets": lambda: ClientLoaders([Scaled(), Scaled()], sizes=[1, 2], batch_size=2, collate_fn=Collate()),
     "loaders": lambda: ClientLoaders([DataLoader(Scaled(), 2, collate_fn=Collate()) for _ in range(2)]),
 }
 CHANGES = {

@@ -126,10 +126,10 @@ class VisibleSources(OfEpoch, PlanLoader):
 
         if not self._are_listed():
             return self.original
-        feeds, clients = self._sources.feeds, range(self.original.num_clients)
-        return EachClient(
-            feeds[each].source.loader if each in feeds else self.original.loader(each) for each in clients
-        )
+        loaders = [*map(self.original.loader, range(self.original.num_clients))]
+        if self.original.loader_options:  # these are new loaders around the same datasets
+            loaders += [feed.source.loader for feed in self._sources.feeds.values()]
+        return EachClient(loaders)
 
     def __iter__(self) -> Iterator[Any]:
         return pooled(self.hosted_minibatches())
