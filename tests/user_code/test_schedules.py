@@ -277,3 +277,11 @@ def test_a_plateau_scheduler_counts_each_validated_model_once(by_hand, strategy,
     trainer = silent_trainer(strategy(num_clients=3), max_epochs=3, val_check_interval=1)
     trainer.fit(module := Plateaus(by_hand), loader(), DataLoader(torch.ones(1)))
     assert (module.plateau.last_epoch, trainer.optimizers[0].param_groups[0]["lr"]) == (steps, 0.1)
+
+
+@pytest.mark.parametrize("sizes", [(4, 1), (1, 4)])
+def test_a_short_window_of_fine_tuning_leaves_the_rate_of_training_alone(sizes):
+    data = ClientLoaders([DataLoader(TensorDataset(torch.ones(size, dtype=torch.float64))) for size in sizes])
+    trainer = silent_trainer(fed.FineTunedFedAvgStrategy(finetune_lr=0.5), max_epochs=1, accumulate_grad_batches=2)
+    trainer.fit(Slope(None), data)
+    assert trainer.optimizers[0].param_groups[0]["lr"] == 0.1

@@ -130,6 +130,7 @@ class JointStep:
         try:
             with self.federation.state.on_compute_device(), self.phases.applied(joint.phase):
                 outcomes = self._take_step(joint, optimizer, closure, step, lightning)
+                self._last_batches.end_turns(joint)
         finally:
             self.runs_clients = False
         if joint.parts or outcomes:

@@ -75,18 +75,25 @@ class LastBatches:
         for undo in self._undo if self.is_early() or self._is_short else ():
             undo()
 
+    def end_turns(self, joint: JointBatch) -> bool:
+        """Undo the last client's turn like the others, unless training on this rank ends with it; tell if it stays.
+
+        Call it while the settings of the phase apply, as they did before that turn.
+        """
+        stay = (self.is_early() or self._is_short) and all(part.is_last for part in joint.parts)
+        if stay and self.is_early():
+            stay = not self._local.federation.sampler.turns_in(joint.round)[joint.phase + 1 :].any()
+        if not stay:
+            self._undo_early_turn()
+            self._undo = []
+        return stay
+
     def end_step(self, joint: JointBatch) -> None:
-        """The last client's settings stay in any case if training on this rank ends with it."""
         self._postpone_stop()
         if self._stops_later and joint.is_last_of_round:
             self._local.module.trainer.should_stop, self._stops_later = True, False
-        local, is_early = self._local, self.is_early()
-        stay = (is_early or self._is_short) and all(part.is_last for part in joint.parts)
-        if stay and is_early:
-            stay = not local.federation.sampler.turns_in(joint.round)[joint.phase + 1 :].any()
-        if not stay:
-            self._undo_early_turn()
-        local.schedulers.end_step(not (stay and is_early), ends_window(local), stay and self._is_short)
+        local, stay = self._local, self.end_turns(joint)
+        local.schedulers.end_step(not (stay and self.is_early()), ends_window(local), stay and self._is_short)
         self._client, self.early, self._undo, self._is_short = None, set(), [], False
 
 
