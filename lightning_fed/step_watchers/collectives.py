@@ -8,9 +8,12 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partialmethod
 from typing import Any
 
+import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from lightning_fed._lightning.patches import Patches
+from lightning_fed.step_watchers.unpaired_collectives import ALONE, is_unpaired
 
 COLLECTIVES = "allreduce", "allgather", "all_gather_single", "_allgather_base", "broadcast", "barrier"
 
@@ -41,12 +44,19 @@ def watch_collectives(local: Any, patches: Patches) -> None:
 
     def announced(group: Any, name: str, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if has_turn and group is world:
-            from lightning_fed.step_watchers.unpaired_collectives import ALONE, is_unpaired
-
             warn()
             if name in ALONE and is_unpaired(local):
                 return ALONE[name](dist.get_world_size(), *args, **kwargs)
         return collective(group, *args, **kwargs)
+
+    def all_gather(
+        gather: Callable[..., Tensor], tensor: Tensor, group: Any = None, sync_grads: bool = False
+    ) -> Tensor:
+        """Its backward pass would scatter gradients, for which a process group alone has no answer."""
+        if has_turn and sync_grads and group in (None, world) and is_unpaired(local):
+            warn()
+            return torch.stack([tensor] * dist.get_world_size())
+        return gather(tensor, group=group, sync_grads=sync_grads)
 
     @contextmanager
     def watched(context: AbstractContextManager[Any]) -> Iterator[None]:
@@ -62,4 +72,5 @@ def watch_collectives(local: Any, patches: Patches) -> None:
 
     for name in vars(dist.ProcessGroup).keys() & COLLECTIVES:
         patches.set(dist.ProcessGroup, name, partialmethod(announced, name, getattr(dist.ProcessGroup, name)))
+    patches.wrap(local.module.trainer.strategy, "all_gather", all_gather)
     patches.wrap(local, "turn", lambda turn, part: watched(turn(part)))

@@ -245,7 +245,8 @@ class Normalizes(LightningModule):
         dist.all_gather_into_tensor(joined := torch.empty(2 * size), torch.ones(2))
         dist.barrier()
         factor = self.all_gather(torch.tensor(5.0)).mean() * objects[-1] * joined.mean() * size / count
-        return factor * (self.w - batch).square().mean()
+        shift = self.all_gather(0 * self.w, sync_grads=True).sum()
+        return factor * (self.w + shift - batch).square().mean()
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.01)
