@@ -222,7 +222,7 @@ class Evaluation:
         """Around a rank's second minibatch of a loader on which ranks take turns; a first step may set things up."""
         if args[:1] != (1,) or not any(isinstance(each, Strided) and at == args[1:] for each, at in self._loaders()):
             return nullcontext()
-        from lightning_fed.federation.checks.divided_evaluation import warning_of_carried_state
+        from lightning_fed.federation.rounds.divided_evaluation import warning_of_carried_state
 
         return warning_of_carried_state(self.module)
 

@@ -96,7 +96,7 @@ class DataLoading:
         else:
             share = divide_minibatches(dataloader, federation)
         if share is not dataloader:
-            from lightning_fed.federation.checks.divided_evaluation import warn_of_unwanted_sharding
+            from lightning_fed.federation.rounds.divided_evaluation import warn_of_unwanted_sharding
 
             warn_of_unwanted_sharding(dataloader, trainer, self._is_sharding_wanted)
         return share
