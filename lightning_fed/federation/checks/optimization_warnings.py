@@ -50,7 +50,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
 
             MetricReads(module, hooks, lambda: federation.bank.bound, patches)
         if is_in_use("on_train_epoch_end", module) and not (module._compiler_ctx or federation.algorithm.hides_clients):
-            from lightning_fed.step_watchers.client_tensors import watch_client_tensors
+            from lightning_fed.federation.checks.client_tensors import watch_client_tensors
 
             watch_client_tensors(federation.bank.own, module, patches)
         if not (module.automatic_optimization or federation.algorithm.gathers_gradients):
@@ -58,7 +58,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
 
             watch_missing_updates(federation, patches)
         if federation.layout.num_hosts > 1:
-            from lightning_fed.step_watchers.collectives import watch_collectives
+            from lightning_fed.federation.checks.collectives import watch_collectives
             from lightning_fed.step_watchers.first_rank_writes import watch_first_rank_writes
             from lightning_fed.step_watchers.hook_results import watch_hook_results
 
