@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.step_watchers.unpaired_collectives import ALONE, is_unpaired
+from lightning_fed.federation.checks.unpaired_collectives import ALONE, is_unpaired
 
 COLLECTIVES = "allreduce", "allgather", "all_gather_single", "_allgather_base", "broadcast", "barrier"
 
@@ -72,5 +72,6 @@ def watch_collectives(local: Any, patches: Patches) -> None:
 
     for name in vars(dist.ProcessGroup).keys() & COLLECTIVES:
         patches.set(dist.ProcessGroup, name, partialmethod(announced, name, getattr(dist.ProcessGroup, name)))
-    patches.wrap(local.module.trainer.strategy, "all_gather", all_gather)
+    patches.hide_from_copies(strategy := local.module.trainer.strategy)
+    patches.wrap(strategy, "all_gather", all_gather)
     patches.wrap(local, "turn", lambda turn, part: watched(turn(part)))

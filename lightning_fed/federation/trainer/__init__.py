@@ -15,6 +15,7 @@ Where Lightning has no hook, the kernel patches these for one Trainer call:
 - `lr_find`, `WeightAveraging`, `EarlyStopping`, `ModelPruning`, `ThroughputMonitor` and BatchNorm, to adapt them;
 - `Metric.sync`, a barrier and `is_distributed`, so that one rank behaves as a single device and opens no socket;
 - `Metric._sync_dist` and `on_train_epoch_end`, so that ranks with unequal work complete an epoch's results;
+- `ProcessGroup`'s collectives on several ranks, to notice those of a step and answer unpaired ones;
 - `Tensor.data`, to detect writes, and `__getstate__` of patched objects, so that copies get the originals.
 
 Changes to the launcher, `use_distributed_sampler`, `trainer.train_dataloader` and a logger's version are permanent.
