@@ -17,7 +17,7 @@ def is_unpaired(local: Any) -> bool:
     """Whether the ranks train different numbers of clients in the present joint step of a ``LocalStep``."""
     federation, joint = local.federation, local.joint
     ranks, sampler = federation.ranks, federation.sampler
-    is_one_cluster = ranks.site.world_size == ranks.world_size == federation.layout.num_hosts and not ranks.is_elastic
+    is_one_cluster = ranks.site.world_size == ranks.world_size == federation.layout.num_hosts
     if joint is None or not is_one_cluster:
         return False
     turns = sampler.turns_in(joint.round)
