@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, SupportsIndex
 
@@ -24,10 +26,10 @@ class EachClient:
     def __class__(self) -> type:
         """For ``isinstance``."""
         kinds = {*map(type, self._objects)}
-        return kinds.pop() if len(kinds) == 1 else EachClient
+        return kinds.pop() if len(kinds) == 1 else type(self)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
-        return EachClient, (self._objects,)
+        return type(self), (self._objects,)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__") or "_objects" not in vars(self):
@@ -42,6 +44,10 @@ class EachClient:
     def __bool__(self) -> bool:
         return all(self._objects)
 
+
+class EachSized(EachClient):
+    """For datasets with a length, which a hook may test for."""
+
     def __len__(self) -> int:
         return sum(map(len, self._objects))
 
@@ -50,7 +56,16 @@ class EachClient:
 
 
 def call_each(name: str, methods: Sequence[Any], /, *args: Any, **kwargs: Any) -> Any:
-    return common(f"{name}()", [method(*args, **kwargs) for method in methods])
+    """Differing results are no error, since a hook may call a method only because ``hasattr`` has found it."""
+    results = [method(*args, **kwargs) for method in methods]
+    with suppress(AttributeError):
+        return common(name, results)
+    warnings.warn(
+        f"{name}() has a result for each client's data, and the hook gets the first client's. For those of all "
+        "clients, call it on your own loaders or datasets.",
+        stacklevel=1,
+    )
+    return results[0]
 
 
 def common(name: str, values: Sequence[Any]) -> Any:
@@ -63,7 +78,7 @@ def common(name: str, values: Sequence[Any]) -> Any:
     if all(value is first for value in values):
         return first
     if not isinstance(first, VALUES):
-        return EachClient(values)
+        return (EachSized if all(hasattr(value, "__len__") for value in values) else EachClient)(values)
     is_immutable = not isinstance(first, (list, set, dict, Tensor, np.ndarray))
     if is_immutable and all(type(value) is type(first) and repr(value) == repr(first) for value in values):
         return first

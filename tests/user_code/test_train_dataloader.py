@@ -10,7 +10,7 @@ from data_sources import fit, stream, table, weights
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import LambdaCallback
-from torch.utils.data import DataLoader, Dataset, SubsetRandomSampler, WeightedRandomSampler
+from torch.utils.data import DataLoader, Dataset, IterableDataset, SubsetRandomSampler, WeightedRandomSampler
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientLoaders, FederatedDataset
@@ -179,3 +179,26 @@ def test_a_collate_function_that_keeps_state_for_all_clients_gets_a_warning(togg
 
     seen_after(bool, DataLoader(Scaled(8), 2, collate_fn=Corruption().collate))
     assert any("changes its attribute 'of_heads'" in str(each.message) for each in recwarn) == toggles
+
+
+def test_a_guarded_method_whose_result_differs_between_clients_gets_a_warning():
+    class Counted(Scaled):
+        def class_counts(self):
+            return [self.size]
+
+    def count(loader):
+        if hasattr(dataset := getattr(loader, "dataset", None), "class_counts"):
+            assert dataset.class_counts() == [4]
+
+    with pytest.warns(UserWarning, match=r"class_counts\(\) has a result for each client"):
+        seen_after(count, ClientLoaders([DataLoader(Counted(size), 2) for size in (4, 6)]))
+
+
+def test_the_clients_streams_are_shown_without_a_length():
+    class Ones(IterableDataset):
+        def __iter__(self):
+            return iter(torch.ones(4))
+
+    found, data = [], ClientLoaders([DataLoader(Ones(), 2) for _ in range(2)])
+    seen_after(lambda loader: found.append(hasattr(loader.dataset, "__len__")), data)
+    assert found == [False]
