@@ -78,7 +78,8 @@ class Run(NamedTuple):
     @property
     def is_complete(self) -> bool:
         """Whether all trainable layers ran."""
-        return all(name in self.trace.shapes for name, layer in self.trace.layers.items() if is_trainable(layer))
+        ran = {*self.trace.shapes, *(f"{name}.out_proj" for name in self.trace.order)}  # attention does not call it
+        return all(name in ran for name, layer in self.trace.layers.items() if is_trainable(layer))
 
 
 def searched(module: Any, key: str, read: Callable[[Any, Run], list[str]]) -> list[str] | None:

@@ -18,6 +18,27 @@ OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 PROGRAMS = {
+    "freezing before a resumed fit looks for channels": (
+        "resume",
+        {"strategy": "heterofl", "freezes": True},
+    ),
+    "an unfrozen layer that cannot be narrowed": (
+        "resume",
+        {"strategy": "heterofl", "encoder": "frozen", "finetuning": True, "layer": "orthogonal", "save_at": 2},
+    ),
+    "the head after attention, if the step needs its scheduler": (
+        "runs",
+        {"strategy": "ccvr", "scheduler": "cosine", "reads_rate": True, "layer": "attention"},
+    ),
+    "scores within the round after a shorter fit's fine-tuning": (
+        "resume",
+        {"strategy": "fedetf", "val_check_interval": 2, "save": "shorter_fit"},
+    ),
+    "labels that are counted in a resumed round, under IsolationCheck": (
+        "resume",
+        {"strategy": "fedetf", "clients": 3, "unequal": 67, "cohort_size": 2, "accumulate_grad_batches": 2}
+        | {"max_epochs": 2, "isolation": True, "save": "step", "save_at": 2, "weight_rule": "FedDisco"},
+    ),
     "the trial of a callback beside transformers' registries": ("runs", {"strategy": "fedit", "constraint": "bound"}),
     "a hyperparameter that a small client's short last window changes": (
         "ranks",

@@ -127,6 +127,11 @@ class PersonalizedStrategy(ServerStrategy):
         first = 0 if self.fine_tunes_all else num_clients - self.new_clients
         return np.arange(first if is_due(self, self.personalize_every, round) else num_clients, num_clients)
 
+    def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
+        if self.adapted_in >= 0 and self.is_adapted and not is_due(self, self.personalize_every, self.round - 1):
+            self.adapted_in = -1  # that round was the last one of a shorter fit
+        super().start_round(rows, buffers, exchange)
+
     def start_phase(self, phase: str, rows: Tensor, exchange: Exchange) -> None:
         """Like an evaluation, the download before an adaptation is not counted as communication."""
         first = next((each for each in self.federation.phases if each.after_mix), None)

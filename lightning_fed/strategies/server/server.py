@@ -372,6 +372,12 @@ class ServerStrategy(LocalWorkMixin):
                 checks.check_private_fit(self, trainer, self._earlier_fits.rounds)
 
     @override
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        if self.federation.joint_index:  # a resumed round does not start again
+            self.client_weights.check_data(self.federation)
+
+    @override
     def on_train_end(self) -> None:
         super().on_train_end()
         self._step_check.check_updated(self.server)

@@ -12,10 +12,12 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import override
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_flags
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.second_pass import isolated
 from lightning_fed.strategies.personalized.head import Head, Kind, Patterns
+from lightning_fed.strategies.submodels.narrowing import NotNarrowable
 from lightning_fed.strategies.submodels.partial_narrowing import narrowings
 from lightning_fed.strategies.submodels.sizes import fractions_of
 from lightning_fed.strategies.submodels.static_norm import (
@@ -26,7 +28,7 @@ from lightning_fed.strategies.submodels.static_norm import (
 )
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy, Part
 
-FROZEN_LATER, UNFROZEN_LATER = "frozen_after_narrowing", "unfrozen_after_narrowing"  # in a checkpoint's settings
+KEPT_WHOLE = "parameters that are not narrowed"  # in a checkpoint's settings
 
 
 class WidthStrategy(MaskedStrategy):
@@ -44,7 +46,7 @@ class WidthStrategy(MaskedStrategy):
 
     _head_kind: Kind = "layers"
     _searched: frozenset[str] = frozenset()  # the parameters that have been trainable, and so are narrowed
-    _stored: dict[str, list[str]] | None = None  # those two settings, until the first search
+    _rejected: frozenset[str] = frozenset()  # those that were unfrozen later, but cannot be narrowed
 
     def __init__(
         self,
@@ -77,37 +79,37 @@ class WidthStrategy(MaskedStrategy):
         self.head.find(module, kind=self._head_kind)
         if self._resume is not None or not self.fit.has_clients_of(self._connected_module):
             settings = self._resume.header["settings"] if self._resume is not None else {}
-            self._stored = {key: settings.get(key, []) for key in (FROZEN_LATER, UNFROZEN_LATER)}
-            self._searched = frozenset(self._stored[FROZEN_LATER])
+            names = frozenset(dict(module.named_parameters()))
+            self._searched, self._rejected = names.difference(settings.get(KEPT_WHOLE, names)), frozenset()
 
     @property
     @override
     def fixed_settings(self) -> dict[str, Any]:
-        changes = self._stored or {}
-        if not changes and self._searched:
-            trainable, searched = self._trainable(), self._searched
-            changes = {FROZEN_LATER: sorted(searched - trainable), UNFROZEN_LATER: sorted(trainable - searched)}
-        return super().fixed_settings | {key: names for key, names in changes.items() if names}
+        whole = sorted(dict(self._connected_module.named_parameters()).keys() - self._searched)
+        return super().fixed_settings | ({KEPT_WHOLE: whole} if self._searched and self._resume is None else {})
 
     @override
     def on_train_start(self) -> None:
         super().on_train_start()
-        self._find_channels()
+        self._find_channels(self._searched or self._trainable())
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
-        if self._trainable() - self._searched:  # frozen layers keep all their channels
+        if (unfrozen := self._trainable() - self._searched) - self._rejected:  # frozen layers keep all their channels
             self.bank.bind_consensus()
-            self._find_channels()
+            try:
+                self._find_channels(self._searched | unfrozen)
+            except NotNarrowable as error:
+                self._rejected = unfrozen
+                rank_zero_warn(f"The unfrozen layers, such as {min(unfrozen)!r}, keep all their channels. {error}")
         super().start_round(rows, buffers, exchange)
 
-    def _trainable(self) -> set[str]:
-        return {name for name, parameter in self.bank.named_parameters() if parameter.requires_grad}
+    def _trainable(self) -> frozenset[str]:
+        return frozenset(name for name, parameter in self.bank.named_parameters() if parameter.requires_grad)
 
     @torch.enable_grad()
-    def _find_channels(self) -> None:
-        self._searched |= self._trainable().difference(self._stored[UNFROZEN_LATER] if self._stored else ())
-        module, self._stored = self._connected_module, None
-        narrowed = {parameter for name, parameter in self.bank.named_parameters() if name in self._searched}
+    def _find_channels(self, names: frozenset[str]) -> None:
+        module = self._connected_module
+        narrowed = {parameter for name, parameter in self.bank.named_parameters() if name in names}
         with isolated(module, attributes=False), ExitStack() as undo:  # reading a weight may iterate its spectral norm
             for parameter in module.parameters():
                 undo.callback(parameter.requires_grad_, parameter.requires_grad)
@@ -115,7 +117,7 @@ class WidthStrategy(MaskedStrategy):
             forward = partial(self.head.read, module, next(self._minibatches_of(self.exchange.clients[0]))[0])
             self._narrowings = narrowings(module, forward, {*self.widths} - {1}, self.head.names, self.allow_inexact)
         self._scaled = {name for each in self._narrowings.values() for name in each.narrowed if self.scaler}
-        self._norms = tracking_norms(module)
+        self._searched, self._norms = names, tracking_norms(module)
 
     def select(self, client: int) -> Part:
         part = self.whole()
