@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -201,27 +202,43 @@ def test_ranks_agree_on_monitored_metrics_without_sync_dist(tmp_path: Path) -> N
 
 
 class RankLocal(Classifier):
-    """Logs a value that ranks do not share, where nothing can reduce it."""
+    """Logs values that ranks do not share, where nothing can reduce them."""
 
     def on_validation_epoch_end(self) -> None:
-        self.log("rank", float(self.trainer.global_rank))
+        self.log("rank", float([[3, 1, 2, 0], [3, 4, 1, 0]][self.global_rank][self.current_epoch]))
+        if self.global_rank == 0:
+            self.log("first", 5.0, rank_zero_only=True)
+
+    def on_train_epoch_end(self) -> None:
+        self.log("of_training", float(self.global_rank))
 
 
-def monitor_rank_local_value(directory: str) -> str:
-    checkpoint = ModelCheckpoint(directory, monitor="rank")
+def monitor_rank_local_values(directory: str) -> tuple[str, int, str, str]:
+    best = ModelCheckpoint(directory, "{epoch}", monitor="rank")
+    first = [best, EarlyStopping("rank", patience=1), EarlyStopping("first", patience=9)]
+    options = {"max_epochs": 4, "num_sanity_val_steps": 1}
     trainer = silent_trainer(
-        GossipStrategy(num_clients=2), 2, enable_checkpointing=True, callbacks=[checkpoint], num_sanity_val_steps=1
+        GossipStrategy(num_clients=2), 2, enable_checkpointing=True, callbacks=callbacks, **options
     )
-    with pytest.raises(ValueError) as error:
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
         trainer.fit(RankLocal(), *loaders(clients(2)))
-    assert trainer.global_step == 0
-    return str(error.value)
+    stopping = EarlyStopping("of_training", check_on_train_epoch_end=True)
+    with pytest.raises(ValueError) as error:
+        silent_trainer(GossipStrategy(num_clients=2), 2, callbacks=[stopping], **options).fit(
+            RankLocal(), *loaders(clients(2))
+        )
+    heard = " ".join(str(each.message) for each in caught)
+    return Path(best.best_model_path).name, trainer.current_epoch, heard, str(error.value)
 
 
 @pytest.mark.integration
-def test_a_monitored_value_that_differs_between_ranks_is_refused_before_the_first_step(tmp_path: Path) -> None:
-    for message in run_ranks(2, monitor_rank_local_value, str(tmp_path)):
-        assert "'rank' differs between ranks ([0.0, 1.0]" in message and "sync_dist=True" in message
+def test_all_ranks_follow_the_first_ones_value_of_a_monitored_score(tmp_path: Path) -> None:
+    results = run_ranks(2, monitor_rank_local_values, str(tmp_path))
+    assert "'rank' differs between ranks, so checkpoints" in results[0][2]
+    for best, epochs, _, error in results:
+        assert (best, epochs) == ("epoch=1.ckpt", 3)
+        assert "'of_training' differs between ranks ([0.0, 1.0]" in error and "sync_dist=True" in error
 
 
 @pytest.mark.parametrize("name", ["fedavg", "gossip", "dpsgd", "dfedsam"])

@@ -133,27 +133,34 @@ def check_accumulation(federation: Federation, trainer: Trainer) -> None:
         )
 
 
-def check_monitors(federation: Federation, trainer: Trainer) -> None:
-    """Reject a monitored metric that ranks disagree on: they would save and stop at different times.
-
-    Runs after each validation, that of the sanity check included, which comes before the first training step
-    (unless ``num_sanity_val_steps=0``).
+def agree_on_monitors(federation: Federation, trainer: Trainer) -> None:
+    """After a validation, give all ranks the first one's monitored metrics, so that they save and stop together.
 
     Raises:
-        ValueError: naming the metric and each rank's value.
+        ValueError: if sites differ in one, or ranks in one that this validation has not logged on the first.
     """
     callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]
     monitors = [c.monitor for c in callbacks if isinstance(c, (ModelCheckpoint, EarlyStopping))]
     monitors += [config.monitor for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
-    metrics = trainer.callback_metrics
+    metrics, logged = trainer.callback_metrics, {each.meta.name: each for each in (trainer._results or {}).values()}
     mine = {name: float(metrics[name]) for name in monitors if name is not None and name in metrics}
-    ranks = federation.ranks.gather_plain(mine)
-    for name in {name for values in ranks for name in values}:
+    ranks, are_new = zip(*federation.ranks.gather_plain([mine, [name for name in mine if name in logged]]))
+    for name in sorted({*chain(*ranks)}):
         values = [values.get(name) for values in ranks]
-        if len({str(value) for value in values}) > 1:
-            raise ValueError(
-                f"the monitored metric {name!r} differs between ranks ({values}; None: not logged), so they would "
-                "save and stop at different times: log it in `validation_step`, where it is reduced over ranks, or "
-                f"with on_step=False, on_epoch=True{'' if federation.ranks.are_sites else ', or with sync_dist=True'}. "
-                "For a score that is no mean over samples, such as AUC, use a torchmetrics object."
-            )
+        if len({*map(str, values)}) == 1:
+            continue
+        problem = f"The monitored metric {name!r} differs between ranks ({values}; None: not logged)"
+        fix = (
+            "Log it in `validation_step`, where it is reduced over ranks, or with on_step=False, on_epoch=True"
+            f"{'' if federation.ranks.are_sites else ', or with sync_dist=True'}. For a score that is no mean over "
+            "samples, such as AUC, use a torchmetrics object."
+        )
+        if federation.ranks.are_sites or name not in are_new[0]:
+            raise ValueError(f"{problem}, so they would save and stop at different times. {fix}")
+        rank_zero_warn(
+            f"The monitored metric {name!r} differs between ranks, so checkpoints, stopping and schedulers follow the "
+            f"first rank's part of the validation data. {fix}"
+        )
+        metrics[name] = torch.tensor(values[0], dtype=torch.float64)
+        if name in logged:
+            logged[name]._computed = metrics[name]

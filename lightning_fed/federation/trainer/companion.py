@@ -15,7 +15,7 @@ from lightning_fed.federation.checkpoints.preemption import Preemption
 from lightning_fed.federation.checkpoints.saving import FLAGS, KEY, LAST_STEP, UNFROZEN
 from lightning_fed.federation.checkpoints.unfinished_epoch import count_epoch_as_begun
 from lightning_fed.federation.checks.runtime_checks import (
-    check_monitors,
+    agree_on_monitors,
     compare_hook_logs,
     warn_of_stale_averages,
     warn_of_unequal_counts,
@@ -239,7 +239,7 @@ class Companion(EngineCallback):
     def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.fit.evaluation.end()
         if trainer.state.fn == "fit":
-            check_monitors(self.federation, trainer)
+            agree_on_monitors(self.federation, trainer)
 
 
 def callbacks_of_user(trainer: Trainer) -> list[Callback]:
