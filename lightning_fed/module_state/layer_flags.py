@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -22,7 +23,9 @@ class LayerFlags:
         self._after_forward: list[bool] = []
         self._in_steps: dict[str, tuple[bool, set[int]]] = {}  # the new value, and the clients that have set it
         self._postponed: dict[str, bool] = {}
+        self._of_clients: dict[int, list[bool]] = {}  # after each one's `training_step` in this joint step
         self._of_steps: dict[str, bool] = {}  # those that steps have changed
+        self._has_warned = False
 
     def read(self) -> list[bool]:
         return [getattr(owner, name) for owner, name in self._places.values()]
@@ -35,9 +38,10 @@ class LayerFlags:
     def restorer(self) -> Callable[[], None]:
         """A function that undoes the turns that follow."""
         flags, earlier = self.read(), copy.deepcopy((self._postponed, self._in_steps))
+        of_clients = self._of_clients.copy()
 
         def restore() -> None:
-            self._postponed, self._in_steps = earlier
+            (self._postponed, self._in_steps), self._of_clients = earlier, of_clients
             for place, first, then in zip(self._places.values(), self._at_step, flags):
                 if first == then:  # else an earlier client has changed it, or a phase that is over by now
                     setattr(*place, first)
@@ -62,6 +66,7 @@ class LayerFlags:
         finally:
             for name, flag in hidden.items():
                 setattr(*self._places[name], flag)
+        self._of_clients.setdefault(client, after)
         if after != before:
             trained = leaves_of(output)
             for (name, (owner, _)), first, old, new in zip(self._places.items(), self._at_step, before, after):
@@ -94,7 +99,21 @@ class LayerFlags:
         pairs = zip(self._places, self._at_step, flags)
         return {name: new for name, old, new in pairs if old != new or name in self._of_steps} | self._postponed
 
+    def _warn_of_disagreement(self) -> None:
+        of_clients, self._of_clients = [*self._of_clients.values()], {}
+        if all(flags == of_clients[0] for flags in of_clients):
+            return
+        for (name, (owner, _)), *flags in zip(self._places.items(), *of_clients):
+            if isinstance(owner, Tensor) and len({*flags}) > 1 and not self._has_warned:
+                self._has_warned = True
+                warnings.warn(
+                    f"Only some clients have frozen or unfrozen {name!r} in a step, but the clients of a rank share "
+                    "requires_grad. Change it for all alike: by global_step or in an epoch hook, and not by the data.",
+                    stacklevel=1,
+                )
+
     def end_step(self) -> None:
+        self._warn_of_disagreement()
         self.load(self._postponed)
         self._of_steps, self._postponed, self._in_steps = self._of_steps | self.changes(), {}, {}
 

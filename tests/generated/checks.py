@@ -448,6 +448,8 @@ class Trial:
             run = run or fit(p | {"strategy": "local", "optimizer_state": "keep"}, validates=False)
             if any(text.startswith("optimizer_zero_grad keeps") for text in run.warnings):
                 raise Skipped("the fit has warned that it does not step parameters without a gradient")
+            if any(text.startswith("Only some clients have frozen") for text in run.warnings):
+                raise Skipped("the fit has warned that one client's step has frozen or unfrozen a layer for all")
             for (epoch, index, _), step in plain.steps.items():
                 if (own := run.steps.get(key := (epoch, index, str(client)))) is None:
                     raise Wrong("a step is missing", str(key))

@@ -604,6 +604,11 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
     [
         ({"keeps_gradients": True, "branch": True}, "optimizer_zero_grad keeps", True),
         ({"keeps_gradients": True}, "optimizer_zero_grad keeps", False),
+        ({"encoder": "unfrozen_later", "thaws": True, "skips": True}, "Only some clients have frozen", True),
+        *(
+            (UNEQUAL | THAWING | {key: True}, "Only some clients have frozen", False)
+            for key in ("thaws", "thaws_in_hook", "freezes_in_step", "toggles")
+        ),
         ({"teacher": True, "cohort_size": 2}, "keeps its own 'teacher.", True),
         ({"rewritten": "reloads_weights", "extra_state": True, "unequal": 32}, "instead of their own count", True),
         ({"rewritten": "reloads_weights", "extra_state": True}, "instead of their own count", False),
