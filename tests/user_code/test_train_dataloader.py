@@ -168,6 +168,22 @@ def test_new_weights_of_a_sampler_reach_every_client(generator, in_place):
     assert {(epoch, value % 2) for epoch, value in seen} == {(0, 0), (0, 1), (1, 0)}
 
 
+def test_an_edit_far_into_a_samplers_list_reaches_every_client():
+    class Listed:
+        def __init__(self):
+            self.order, self.generator = [*range(80)], torch.Generator()
+
+        def __len__(self):
+            return len(self.order)
+
+        def __iter__(self):
+            return (self.order[each] for each in torch.randperm(80, generator=self.generator))
+
+    sampler = Listed()
+    seen = seen_after(lambda _: sampler.order.__setitem__(79, 0), DataLoader(torch.arange(80.0), 2, sampler=sampler))
+    assert {epoch for epoch, value in seen if value == 79} == {0}
+
+
 @pytest.mark.parametrize("toggles", [False, True])
 def test_a_collate_function_that_keeps_state_for_all_clients_gets_a_warning(toggles, recwarn):
     class Corruption:

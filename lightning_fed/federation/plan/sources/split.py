@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -66,7 +68,7 @@ class CopiedShardSampler(ShardSampler):
     def _digests(self) -> dict[str, str]:
         """Generators stay the client's own."""
         attributes = getattr(self._original, "__dict__", {})
-        return {name: digest(value) for name, value in attributes.items() if not is_generator(value)}
+        return {name: digest(x) + checksum_of_numbers(x) for name, x in attributes.items() if not is_generator(x)}
 
     def __iter__(self) -> Iterator[Any]:
         known, self._known = self._known, self._digests()
@@ -74,6 +76,15 @@ class CopiedShardSampler(ShardSampler):
             if (value := vars(self._original)[name]) is not vars(self.unrestricted).get(name):
                 vars(self.unrestricted)[name] = copy_sampler(value, self._dataset)
         yield from super().__iter__()
+
+
+def checksum_of_numbers(value: Any) -> str:
+    """Of all entries of a table, such as the samples' weights, of which a digest reads only some."""
+    entries = [*value.values()] if isinstance(value, dict) else value
+    with suppress(TypeError, ValueError, RuntimeError):  # it is ragged, or not on the host
+        if isinstance(entries, (list, np.ndarray, torch.Tensor)) and not (array := np.asarray(entries)).dtype.hasobject:
+            return str(zlib.crc32(array.tobytes()))
+    return ""
 
 
 def finite_length(sampler: Any) -> int | None:
