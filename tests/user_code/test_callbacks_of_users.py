@@ -191,6 +191,27 @@ def test_what_changes_a_teacher_or_constrains_weights_runs_for_each_client(make:
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
 
+def test_a_monitor_records_no_dummy_weights(tmp_path: Path, capsys: Any) -> None:
+    class Records(pl.Callback):
+        def on_train_batch_end(self, trainer: pl.Trainer, module: Any, *_: Any) -> None:
+            largest = float(next(module.parameters()).detach().clone().abs_().max())
+            with (tmp_path / "largest").open("a") as file:
+                print(largest, file=file)
+            print(largest)
+
+    fit(FedAvgStrategy(num_clients=4), Records(), clients(4))
+    for text in ((tmp_path / "largest").read_text(), capsys.readouterr().out):
+        assert 0 < max(map(float, text.split())) < 10
+
+
+def test_an_object_that_cannot_be_pickled_is_not_blamed_on_the_disk(tmp_path: Path) -> None:
+    adds = pl.callbacks.LambdaCallback(on_save_checkpoint=lambda *args: args[-1].update(function=lambda: 0))
+    trainer = silent_trainer(FedAvgStrategy(num_clients=2), callbacks=[adds], max_epochs=1)
+    trainer.fit(Classifier(), DataLoader(clients(2), 8))
+    with pytest.raises(OSError, match="Keep that object out of the checkpoint"):
+        trainer.save_checkpoint(tmp_path / "last.ckpt")
+
+
 class Compares(pl.Callback):
     """How far a step goes, from a copy of the weights."""
 

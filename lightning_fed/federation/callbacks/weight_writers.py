@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import builtins
+import io
+import os
+from collections.abc import Callable
+from contextlib import redirect_stdout, suppress
 from functools import partial
 from types import FunctionType
+from typing import Any
 
 import torch
 from torch import nn
@@ -73,11 +78,18 @@ def changes_filled(
         outputs = [{"loss": torch.zeros((), device=module.device)}] * (name == END)
         attributes = Snapshot({id(module)}, copies=False)
         attributes.add_attributes(callback)
-        with suppress(Exception):
+        for owner in (builtins, io):
+            patches.wrap(owner, "open", open_without_writing)
+        with suppress(Exception), redirect_stdout(io.StringIO()):
             getattr(callback, name)(trainer, module, *outputs, None, 0)  # the hook does not read the batch
         keeps_base = all(torch.equal(summary_of(each.detach()), before) for each, before in summaries.items())
         keeps_rest = keeps_base and (may_count or attributes.is_current())
         return keeps_rest and any(bool((parameter != value).any()) for parameter in filled)
+
+
+def open_without_writing(open_file: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+    """A monitor must not record the dummy weights."""
+    return open_file(file if {*mode} <= {*"rbt"} else os.devnull, mode, *args, **kwargs)
 
 
 def state_of(callback: Callback, name: str, skip: set[int]) -> Snapshot:

@@ -235,10 +235,10 @@ class CheckpointWriter:
                 raise RuntimeError(f"{what}: this is a device error. Fix it and resume from an earlier one.") from cause
             if directory is None:
                 raise OSError(f"{what}: the error came from the Trainer's CheckpointIO plugin.") from cause
-            raise OSError(
-                f"{what}. Free disk space, or save elsewhere (the `dirpath` of ModelCheckpoint). Existing checkpoints "
-                "are unchanged."
-            ) from cause
+            fix = "Free disk space, or save elsewhere (the `dirpath` of ModelCheckpoint)"
+            if "pickle" in named.lower():
+                fix = "Keep that object out of the checkpoint and of the saved hyperparameters"
+            raise OSError(f"{what}. {fix}. Existing checkpoints are unchanged.") from cause
 
 
 def make_self_contained(federation: Federation, header: dict[str, Any], contents: Files) -> None:
