@@ -215,7 +215,7 @@ class RankLocal(Classifier):
 
 def monitor_rank_local_values(directory: str) -> tuple[str, int, str, str]:
     best = ModelCheckpoint(directory, "{epoch}", monitor="rank")
-    first = [best, EarlyStopping("rank", patience=1), EarlyStopping("first", patience=9)]
+    callbacks = [best, EarlyStopping("rank", patience=1), EarlyStopping("first", patience=9)]
     options = {"max_epochs": 4, "num_sanity_val_steps": 1}
     trainer = silent_trainer(
         GossipStrategy(num_clients=2), 2, enable_checkpointing=True, callbacks=callbacks, **options
