@@ -400,8 +400,6 @@ class Trial:
             del p["factor"]
         if p.get("layer") == "spectral_norm":  # which is iterated once more for each global model
             del p["layer"]
-        if {*VALIDATION, "max_steps"} & {*p}:  # without a validation before it, Lightning ranks outdated weights
-            p.pop("pruning", None)
         if "pruning" in p:  # on a CPU, Lightning's copy of the initial weights goes on training after the first reset
             p["pruning"] = "masks"
         if "stream" in p:  # plain Lightning does not count a stream, and takes a limit for its length

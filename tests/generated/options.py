@@ -54,7 +54,6 @@ USER_PRIVACY = {
     "adaptive": {"adaptive_clipping": fed.AdaptiveClipping()},
 }
 GRADIENT_CALLBACKS = {"orthogonal": callbacks.OrthogonalGradient, "median": partial(callbacks.MedianGradient, 1.0)}
-PRUNING = partial(lightning_callbacks.ModelPruning, "l1_unstructured", parameter_names=["bias"], amount=0.2)
 MIN_DELTA = 0.1
 
 
@@ -108,6 +107,21 @@ def strategy_options(p):
     return options | ({"timeout": 30} if "devices" in p else {})
 
 
+class CurrentPruning(lightning_callbacks.ModelPruning):
+    """For plain Lightning, which ranks the weights of a layer's last forward pass, however long ago that was."""
+
+    def apply_pruning(self, amount):
+        for layer, name in self._parameters_to_prune:
+            if hasattr(layer, f"{name}_mask"):
+                setattr(layer, name, getattr(layer, f"{name}_orig") * getattr(layer, f"{name}_mask"))
+        super().apply_pruning(amount)
+
+
+def pruning_of(p):
+    kind, rewinds = lightning_callbacks.ModelPruning if "strategy" in p else CurrentPruning, p["pruning"] != "masks"
+    return kind("l1_unstructured", parameter_names=["bias"], amount=0.2, use_lottery_ticket_hypothesis=rewinds)
+
+
 def callbacks_of(p, folder):
     """By key."""
     makers = {
@@ -115,7 +129,7 @@ def callbacks_of(p, folder):
         "early_stopping": lambda: lightning_callbacks.EarlyStopping("val_loss", MIN_DELTA, patience=1, strict=False),
         "averaging": lambda: AVERAGING[p["averaging"]](),
         "swa": lambda: lightning_callbacks.StochasticWeightAveraging(0.02, 2, annealing_epochs=1, device=None),
-        "pruning": lambda: PRUNING(use_lottery_ticket_hypothesis=p["pruning"] != "masks"),
+        "pruning": lambda: pruning_of(p),
         "collapse": lambda: callbacks.NeuralCollapseMonitor(every_n_epochs=2, plots=False),
         "federation_monitor": lambda: callbacks.FederationMonitor(plots=False),
         "lr_monitor": lightning_callbacks.LearningRateMonitor,
