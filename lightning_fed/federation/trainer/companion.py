@@ -201,6 +201,8 @@ class Companion(EngineCallback):
         """If something has ended the epoch within a round: `max_steps`, a callback or the module."""
         federation = self.federation
         if not federation.joint_index:
+            if federation.sources is not None:
+                federation.sources.drop_loaded()
             return
         if federation.ranks.is_elastic or len(federation.algorithm.phases) > 1:
             rank_zero_warn(

@@ -145,6 +145,10 @@ class ClientSources:
         before = self._before if self._loaded == (round, index) else {}
         return {client: feed.state_dict(before.get(client)) for client, feed in self.feeds.items()}
 
+    def drop_loaded(self) -> None:
+        """The epoch has ended between two rounds: minibatches that were read for the next one count as used."""
+        self._loaded = None
+
     def close(self, round: int, index: int) -> None:
         """End the iterators and their workers; the positions remain for a checkpoint or another fit."""
         self.restore(self.positions(round, index))
