@@ -34,9 +34,9 @@ NOT_ALONE = (
 )
 # SWA may average only the untrained model of their first round.
 DELAYED = AsynchronousStrategy, OverlappedStrategy, FedLExStrategy, FedAMDStrategy
-# EControl has whole accumulation windows, and takes zero for a missing gradient.
+# EControl has whole accumulation windows, takes zero for a missing gradient, and finishes a pass in the next epoch.
 UNLIKE_ECONTROL = {
-    *("accumulate_grad_batches", "limit_train_batches"),
+    *("accumulate_grad_batches", "limit_train_batches", "ends_epoch"),
     *("branch", "skips", "schedules_decay", "drops_gradients"),
 }
 # These read or write the model of all clients, or count the steps of the largest.
@@ -182,6 +182,11 @@ def compare_runs(run, expected, tolerance):
         raise Wrong("bytes differ", f"{run.bytes} instead of {expected.bytes}")
 
 
+def skip_if_steps_disagree(run):
+    if any(text.startswith("Only some clients") for text in run.warnings):
+        raise Skipped("the fit has warned that one client's step has changed the rate or requires_grad for all")
+
+
 class Trial:
     """The checks of one program, which share its fit. ``on_two_ranks`` fits a program there."""
 
@@ -190,7 +195,18 @@ class Trial:
 
     @cached_property
     def run(self):
-        return fit(self.p, saves=bool({"resume", "moved"} & {*self.names}) and self.p.get("save") not in SHORTER)
+        try:
+            return fit(self.p, saves=bool({"resume", "moved"} & {*self.names}) and self.p.get("save") not in SHORTER)
+        except Crashed as crash:
+            if crash.args[0] == self.crash_of_plain_fit():
+                raise Skipped("plain Lightning fails in the same place") from crash
+            raise
+
+    def crash_of_plain_fit(self):
+        try:
+            fit(without(self.p, "strategy", *NOT_ALONE) | {"only_client": 0})
+        except Outcome as outcome:
+            return outcome.args[0]
 
     def verdicts(self, report=lambda error: None):
         verdicts = {}
@@ -446,8 +462,7 @@ class Trial:
             run = run or fit(p | {"strategy": "local", "optimizer_state": "keep"}, validates=False)
             if any(text.startswith("optimizer_zero_grad keeps") for text in run.warnings):
                 raise Skipped("the fit has warned that it does not step parameters without a gradient")
-            if any(text.startswith("Only some clients have frozen") for text in run.warnings):
-                raise Skipped("the fit has warned that one client's step has frozen or unfrozen a layer for all")
+            skip_if_steps_disagree(run)
             for (epoch, index, _), step in plain.steps.items():
                 if (own := run.steps.get(key := (epoch, index, str(client)))) is None:
                     raise Wrong("a step is missing", str(key))
@@ -474,6 +489,7 @@ class Trial:
         return self.vectorized(compile_clients="trace")
 
     def skip_if_warned_of_ranks(self, run):
+        skip_if_steps_disagree(self.run)
         if "skips" in self.p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
             raise Skipped("the fit has warned that global_step depends on the ranks")
         if {"initializes", "rate_by_loss"} & {*self.p} and any(UNEQUAL_WEIGHTS in text for text in run.warnings):

@@ -66,7 +66,7 @@ class UsesGradientAfterStep:
             self.importance["bias"] += gradient.abs()
 
     def regularized(self, loss, y):
-        return super().regularized(loss, y) + (self.importance["bias"].to(loss) * self.net.head.bias**2).sum()
+        return super().regularized(loss, y) + (self.importance["bias"].to(loss).tanh() * self.net.head.bias**2).sum()
 
 
 class ActsOncePerUpdate:

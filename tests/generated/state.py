@@ -58,7 +58,7 @@ class ResetsCounter:
             self.in_epoch.zero_()
 
     def training_step(self, batch, batch_idx):
-        assert self.in_epoch <= batch_idx or not self.training
+        assert self.in_epoch <= batch_idx + ("sample_privacy" in self.p) or not self.training  # it tries two steps
         self.in_epoch += self.training
         return super().training_step(batch, batch_idx)
 

@@ -18,6 +18,10 @@ OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 PROGRAMS = {
+    "a minibatch that was read for a round before which the epoch ends": (
+        "resume",
+        {"strategy": "econtrol", "data": "loaders", "save_at": 2, "ends_epoch": True},
+    ),
     "freezing before a resumed fit looks for channels": (
         "resume",
         {"strategy": "heterofl", "freezes": True},
@@ -608,6 +612,11 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         *(
             (UNEQUAL | THAWING | {key: True}, "Only some clients have frozen", False)
             for key in ("thaws", "thaws_in_hook", "freezes_in_step", "toggles")
+        ),
+        ({"decays_in_step": True, "skips": True}, "Only some clients' training_step", True),
+        *(
+            (BY_HAND | {key: True, "sam": "callback"}, "Only some clients", False)
+            for key in ("decays_in_step", "decays_at_last_batch", "rate_by_loss")
         ),
         ({"teacher": True, "cohort_size": 2}, "keeps its own 'teacher.", True),
         ({"rewritten": "reloads_weights", "extra_state": True, "unequal": 32}, "instead of their own count", True),

@@ -78,6 +78,7 @@ class LocalStep:
         self.is_in_lightning = False
         self.applied_rates: tuple[float, ...] | None = None  # of the present turn's last update by Lightning
         self._first_rates: dict[tuple[int, str], tuple[float, ...]] = {}  # of the joint step's first client
+        self._rate_changes: set[bool] = set()  # whether its clients have changed the rates
         self._corrections: list[Callable[[Tensor, Tensor, Local], None]] = []
         self._norms = unsynchronized_norms(module, ranks.replicas is not None)
         self._tried: Optimizer | None = None
@@ -105,7 +106,7 @@ class LocalStep:
         self._corrections = [each.correct for each in correctors if each.corrects]
 
     def move_to(self, joint: JointBatch, batch_idx: int) -> None:
-        self.joint, self.batch_idx, self._first_rates = joint, batch_idx, {}
+        self.joint, self.batch_idx, self._first_rates, self._rate_changes = joint, batch_idx, {}, set()
         self.step_arguments = (batch_idx,) if self.takes_batch_idx else ()
         self.bank.training.drop_spent()
         self.bank.sync()  # a client that stays bound must round like one that is bound again
@@ -126,6 +127,15 @@ class LocalStep:
         if self.joint is not None:
             step = self.joint.index // self.federation.sampler.work.accumulate
             self.federation.position.applied_rates.record(step, self.bank.training.optimizers, only)
+
+    def _note_rate_change(self, has_changed: bool) -> None:
+        self._rate_changes.add(has_changed)
+        if len(self._rate_changes) > 1:
+            warnings.warn(
+                "Only some clients' training_step has changed the learning rate, but all clients of a rank go on from "
+                "the last one's. Change it in every step alike, also in one that returns early.",
+                stacklevel=1,
+            )
 
     def _compare_rates(self, optimizer: Optimizer, moment: str) -> None:
         """A rank records one rate for each step, by which some algorithms divide all of its clients' updates."""
@@ -228,7 +238,10 @@ class LocalStep:
             output = step(*args, **kwargs)
         else:
             run, is_first = partial(step, *args, **kwargs), not self.federation.position.previous_step
+            before = self.rates()
             output = self.flags.run_alone(self.part.client, run, self.passes.is_second, is_first)
+            if not (self.part.is_last or self.passes.is_second):  # a last step may do what others do later
+                self._note_rate_change(self.rates() != before)
         if not self.passes.is_repeating():
             self.passes.manual = None  # the step is over, so rows may grow
         self.follow_changes()
