@@ -318,17 +318,17 @@ class Trial:
             raise Wrong(error.args[0], f"{error.args[1]}, resumed at {saved.place}") from None
 
     def skip_if_plain_resume_fails(self, crash):
-        if "reconfigures" in self.p and crash.args[0] == self.crash_of_plain_resume():
-            raise Skipped("plain Lightning cannot load the rebuilt optimizer either") from crash
+        if crash.args[0] == self.crash_of_plain_resume():
+            raise Skipped("plain Lightning fails to resume in the same place") from crash
 
     def crash_of_plain_resume(self):
         p = without(self.p, "strategy", "sam", "save", "max_steps", "early_stopping", *NOT_ALONE, *VALIDATION)
         p |= {"only_client": 0, "save_at": 2, "max_epochs": 3}
-        saved = fit(p, saves=True).saved
         try:
+            saved = fit(p, saves=True).saved
             fit(p, resume=saved and saved.path)
-        except Crashed as crash:
-            return crash.args[0]
+        except Outcome as outcome:
+            return outcome.args[0]
 
     def moved(self):
         """A checkpoint of one rank resumes on two, with vectorized clients."""
