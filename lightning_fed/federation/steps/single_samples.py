@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
+from functools import partialmethod
 from typing import Any
 
 from torch import Tensor, nn
@@ -25,20 +25,20 @@ def unsynchronized_norms(module: LightningModule, has_replicas: bool) -> list[_B
 def with_running_statistics(layers: Sequence[_BatchNorm], context: AbstractContextManager[Any]) -> Iterator[None]:
     """Enter a context in which a layer that gets one value per channel works as in evaluation, or returns its bias."""
     with Patches() as patches, context:
-        for layer in layers:
-            patches.wrap(layer, "forward", partial(normalize, layer))
+        for kind in {*map(type, layers)}:  # a step may copy layers, and an instance's patch would call the original
+            patches.set(kind, "forward", partialmethod(normalize, kind.forward))
         yield
 
 
 def normalize(layer: _BatchNorm, forward: Callable[..., Tensor], input: Any, *args: Any, **kwargs: Any) -> Tensor:
     is_tracked = layer.running_mean is not None
     if (is_tracked and not layer.training) or not isinstance(input, Tensor) or input.numel() != layer.num_features:
-        return forward(input, *args, **kwargs)
+        return forward(layer, input, *args, **kwargs)
     rank_zero_warn(
         "A client's minibatch has one sample, for which BatchNorm uses its running statistics, or returns its bias if "
         "it has none. To leave out such minibatches, set drop_last=True in the training loader."
     )
     if not is_tracked:  # two copies have the same statistics, and torch accepts them
-        return forward(input.repeat_interleave(2, dim=0), *args, **kwargs)[:1]
+        return forward(layer, input.repeat_interleave(2, dim=0), *args, **kwargs)[:1]
     with Patch(layer, "training", False):
-        return forward(input, *args, **kwargs)
+        return forward(layer, input, *args, **kwargs)
