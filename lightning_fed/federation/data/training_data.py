@@ -55,6 +55,8 @@ def set_up_whole(trainer: Trainer, setup_data: Callable[[], None]) -> None:
     """Only Lightning gets wrapped data; a hook that asks the same source gets the user's."""
     with Patches() as patches:
         patches.wrap(trainer.fit_loop._data_source, "dataloader", request_whole)
+        patches.set(trainer.state, "stage", trainer.state.stage)
+        trainer.training = True  # also if a hook of the sanity check needs the data
         setup_data()
 
 

@@ -55,6 +55,11 @@ LEFT_OUT = (
 )
 LARGE_SAVING = 100 * 2**20  # bytes
 WAS_CUT = "ended_within_epoch"  # in a checkpoint that cannot go back to its last step
+IN_STEP = "saved_within_step"
+INEXACT = (
+    "within a client's step or batch hook, so a fit that resumes from it repeats parts of that step. To resume "
+    "exactly, save with ModelCheckpoint or in a callback's on_train_batch_end."
+)
 
 
 class Saving(Protocol):
@@ -121,7 +126,7 @@ class Checkpointing:
         is_cast = is_after_fit and self._is_cast(module)
         if trainer is not None and federation.has_bank and (is_after_fit or is_fitting) and not is_cast:
             bank, bound = federation.bank, federation.bank.bound
-            warn_of_last_model(federation, "a checkpoint", "save with every_n_epochs (resuming is exact in both cases)")
+            warn_of_last_model(federation, "a checkpoint", "save with every_n_epochs (this does not affect resuming)")
             with self.fit.between_steps.engine_at_work():
                 with keeping_edits(bank, federation.sharding) if is_after_fit else nullcontext():
                     trainer.strategy.refresh_consensus()  # type: ignore[attr-defined]
@@ -173,6 +178,8 @@ class Checkpointing:
                 "save_checkpoint: this Trainer has trained nothing, so there is no federated state to save. Keep the "
                 "checkpoint that was loaded, or call save_checkpoint(path, weights_only=True)."
             )
+        if module.trainer.state.fn == TrainerFn.FITTING and module.trainer.fit_loop._combined_loader is None:
+            module.trainer.fit_loop.setup_data()  # the sanity check and the first hooks precede it
         data = self._data.settings(federation.sampler.work, federation.sampler.rounds_per_epoch)
         settings = {**strategy.fixed_settings, **data, **optimizer_names(module.trainer.optimizers)}
         kind = federation.class_for(CheckpointWriter)
@@ -208,6 +215,9 @@ class Checkpointing:
             checkpoint[FLAGS] = flags
         if self._is_cut:
             checkpoint[WAS_CUT] = True
+        if self.fit.is_within_joint_step:
+            checkpoint[IN_STEP] = True
+            rank_zero_warn(f"A checkpoint is saved {INEXACT}")
 
     @property
     def readers(self) -> Ranks:
@@ -240,6 +250,8 @@ class Checkpointing:
             return
         if fitting:
             resume.handle_missing_directory(self.readers, strategy.on_missing_state == "restart")
+            if checkpoint.get(IN_STEP):
+                rank_zero_warn(f"{str(path)!r} was saved {INEXACT}")
             if goes_on_after(checkpoint, trainer):
                 resume.return_to_last_step(checkpoint)
                 warn_of_own_entries(trainer.lightning_module)
