@@ -29,6 +29,7 @@ class MetricReads:
         self._module, self._client, self._has_warned = module, client, False
         self._flow, self._start, self._traced = DataFlow(), -2, set[int]()  # of the latest trace
         self._read, self._is_due = "", False  # the name of the metric; whether it was read since that trace began
+        self._last_read, self._period = 0, 1  # in Trainer steps
         self._numbers: dict[int, list[float]] = {}  # of the first traced client, by Trainer step
         metrics = {name: part for name, part in module.named_modules() if isinstance(part, Metric)}
         if metrics and getattr(module, "_compiler_ctx", None) is None:
@@ -41,7 +42,10 @@ class MetricReads:
     def _compute(self, name: str, metric: Metric, flow: DataFlow | None, compute: Callable[[], Any]) -> Any:
         value = compute()
         if not metric._enable_grad and metric._update_count != 1:  # neither `forward`, nor reset for each minibatch
-            self._read, self._is_due = name, True
+            now = self._module.trainer.fit_loop.total_batch_idx
+            if self._read and now > self._last_read:
+                self._period = now - self._last_read
+            self._read, self._is_due, self._last_read = name, True, now
             if flow is not None:
                 flow.follow(value)
         return value
@@ -49,7 +53,8 @@ class MetricReads:
     def _flow_of(self, client: int) -> DataFlow | None:
         """The trace that covers this client now, if any."""
         now = self._module.trainer.fit_loop.total_batch_idx
-        if self._is_due and now >= self._start + 2 + min(self._start // 8, LONGEST_PAUSE):
+        is_expected = self._period == 1 or (now > self._last_read and (now - self._last_read) % self._period == 0)
+        if self._is_due and is_expected and now >= self._start + 2 + min(self._start // 8, LONGEST_PAUSE):
             self._flow, self._start, self._traced, self._numbers, self._is_due = DataFlow(), now, set(), {}, False
         if len(self._traced) < TRACED_CLIENTS:
             self._traced.add(client)

@@ -11,7 +11,7 @@ from torch import nn
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.module_state.shared_values import ATTACHED, Name, outside_values
 
-STEPS = 2  # a value must change in each of the first ones, which a cache does not
+STEPS, CHANGES = 3, 2  # the first step may only create a value, and a cache changes once
 
 
 class SharedWrites:
@@ -32,7 +32,8 @@ class SharedWrites:
         before, self._before, self._steps_left = self._before, None, self._steps_left - 1
         now = {name: value for name, value in self._values().items() if name in before or name[0] == ATTACHED}
         self._changes.update(name for name, value in now.items() if before.get(name) != value)
-        if names := [" ".join(name) for name, count in self._changes.items() if count == STEPS]:
+        if names := [" ".join(name) for name, count in self._changes.items() if count == CHANGES]:
+            self._steps_left = 0
             rank_zero_warn(
                 f"Training steps change {', '.join(names[:3])}, which the clients of a process share. If training "
                 "reads such a value, clients affect each other. Keep it in an attribute of the module, which is per "

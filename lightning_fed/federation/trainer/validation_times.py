@@ -45,6 +45,7 @@ class ValidationTimes:
         self._interval = None
         if isinstance(interval, int) and trainer.check_val_every_n_epoch is None:
             trainer.val_check_batch = interval
+            self._warn_if_never_due(interval)
         elif isinstance(interval, int) or (interval is not None and interval < 1):
             self._count_within_epochs(interval)
 
@@ -60,6 +61,14 @@ class ValidationTimes:
             if is_per_epoch and trainer.val_check_batch == trainer.num_training_batches:
                 trainer.val_check_batch = inf
             trainer.fit_loop.max_batches = combined.limits = inf
+
+    def _warn_if_never_due(self, interval: int) -> None:
+        steps = (self._trainer.max_epochs or -1) * self._federation.sampler.max_steps_per_epoch
+        if 0 < steps < interval and self._trainer.enable_validation:
+            rank_zero_warn(
+                f"val_check_interval={interval} exceeds the {steps} Trainer steps of this fit, in which clients step "
+                "together, so it never validates. Lower it, or set check_val_every_n_epoch=1."
+            )
 
     def _count_within_epochs(self, interval: float) -> None:
         self._interval, most = interval, self._federation.sampler.max_steps_per_epoch

@@ -77,3 +77,7 @@ class FedAMDStrategy(ServerStrategy):
         self.G = self.G + self.exchange.upload_mean(change, (sends & ~miners) / self.num_clients)
         if (sends & miners).any():
             self.move_to(self.upload(rows, weights=sends & miners))
+
+    def on_train_end(self) -> None:
+        super().on_train_end()
+        self._step_check.warn_if_untrained(self.server)

@@ -45,6 +45,11 @@ class StepCheck:
                 "class if this is intended."
             )
 
+    def warn_if_untrained(self, server: ServerModel) -> None:
+        """At the end of a fit, for an algorithm that may skip every update by chance."""
+        if self._first_round == 0 and not (server.steps or server.writes):
+            rank_zero_warn("The fit ended before the server's first update, so the model is untrained. Train longer.")
+
     def _warn(self, problem: str) -> None:
         if not self._has_warned:
             self._has_warned = True
