@@ -41,6 +41,11 @@ def add_hints(error: BaseException, federation: Federation, module: nn.Module | 
         new_message="BatchNorm cannot train on one sample, and a client has a minibatch of one. Use a larger "
         "batch size and drop_last=True in the training loader, or GroupNorm.",
     )
+    _augment_message(
+        error,
+        pattern="Needs at least two samples",
+        new_message=f"{error} A client's last minibatch may have one. Set drop_last=True in the training loader.",
+    )
 
 
 def was_idle(federation: Federation) -> bool:

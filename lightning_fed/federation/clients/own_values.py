@@ -454,7 +454,8 @@ class OwnValues:
         names = []
         for name, _, now in self._written():
             is_state = self.places[name].is_registered or type(now) in (int, float, deque) or name in self._allocated
-            names += [name.removesuffix(CONTENTS)] * (is_state and name not in self._results)
+            is_derived = any(hasattr(self.places[name].owner, f"{self.places[name].key}_{x}") for x in ("orig", "g"))
+            names += [name.removesuffix(CONTENTS)] * (is_state and not is_derived and name not in self._results)
             self._of_all[name] = now if self.places[name].key is None else copied(now, common=self.detector.common)
         if names:
             rank_zero_warn(

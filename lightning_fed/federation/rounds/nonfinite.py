@@ -95,8 +95,11 @@ def nonfinite_slots(federation: Federation) -> list[int]:
 
 def nonfinite_error(federation: Federation, clients: list[int]) -> RuntimeError:
     """What is raised for clients whose models are not finite."""
+    work, sizes = federation.sampler.work, federation.sampler.sizes
+    has_single = not work.drop_last and any(sizes[client] % work.client_batch_size == 1 for client in clients)
+    hint = " A client's last minibatch has one sample. If the step needs more, set drop_last=True in the loader."
     return RuntimeError(
         f"the models of clients {clients} are not finite at the end of round {federation.round}: lower the learning "
         "rate or clip gradients, or set on_nonfinite='drop' to go on without them (they restart from the mean of the "
-        "rest of the cohort)."
+        f"rest of the cohort).{hint * has_single}"
     )

@@ -1,0 +1,183 @@
+"""Ways to copy layers, save, validate and hold optimizers that plain Lightning accepts."""
+
+import copy
+
+import pytest
+import torch
+from federations import silent_trainer
+from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from torch import nn
+from torch.nn.utils import prune
+from torch.testing import assert_close
+from torch.utils.data import DataLoader
+from torchmetrics import MeanMetric, R2Score
+
+from lightning_fed import FedAMDStrategy, FedAvgStrategy
+from lightning_fed.data import ClientLoaders
+
+X = torch.randn(40, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+
+
+class Regression(LightningModule):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 1)).double()
+
+    def training_step(self, x, batch_idx):
+        return (self.net(x) - 1).square().mean()
+
+    def validation_step(self, x, batch_idx):
+        self.log("score", (self.net(x) - 1).square().mean())
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.05)
+
+
+def fit(module, data=None, *, strategy=None, ckpt_path=None, **options):
+    trainer = silent_trainer(strategy or FedAvgStrategy(num_clients=2), **{"max_epochs": 2} | options)
+    trainer.fit(module, data or DataLoader(X, 4), DataLoader(X[:8], 4), ckpt_path=ckpt_path)
+    return trainer
+
+
+def heard(words, recwarn):
+    return any(words in str(each.message) for each in recwarn)
+
+
+class Reptile(Regression):
+    def __init__(self):
+        super().__init__()
+        self.net.insert(1, nn.BatchNorm1d(4, dtype=torch.float64))
+        self.automatic_optimization = False
+
+    def training_step(self, tasks, batch_idx):
+        for x in tasks:
+            net = copy.deepcopy(self.net)
+            (net(x) - x[:, :1]).square().mean().backward()
+            for own, adapted in zip(self.parameters(), net.parameters()):
+                own.grad = adapted.grad
+            self.optimizers().step()
+
+
+def test_a_copy_of_batch_norm_is_its_own_layer_on_a_minibatch_of_one_task():
+    tasks = DataLoader(X.view(5, 8, 3), 2)
+    fit(plain := Reptile(), tasks, strategy="auto")
+    fit(federated := Reptile(), ClientLoaders([tasks, tasks]))
+    assert_close(federated.state_dict(), plain.state_dict(), rtol=0, atol=1e-12)
+
+
+def test_an_optimizer_without_state_may_serve_as_a_template():
+    module = Regression()
+    module.inner = torch.optim.SGD(module.parameters(), 0.01)
+    fit(module)
+    fit(expected := Regression())
+    assert_close(module.state_dict(), expected.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("hook", ["on_fit_start", "on_sanity_check_start", "on_validation_end", "on_train_start"])
+@pytest.mark.parametrize("own_loaders", [False, True])
+def test_a_checkpoint_from_before_the_first_step_resumes_exactly(hook, own_loaders, tmp_path):
+    path = tmp_path / "first.ckpt"
+    saves = LambdaCallback(**{hook: lambda trainer, _: path.exists() or trainer.save_checkpoint(path)})
+    data = ClientLoaders([DataLoader(part, 4, shuffle=True) for part in X.split(24)]) if own_loaders else None
+    fit(expected := Regression(), data)
+    fit(saving := Regression(), data, callbacks=[saves], num_sanity_val_steps=1)
+    fit(resumed := Regression(), data, ckpt_path=path)
+    for module in (saving, resumed):
+        assert_close(module.state_dict(), expected.state_dict(), rtol=0, atol=0)
+
+
+def test_a_checkpoint_from_within_a_clients_step_says_that_it_resumes_inexactly(tmp_path):
+    class Saves(Regression):
+        def on_before_zero_grad(self, optimizer):
+            if self.global_step == 2:
+                self.trainer.save_checkpoint(tmp_path / "step.ckpt")
+
+    with pytest.warns(match="A checkpoint is saved within a client's step"):
+        fit(Saves())
+    with pytest.warns(match="step.ckpt' was saved within a client's step"):
+        fit(Regression(), ckpt_path=tmp_path / "step.ckpt")
+
+
+def test_a_second_stage_follows_a_resumed_one_that_had_finished(tmp_path):
+    class Plateau(Regression):
+        def configure_optimizers(self):
+            scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer := super().configure_optimizers())
+            return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": "score"}
+
+    weights = []
+    for path in (None, tmp_path / "epoch=1.ckpt"):
+        saves = ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)
+        trainer = fit(module := Plateau(), ckpt_path=path, callbacks=[saves], enable_checkpointing=True)
+        trainer.fit_loop.max_epochs += 2
+        trainer.fit(module, DataLoader(X, 4), DataLoader(X[:8], 4))
+        weights.append(module.state_dict())
+    assert_close(*weights, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("interval", [10, 11])
+def test_an_interval_beyond_the_fit_says_that_it_never_validates(interval, recwarn):
+    trainer = fit(Regression(), val_check_interval=interval, check_val_every_n_epoch=None)
+    assert heard("so it never validates", recwarn) == (interval > 10) == ("score" not in trainer.callback_metrics)
+
+
+@pytest.mark.parametrize("reaches_loss", [False, True])
+def test_a_metric_that_steers_training_every_few_steps_gets_a_warning(reaches_loss, recwarn):
+    class Adapts(Regression):
+        def training_step(self, x, batch_idx):
+            self.mean.update(x.mean())
+            if self.global_step % 4 == 3:
+                self.strength += self.mean.compute()
+                self.mean.reset()
+            return super().training_step(x, batch_idx) * (1 + self.strength.tanh() if reaches_loss else 1)
+
+    module = Adapts()
+    module.mean, module.strength = MeanMetric(), nn.Buffer(torch.zeros(()))
+    fit(module, max_epochs=4)
+    assert heard("trains with mean.compute()", recwarn) == reaches_loss
+
+
+def test_an_iterator_that_the_first_step_creates_gets_a_warning(recwarn):
+    class Conditions(Regression):
+        def training_step(self, x, batch_idx):
+            if not hasattr(self, "points"):
+                self.points = iter(DataLoader(X, 2))
+            return super().training_step(next(self.points), batch_idx)
+
+    fit(Conditions(), max_epochs=1)
+    assert heard("which the clients of a process share", recwarn)
+
+
+@pytest.mark.parametrize("wrap", [nn.utils.weight_norm, nn.utils.spectral_norm, lambda x: prune.identity(x, "weight")])
+def test_a_weight_that_each_call_derives_is_no_state(wrap, recwarn):
+    wrap((module := Regression()).net[0])
+    fit(module)
+    assert not heard("An evaluation step changes", recwarn)
+
+
+def test_a_metric_that_rejects_one_sample_names_the_fix():
+    class Scores(Regression):
+        def training_step(self, x, batch_idx):
+            R2Score()(self.net(x)[:, 0], x[:, 0])
+            return super().training_step(x, batch_idx)
+
+    with pytest.raises(ValueError, match="Set drop_last=True"):
+        fit(Scores(), DataLoader(X[:10], 4))
+
+
+@pytest.mark.parametrize("samples", [10, 12])
+def test_an_error_for_non_finite_weights_mentions_a_minibatch_of_one(samples):
+    class NeedsThree(Regression):
+        def training_step(self, x, batch_idx):
+            return super().training_step(x / (len(x) > 2), batch_idx)
+
+    with pytest.raises(RuntimeError, match="are not finite") as error:
+        fit(NeedsThree(), DataLoader(X[:samples], 4))
+    assert ("set drop_last=True" in str(error.value)) == (samples == 10)
+
+
+@pytest.mark.parametrize("rounds", [1, 3])
+def test_rounds_of_anchors_alone_leave_the_model_untrained_and_say_so(rounds, recwarn):
+    fit(Regression(), strategy=FedAMDStrategy(num_clients=4), max_epochs=rounds)
+    assert heard("the model is untrained", recwarn) == (rounds == 1)
