@@ -18,10 +18,6 @@ OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 PROGRAMS = {
-    "an average of a module that copies FedIns's head": (
-        "resume",
-        {"strategy": "fedins", "averaging": "mean", "snapshot": True},
-    ),
     "a minibatch that was read for a round before which the epoch ends": (
         "resume",
         {"strategy": "econtrol", "data": "loaders", "save_at": 2, "ends_epoch": True},

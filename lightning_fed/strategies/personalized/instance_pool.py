@@ -6,8 +6,6 @@ Shapes: B = instances, M = sets in the pool, d = features of the head, K = class
 from __future__ import annotations
 
 from collections.abc import Mapping
-from copy import deepcopy
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -50,14 +48,6 @@ class InstancePool(nn.Module):
         )
         self.top_k = top_k
         self.register_buffer("saved_top_k", torch.tensor(top_k, device=head.weight.device))
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> InstancePool | None:
-        """A copy of the head alone has no pool: averaging callbacks pair the module's parameters by position."""
-        if next(iter(memo), None) == id(self.hooks._head):
-            return None
-        made = memo[id(self)] = type(self).__new__(type(self))
-        made.__setstate__(deepcopy(self.__getstate__(), memo))
-        return made
 
     def choose(self, queries: Tensor) -> tuple[Tensor, Tensor]:
         """Each instance's share of each set ``[B, M]``, and the sum of its cosines with the chosen keys ``[B]``."""
