@@ -32,7 +32,11 @@ def watch_first_rank_writes(federation: Any, patches: Patches) -> None:
         if not ends_round:
             return
         own.close()
-        slots = [*map(bank.slot, federation.exchange.share_of(federation.cohort).tolist())]
+        clients, sizes = federation.exchange.share_of(federation.cohort).tolist(), federation.sampler.sizes
+        if ranks.global_rank == 0:  # a far larger client reaches steps that the other ranks never take
+            most = max((sizes[each] for each in {*federation.cohort.tolist()} - {*clients}), default=0)
+            clients = [each for each in clients if sizes[each] <= 2 * most]
+        slots = [*map(bank.slot, clients)]
         first, *others = ranks.gather_plain(written(slots) if slots else None)
         others = [names for names in others if names is not None]
         if first and others and (names := sorted({*first}.difference(*others))):

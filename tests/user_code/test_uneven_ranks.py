@@ -182,6 +182,24 @@ def test_a_buffer_that_only_the_first_rank_sets(is_guarded, cohort_size, expecte
     assert run_ranks(2, warns_of_first_rank, is_guarded, cohort_size)[0] == expected
 
 
+def warns_of_a_late_write():
+    class Scaling(FollowsStepValue):
+        def on_train_batch_start(self, x, batch_idx):
+            self.scale.fill_(2 if batch_idx > 3 else 1)
+
+    (module := Scaling("epoch")).register_buffer("scale", torch.ones(1))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer = silent_trainer(FedAvgStrategy(num_clients=2), devices=2, max_epochs=1)
+        trainer.fit(module, ClientLoaders([DataLoader(torch.ones(size)) for size in (7, 1)]))
+    return any("changed the buffer 'scale'" in str(each.message) for each in caught)
+
+
+@pytest.mark.integration
+def test_a_buffer_that_only_a_large_client_gets_to_set_is_not_blamed_on_its_rank():
+    assert not run_ranks(2, warns_of_a_late_write)[0]
+
+
 def warns_of_hook(uses_outputs):
     class Adapting(Scored):
         def on_train_epoch_end(self):
