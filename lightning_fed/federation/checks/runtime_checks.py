@@ -145,6 +145,7 @@ def agree_on_monitors(federation: Federation, trainer: Trainer) -> None:
     metrics, logged = trainer.callback_metrics, {each.meta.name: each for each in (trainer._results or {}).values()}
     mine = {name: float(metrics[name]) for name in monitors if name is not None and name in metrics}
     ranks, are_new = zip(*federation.ranks.gather_plain([mine, [name for name in mine if name in logged]]))
+    shares_data = not federation.ranks.are_sites
     for name in sorted({*chain(*ranks)}):
         values = [values.get(name) for values in ranks]
         if len({*map(str, values)}) == 1:
@@ -152,10 +153,10 @@ def agree_on_monitors(federation: Federation, trainer: Trainer) -> None:
         problem = f"The monitored metric {name!r} differs between ranks ({values}; None: not logged)"
         fix = (
             "Log it in `validation_step`, where it is reduced over ranks, or with on_step=False, on_epoch=True"
-            f"{'' if federation.ranks.are_sites else ', or with sync_dist=True'}. For a score that is no mean over "
+            f"{', or with sync_dist=True' * shares_data}. For a score that is no mean over "
             "samples, such as AUC, use a torchmetrics object."
         )
-        if federation.ranks.are_sites or name not in are_new[0]:
+        if not (shares_data and name in are_new[0]):
             raise ValueError(f"{problem}, so they would save and stop at different times. {fix}")
         rank_zero_warn(
             f"The monitored metric {name!r} differs between ranks, so checkpoints, stopping and schedulers follow the "

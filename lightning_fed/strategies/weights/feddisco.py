@@ -53,6 +53,7 @@ class FedDisco(ClientWeights):
             self._shards = federation.shards
 
     def of(self, contributors: np.ndarray, federation: Federation) -> np.ndarray:
+        self.check_data(federation)
         classes = self._counts.shape[1]
         everybody = np.ones(classes) if self.target == "uniform" else self._counts.sum(axis=0)
         return self.weights(self._counts[contributors], everybody / everybody.sum())
