@@ -18,6 +18,11 @@ OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 PROGRAMS = {
+    "SAM repeats a minibatch of one sample from earlier in the window": (
+        "resume",
+        {"strategy": "econtrol", "clients": 5, "unequal": 30, "batchnorm": True}
+        | {"accumulate_grad_batches": 2, "sam": "callback"},
+    ),
     "a minibatch that was read for a round before which the epoch ends": (
         "resume",
         {"strategy": "econtrol", "data": "loaders", "save_at": 2, "ends_epoch": True},

@@ -78,6 +78,7 @@ class LocalStep:
         self.is_in_lightning = False
         self.applied_rates: tuple[float, ...] | None = None  # of the present turn's last update by Lightning
         self._first_rates: dict[tuple[int, str], tuple[float, ...]] = {}  # of the joint step's first client
+        self._with_single: set[int] = set()  # clients with one sample in a minibatch of the window, which SAM repeats
         self._rate_changes: set[bool] = set()  # whether its clients have changed the rates
         self._corrections: list[Callable[[Tensor, Tensor, Local], None]] = []
         self._norms = unsynchronized_norms(module, ranks.replicas is not None)
@@ -101,7 +102,9 @@ class LocalStep:
         self.bank.optimizer_attributes.begin_step(self.module.trainer)
         # All steps of the rounds 0, 1, 2, 4, 8, ..., and the first one of every round.
         self.bank.own.begin_step(compares_all=joint.index == 0 or joint.round & (joint.round - 1) == 0)
-        self.passes.begin_step(begins_window=joint.index % self.federation.sampler.work.accumulate == 0)
+        if begins_window := joint.index % self.federation.sampler.work.accumulate == 0:
+            self._with_single.clear()
+        self.passes.begin_step(begins_window=begins_window)
         correctors = *self.federation.rules, self.federation.algorithm  # callbacks may have added rules
         self._corrections = [each.correct for each in correctors if each.corrects]
 
@@ -178,8 +181,9 @@ class LocalStep:
     def _for_minibatch(self, part: ClientBatch, context: AbstractContextManager[Any]) -> AbstractContextManager[Any]:
         """A batch size of 1 stays BatchNorm's error, since its statistics would never be estimated."""
         is_single = self._norms and part.batch is not None and batch_size_of(part.batch) == 1
-        is_last = is_single and (self.federation.sampler.work.batch_size > 1 or self.federation.sources is not None)
-        return with_running_statistics(self._norms, context) if is_last else context
+        if is_single and (self.federation.sampler.work.batch_size > 1 or self.federation.sources is not None):
+            self._with_single.add(part.client)
+        return with_running_statistics(self._norms, context) if part.client in self._with_single else context
 
     def lean(self, step: Callable[..., Any]) -> Callable[..., Any]:
         """The ``training_step`` without the precision's context, if that does nothing."""
