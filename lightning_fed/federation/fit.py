@@ -29,6 +29,7 @@ from lightning_fed.federation.rounds.ends import start_phase, start_round
 from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.rounds.written import take_over_written
 from lightning_fed.federation.steps.client_rates import scale_rates
+from lightning_fed.federation.steps.hooks_in_use import federated_state_keys
 from lightning_fed.federation.steps.joint_step import JointStep
 
 
@@ -167,7 +168,8 @@ class Fit:
             join_auxiliary(module, listed)
             check_training(self.federation, module)
             bank.put_away()
-            bank.training.replace(optimizers, {each: name for name, each in module.named_parameters()})
+            names = {each: name for name, each in module.named_parameters()}
+            bank.training.replace(optimizers, names, federated_state_keys(module))
             scale_rates(self.federation, optimizers, self.patches)
 
     def worker_results(self) -> dict[str, Any]:

@@ -32,7 +32,7 @@ NOT_ALONE = (
     *("robust", "attack", "compressor", "weight_rule", "cohort_rule", "federation_monitor", "isolation", "monitor"),
     *("shuffle", "dropout", "random_hook", "draws", "augment", "sampler", "averaging", "precision", "overfit_batches"),
 )
-# SWA may average only the untrained model of their first round.
+# An average may cover only the untrained model of their first round.
 DELAYED = AsynchronousStrategy, OverlappedStrategy, FedLExStrategy, FedAMDStrategy
 # EControl has whole accumulation windows, takes zero for a missing gradient, and finishes a pass in the next epoch.
 UNLIKE_ECONTROL = {
@@ -228,7 +228,8 @@ class Trial:
         shares_no_weight = self.p["strategy"] in ("fedins", "fedproto", "fedsa", "local")
         is_personal = run.evaluate == "personal" or shares_no_weight
         has_no_round = any("ended within round 0" in text or "server's first update" in text for text in run.warnings)
-        has_no_round |= "swa" in self.p and len(run.lengths) == 2 and issubclass(strategy_class(self.p), DELAYED)
+        averages_once = ("swa" in self.p and len(run.lengths) == 2) or ("averaging" in self.p and run.global_step <= 2)
+        has_no_round |= averages_once and issubclass(strategy_class(self.p), DELAYED)
         is_unset = shares_no_weight or has_no_round or any("is infinite, as at" in text for text in run.warnings)
         finite = without(run.weights, "causal", *["observer.min_val", "observer.max_val"] * is_unset)
         if not all(value.isfinite().all() for value in finite.values()):

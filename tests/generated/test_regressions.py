@@ -18,6 +18,14 @@ OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 PROGRAMS = {
+    "Grokfast's state of pruned parameters outlasts the optimizer": (
+        "alone",
+        {"strategy": "fedavg", "grokfast": True, "pruning": "masks", "reconfigures": True},
+    ),
+    "the median's estimate ends with the optimizer": (
+        "alone",
+        {"strategy": "fedavg", "gradient_callback": "median", "own_backward": True, "reconfigures": True},
+    ),
     "a new client's head is not saved": ("observers", {"strategy": "fedper", "ramp": True, "new_clients": 1}),
     "SAM repeats a minibatch of one sample from earlier in the window": (
         "resume",

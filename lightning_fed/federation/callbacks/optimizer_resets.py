@@ -14,7 +14,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.optimizer_state import ADDED
 from lightning_fed.federation.clients.united_values import as_numbers
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.steps.hooks_in_use import is_in_use
+from lightning_fed.federation.steps.hooks_in_use import federated_state_keys, is_in_use
 from lightning_fed.module_state.shared_values import is_users
 from lightning_fed.module_state.tensor_subclasses import local_part
 
@@ -28,8 +28,7 @@ def share_optimizer_resets(federation: Federation, module: LightningModule, patc
     training, is_private = federation.bank.training, federation.algorithm.hides_clients
     is_only_state = federation.num_clients == 1 or federation.algorithm.one_model
     callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
-    # Without a federation these are not in the state, so a reset leaves them alone.
-    kept = {ADDED, *(key for callback in callbacks for key in getattr(callback, "_federated_state_keys", ()))}
+    kept = {ADDED, *federated_state_keys(module)}
 
     def shared(hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         watched = []

@@ -49,12 +49,15 @@ def fresh_state(initial: Any) -> OptimizerState:
     return state
 
 
-def callback_state(states: list[OptimizerState], names: Mapping[Tensor, str], optimizer: Optimizer) -> OptimizerState:
+def callback_state(
+    states: list[OptimizerState], names: Mapping[Tensor, str], keys: set[str], optimizer: Optimizer
+) -> OptimizerState:
     """What callbacks keep for an optimizer's parameters in other optimizers' states, as ``state[key][name]``."""
-    held = {names.get(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    held = {names.get(parameter, "") for group in optimizer.param_groups for parameter in group["params"]}
+    held |= {name.removesuffix("_orig") for name in held}  # as before pruning
     found: OptimizerState = defaultdict(dict)
     for key, entries in (item for state in states for item in state.items()):
-        for name in entries if isinstance(key, str) and isinstance(entries, dict) else ():
+        for name in entries if key in keys else ():
             if name in held:
                 found[key][name] = entries[name]
     return found

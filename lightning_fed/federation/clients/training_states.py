@@ -98,12 +98,13 @@ class TrainingStates:
         self._scales: dict[int, tuple[Tensor, Tensor]] = {}
         self._are_spent = False  # the parameters' gradients have been applied, and remain only for hooks to read
 
-    def replace(self, optimizers: list[Optimizer], names: Mapping[Tensor, str]) -> None:
+    def replace(self, optimizers: list[Optimizer], names: Mapping[Tensor, str], keys: set[str]) -> None:
         """Use these optimizers from now on. Clients keep their states in those that stay, and those of callbacks.
 
         Args:
             optimizers: no client may be bound to the earlier ones.
             names: of the module's parameters.
+            keys: of what callbacks keep in the optimizer's state only in a federation.
         """
         self._look_up_all()
         earlier = {id(optimizer): number for number, optimizer in enumerate(self.optimizers)}
@@ -120,7 +121,7 @@ class TrainingStates:
         self._keys_of_weights = carried(self._keys_of_weights, lambda optimizer: keys_of_weights(optimizer.state))
         for of_clients in (self._states, *self._of_other_models.values()):
             for client, states in [*of_clients.items()]:
-                of_callbacks = carried([{}] * len(states), partial(callback_state, states, names))
+                of_callbacks = carried([{}] * len(states), partial(callback_state, states, names, keys))
                 of_clients[client] = carried(states, lambda optimizer: fresh_state(optimizer.state))
                 for state, entries in zip(of_clients[client], of_callbacks):
                     state.update(entries)

@@ -68,6 +68,12 @@ def overridden_in_callbacks(module: LightningModule, hooks: tuple[str, ...]) -> 
     ]
 
 
+def federated_state_keys(module: LightningModule) -> set[str]:
+    """What callbacks keep in ``optimizer.state`` only in a federation, and so outlasts a reset or a new optimizer."""
+    callbacks: list[Callback] = module.trainer.callbacks  # type: ignore[attr-defined]
+    return {key for callback in callbacks for key in getattr(callback, "_federated_state_keys", ())}
+
+
 def has_transfer_hooks(owner: Any) -> bool:
     """Whether a module or a data module, which may be None, takes part in moving minibatches to the device."""
     return owner is not None and any(is_in_use(hook, owner) for hook in TRANSFER)
