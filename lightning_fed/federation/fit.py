@@ -168,7 +168,7 @@ class Fit:
             join_auxiliary(module, listed)
             check_training(self.federation, module)
             bank.put_away()
-            names = {each: name for name, each in module.named_parameters()}
+            names: dict[Any, str] = {each: name for name, each in module.named_parameters()}
             bank.training.replace(optimizers, names, federated_state_keys(module))
             scale_rates(self.federation, optimizers, self.patches)
 

@@ -25,7 +25,8 @@ def unsynchronized_norms(module: LightningModule, has_replicas: bool) -> list[_B
 def with_running_statistics(layers: Sequence[_BatchNorm], context: AbstractContextManager[Any]) -> Iterator[None]:
     """Enter a context in which a layer that gets one value per channel works as in evaluation, or returns its bias."""
     with Patches() as patches, context:
-        for kind in {*map(type, layers)}:  # a step may copy layers, and an instance's patch would call the original
+        # A step may copy layers, and a patch of the instance would call the original.
+        for kind in {type(layer) for layer in layers}:
             patches.set(kind, "forward", partialmethod(normalize, kind.forward))
         yield
 
