@@ -75,13 +75,13 @@ class Replay:
         self._unperturbed: list[Tensor] = []
         self._found: Snapshot | None = None  # the module's objects, while steps replace none of them
 
-    def record(self, batch: Any, *, with_random: bool = True) -> Recording:
-        """Save what a step is about to see."""
+    def record(self, batch: Any, *, with_random: bool = True, is_first: bool = False) -> Recording:
+        """Save what a step is about to see. A client's first one may initialize weights, although others write none."""
         self.learn()
         recording = Recording(
             batch,
             self._snapshot(batch),
-            None if self._writes_weights is False else self.copy_weights(),
+            None if self._writes_weights is False and not is_first else self.copy_weights(),
             random_state(self.module) if with_random else None,
             [metric._update_count for metric in self._scores],
             {weight: weight.requires_grad for weight in self.weights},

@@ -18,6 +18,11 @@ OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 PROGRAMS = {
+    "under SAM, a client initializes weights in its first step after resuming": (
+        "resume",
+        {"strategy": "fedavg", "seed": 15, "cohort_size": 3, "accumulate_grad_batches": 2}
+        | {"sam": "callback", "initializes": True},
+    ),
     "Grokfast's state of pruned parameters outlasts the optimizer": (
         "alone",
         {"strategy": "fedavg", "grokfast": True, "pruning": "masks", "reconfigures": True},

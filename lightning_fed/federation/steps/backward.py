@@ -85,7 +85,8 @@ class Backward:
         """Run a ``training_step`` so that the rule can repeat it."""
         is_manual = not self._module.automatic_optimization
         replay = self._replay = self._replay or Replay(self._module, self._bank.parameters)
-        recording = replay.record(batch, with_random=is_manual or self.uses_hooks)
+        is_first = not (self.part.index or self._federation.turns[self.part.client])
+        recording = replay.record(batch, with_random=is_manual or self.uses_hooks, is_first=is_first)
         self._first = FirstPass(step, recording, self.seed, self.part.weight)
         self.manual = ManualReplay(self._replay, step, recording) if is_manual else None
         try:
