@@ -332,15 +332,7 @@ class Algorithm(ABC):
 
     def consensus_buffers(self, buffers: Tensor, exchange: Exchange) -> Tensor:
         """The float buffers of that model, ``[B]``."""
-        return self._mean_of_trained(buffers, exchange)
-
-    def _mean_of_trained(self, rows: Tensor, exchange: Exchange) -> Tensor:
-        """Without the new clients, whose data must not reach the saved model."""
-        if not self.new_clients:
-            return exchange.mean(rows)
-        is_trained = np.isin(np.arange(exchange.layout.num_clients), exchange.holders)
-        is_trained[-self.new_clients :] = False
-        return exchange.mean(rows, is_trained / max(is_trained.sum(), 1))
+        return exchange.mean(buffers)
 
     def client_models(self, rows: Tensor) -> Tensor:
         """What ``evaluate="clients"`` measures, ``[C, P]``: by default the clients' rows."""

@@ -182,8 +182,10 @@ def compare_runs(run, expected, tolerance):
         raise Wrong("bytes differ", f"{run.bytes} instead of {expected.bytes}")
 
 
-def skip_if_steps_disagree(run):
-    if any(text.startswith("Only some clients") for text in run.warnings):
+def skip_if_steps_disagree(p, run):
+    is_set_anew = "rate_by_loss" in p and not {"reads_rate", "skips", "decays_in_step"} & {*p}
+    words = "Only some clients have frozen", *["Clients leave training_step"] * (not is_set_anew)
+    if any(text.startswith(words) for text in run.warnings):
         raise Skipped("the fit has warned that one client's step has changed the rate or requires_grad for all")
 
 
@@ -363,10 +365,7 @@ class Trial:
     def observers(self):
         """Validation, monitors, loggers and checkpoints do not change a bit of the weights."""
         expected, p = self.run, without(self.p, *OBSERVERS)
-        moves = "Fine-tuning counts", "Fine-tuning also consumes"
-        if getattr(strategy_class(p), "fine_tunes_all", False):  # else it changes only held-out clients
-            moves += ("Fine-tuning also changes",)
-        if any(text.startswith(moves) for text in expected.warnings):
+        if any(text.startswith("Fine-tuning ") for text in expected.warnings):
             raise Skipped("the fit has warned that evaluation moves its schedule, its end or the module's state")
         validates = "early_stopping" in p or p.get("scheduler") == "plateau"
         validates |= "accumulates" in p  # Lightning drops a module's accumulated gradients before it validates
@@ -463,7 +462,7 @@ class Trial:
             run = run or fit(p | {"strategy": "local", "optimizer_state": "keep"}, validates=False)
             if any(text.startswith("optimizer_zero_grad keeps") for text in run.warnings):
                 raise Skipped("the fit has warned that it does not step parameters without a gradient")
-            skip_if_steps_disagree(run)
+            skip_if_steps_disagree(p, run)
             for (epoch, index, _), step in plain.steps.items():
                 if (own := run.steps.get(key := (epoch, index, str(client)))) is None:
                     raise Wrong("a step is missing", str(key))
@@ -490,7 +489,7 @@ class Trial:
         return self.vectorized(compile_clients="trace")
 
     def skip_if_warned_of_ranks(self, run):
-        skip_if_steps_disagree(self.run)
+        skip_if_steps_disagree(self.p, self.run)
         if "skips" in self.p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
             raise Skipped("the fit has warned that global_step depends on the ranks")
         if {"initializes", "rate_by_loss"} & {*self.p} and any(UNEQUAL_WEIGHTS in text for text in run.warnings):

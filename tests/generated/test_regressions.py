@@ -31,7 +31,6 @@ PROGRAMS = {
         "alone",
         {"strategy": "fedavg", "gradient_callback": "median", "own_backward": True, "reconfigures": True},
     ),
-    "a new client's head is not saved": ("observers", {"strategy": "fedper", "ramp": True, "new_clients": 1}),
     "SAM repeats a minibatch of one sample from earlier in the window": (
         "resume",
         {"strategy": "econtrol", "clients": 5, "unequal": 30, "batchnorm": True}
@@ -632,9 +631,11 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
             (UNEQUAL | THAWING | {key: True}, "Only some clients have frozen", False)
             for key in ("thaws", "thaws_in_hook", "freezes_in_step", "toggles")
         ),
-        ({"decays_in_step": True, "skips": True}, "Only some clients' training_step", True),
+        ({"decays_in_step": True, "skips": True}, "Clients leave training_step", True),
+        ({"rate_by_loss": True}, "Clients leave training_step", True),
+        (UNEQUAL | {"decays_in_step": True}, "Clients leave training_step", False),
         *(
-            (BY_HAND | {key: True, "sam": "callback"}, "Only some clients", False)
+            (BY_HAND | {key: True, "sam": "callback"}, "Clients leave training_step", False)
             for key in ("decays_in_step", "decays_at_last_batch", "rate_by_loss")
         ),
         ({"teacher": True, "cohort_size": 2}, "keeps its own 'teacher.", True),

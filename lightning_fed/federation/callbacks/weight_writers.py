@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable
 from contextlib import redirect_stdout, suppress
 from functools import partial
+from threading import get_ident
 from types import FunctionType
 from typing import Any
 
@@ -79,7 +80,7 @@ def changes_filled(
         attributes = Snapshot({id(module)}, copies=False)
         attributes.add_attributes(callback)
         for owner in (builtins, io):
-            patches.wrap(owner, "open", open_without_writing)
+            patches.wrap(owner, "open", partial(open_without_writing, get_ident()))
         with suppress(Exception), redirect_stdout(io.StringIO()):
             getattr(callback, name)(trainer, module, *outputs, None, 0)  # the hook does not read the batch
         keeps_base = all(torch.equal(summary_of(each.detach()), before) for each, before in summaries.items())
@@ -87,9 +88,11 @@ def changes_filled(
         return keeps_rest and any(bool((parameter != value).any()) for parameter in filled)
 
 
-def open_without_writing(open_file: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-    """A monitor must not record the dummy weights."""
-    return open_file(file if {*mode} <= {*"rbt"} else os.devnull, mode, *args, **kwargs)
+def open_without_writing(
+    thread: int, open_file: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any
+) -> Any:
+    """A monitor must not record the dummy weights. Other threads, such as a logger's, go on writing."""
+    return open_file(file if {*mode} <= {*"rbt"} or get_ident() != thread else os.devnull, mode, *args, **kwargs)
 
 
 def state_of(callback: Callback, name: str, skip: set[int]) -> Snapshot:

@@ -85,7 +85,7 @@ class Consensus:
         return function(rows, self.federation.exchange)
 
     def _personal_mean(self, rows: Tensor) -> Tensor:
-        return self.federation.algorithm._mean_of_trained(rows, self.federation.exchange)
+        return self.federation.exchange.mean(rows)
 
     def _buffers(self, rows: Tensor) -> Tensor:
         mean, ranks = self._reduce(self.federation.algorithm.consensus_buffers, rows), self.federation.ranks

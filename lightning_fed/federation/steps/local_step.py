@@ -79,7 +79,7 @@ class LocalStep:
         self.applied_rates: tuple[float, ...] | None = None  # of the present turn's last update by Lightning
         self._first_rates: dict[tuple[int, str], tuple[float, ...]] = {}  # of the joint step's first client
         self._with_single: set[int] = set()  # clients with one sample in a minibatch of the window, which SAM repeats
-        self._rate_changes: set[bool] = set()  # whether its clients have changed the rates
+        self._rate_changes: set[object] = set()  # of its clients' steps
         self._corrections: list[Callable[[Tensor, Tensor, Local], None]] = []
         self._norms = unsynchronized_norms(module, ranks.replicas is not None)
         self._tried: Optimizer | None = None
@@ -131,12 +131,15 @@ class LocalStep:
             step = self.joint.index // self.federation.sampler.work.accumulate
             self.federation.position.applied_rates.record(step, self.bank.training.optimizers, only)
 
-    def _note_rate_change(self, has_changed: bool) -> None:
-        self._rate_changes.add(has_changed)
+    def _note_rate_change(self, before: tuple[float, ...]) -> None:
+        """Under manual optimization only whether there is one: an optimizer may have set its client's own rate."""
+        after = self.rates()
+        self._rate_changes.add(after != before and (after if self.module.automatic_optimization else True))
         if len(self._rate_changes) > 1:
             warnings.warn(
-                "Only some clients' training_step has changed the learning rate, but all clients of a rank go on from "
-                "the last one's. Change it in every step alike, also in one that returns early.",
+                "Clients leave training_step with different learning rates, but all clients of a rank begin the next "
+                "step with the last one's. If a step reads, scales or keeps that rate, store it in an attribute of the "
+                "module, and assign it at the start of every step.",
                 stacklevel=1,
             )
 
@@ -245,7 +248,7 @@ class LocalStep:
             before = self.rates()
             output = self.flags.run_alone(self.part.client, run, self.passes.is_second, is_first)
             if not (self.part.is_last or self.passes.is_second):  # a last step may do what others do later
-                self._note_rate_change(self.rates() != before)
+                self._note_rate_change(before)
         if not self.passes.is_repeating():
             self.passes.manual = None  # the step is over, so rows may grow
         self.follow_changes()
