@@ -41,7 +41,6 @@ def each_client(
     """
     bank, results, key = federation.bank, [], (federation.seed, federation.round)
     models = rows if rows is None or rows.dim() == 2 else rows.expand(len(bank.present), -1)
-    knows_state = federation.round and bank.own.is_training  # so `without_traces` gives each client a copy of it
     with restored_modes(module), bank.without_traces():
         module.eval()
         for client in clients:
@@ -53,7 +52,7 @@ def each_client(
                 theirs = buffers if buffers.dim() == 1 else buffers[bank.slot(client)]
                 bank.buffers.bind(theirs.to(bank.placement.compute))
             bank.rows.align()
-            with isolated(module, attributes=not knows_state, freezes_metrics=True):  # while it has this client's
+            with isolated(module, freezes_metrics=True):  # while it has this client's
                 seed_generators(derive_seed(Stream.CLIENT_PASS, *key, client), module.device)  # for augmentation
                 results.append(mean_over(load(client), len(federation.shards[client]), module, function))
             bank.bind_nothing()
