@@ -184,7 +184,7 @@ def compare_runs(run, expected, tolerance):
 
 def skip_if_steps_disagree(p, run):
     is_set_anew = "rate_by_loss" in p and not {"reads_rate", "skips", "decays_in_step"} & {*p}
-    words = "Only some clients have frozen", *["Clients leave training_step"] * (not is_set_anew)
+    words = "Only some clients have frozen", *["Clients end a step"] * (not is_set_anew)
     if any(text.startswith(words) for text in run.warnings):
         raise Skipped("the fit has warned that one client's step has changed the rate or requires_grad for all")
 

@@ -18,6 +18,10 @@ OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 PROGRAMS = {
+    "the choice of a cohort changes an attribute that no step has changed yet": (
+        "resume",
+        {"strategy": "fedavg", "participation": True, "overfit_batches": 2, "keeps_replaced": True},
+    ),
     "under SAM, a client initializes weights in its first step after resuming": (
         "resume",
         {"strategy": "fedavg", "seed": 15, "cohort_size": 3, "accumulate_grad_batches": 2}
@@ -631,11 +635,11 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
             (UNEQUAL | THAWING | {key: True}, "Only some clients have frozen", False)
             for key in ("thaws", "thaws_in_hook", "freezes_in_step", "toggles")
         ),
-        ({"decays_in_step": True, "skips": True}, "Clients leave training_step", True),
-        ({"rate_by_loss": True}, "Clients leave training_step", True),
-        (UNEQUAL | {"decays_in_step": True}, "Clients leave training_step", False),
+        ({"decays_in_step": True, "skips": True}, "Clients end a step", True),
+        ({"rate_by_loss": True}, "Clients end a step", True),
+        (UNEQUAL | {"decays_in_step": True}, "Clients end a step", False),
         *(
-            (BY_HAND | {key: True, "sam": "callback"}, "Clients leave training_step", False)
+            (BY_HAND | {key: True, "sam": "callback"}, "Clients end a step", False)
             for key in ("decays_in_step", "decays_at_last_batch", "rate_by_loss")
         ),
         ({"teacher": True, "cohort_size": 2}, "keeps its own 'teacher.", True),

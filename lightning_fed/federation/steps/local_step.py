@@ -79,7 +79,8 @@ class LocalStep:
         self.applied_rates: tuple[float, ...] | None = None  # of the present turn's last update by Lightning
         self._first_rates: dict[tuple[int, str], tuple[float, ...]] = {}  # of the joint step's first client
         self._with_single: set[int] = set()  # clients with one sample in a minibatch of the window, which SAM repeats
-        self._rate_changes: set[object] = set()  # of its clients' steps
+        self._rates_before: tuple[float, ...] = ()  # the latest `training_step`
+        self._rate_changes: dict[str, set[object]] = {}  # by the clients of the joint step, up to each moment
         self._corrections: list[Callable[[Tensor, Tensor, Local], None]] = []
         self._norms = unsynchronized_norms(module, ranks.replicas is not None)
         self._tried: Optimizer | None = None
@@ -109,7 +110,7 @@ class LocalStep:
         self._corrections = [each.correct for each in correctors if each.corrects]
 
     def move_to(self, joint: JointBatch, batch_idx: int) -> None:
-        self.joint, self.batch_idx, self._first_rates, self._rate_changes = joint, batch_idx, {}, set()
+        self.joint, self.batch_idx, self._first_rates, self._rate_changes = joint, batch_idx, {}, {}
         self.step_arguments = (batch_idx,) if self.takes_batch_idx else ()
         self.bank.training.drop_spent()
         self.bank.sync()  # a client that stays bound must round like one that is bound again
@@ -131,13 +132,15 @@ class LocalStep:
             step = self.joint.index // self.federation.sampler.work.accumulate
             self.federation.position.applied_rates.record(step, self.bank.training.optimizers, only)
 
-    def _note_rate_change(self, before: tuple[float, ...]) -> None:
+    def _note_rate_change(self, moment: str) -> None:
         """Under manual optimization only whether there is one: an optimizer may have set its client's own rate."""
-        after = self.rates()
-        self._rate_changes.add(after != before and (after if self.module.automatic_optimization else True))
-        if len(self._rate_changes) > 1:
+        if self.part is None or self.part.is_last or self.passes.is_second:  # a last step may do what others do later
+            return
+        now, changes = self.rates(), self._rate_changes.setdefault(moment, set())
+        changes.add(now != self._rates_before and (now if self.module.automatic_optimization else True))
+        if len(changes) > 1:
             warnings.warn(
-                "Clients leave training_step with different learning rates, but all clients of a rank begin the next "
+                "Clients end a step with different learning rates, but all clients of a rank begin the next "
                 "step with the last one's. If a step reads, scales or keeps that rate, store it in an attribute of the "
                 "module, and assign it at the start of every step.",
                 stacklevel=1,
@@ -245,10 +248,9 @@ class LocalStep:
             output = step(*args, **kwargs)
         else:
             run, is_first = partial(step, *args, **kwargs), not self.federation.position.previous_step
-            before = self.rates()
+            self._rates_before = self._rates_before if self.passes.is_second else self.rates()
             output = self.flags.run_alone(self.part.client, run, self.passes.is_second, is_first)
-            if not (self.part.is_last or self.passes.is_second):  # a last step may do what others do later
-                self._note_rate_change(before)
+            self._note_rate_change("after the forward pass")
         if not self.passes.is_repeating():
             self.passes.manual = None  # the step is over, so rows may grow
         self.follow_changes()
@@ -276,6 +278,8 @@ class LocalStep:
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Let rules and the algorithm correct the gradients that the optimizer is going to use."""
+        if self.hooks_in_use and self.module.automatic_optimization:
+            self._note_rate_change("before the update")
         if self.stepped is not None or self.hooks_in_use or self.federation.single_step_required_by:
             self._record_rates(optimizer)  # user code may have changed them
             self._compare_rates(optimizer, "before hooks")
