@@ -1,6 +1,7 @@
 """The promises that are checked on a program; each is a method of ``Trial``."""
 
 import math
+from contextlib import contextmanager
 from functools import cached_property
 
 import torch
@@ -182,11 +183,21 @@ def compare_runs(run, expected, tolerance):
         raise Wrong("bytes differ", f"{run.bytes} instead of {expected.bytes}")
 
 
-def skip_if_steps_disagree(p, run):
+@contextmanager
+def unless_warned(run, *words):
+    """Inside, a difference counts only if the fit has given no warning that begins with one of these."""
+    try:
+        yield
+    except Wrong as error:
+        if text := next((text for text in run.warnings if text.startswith(words)), None):
+            raise Skipped(f"the fit has warned: {text[:60]}") from error
+        raise
+
+
+def of_unequal_steps(p):
+    """The warnings that one client's step has changed requires_grad or the rate for all."""
     is_set_anew = "rate_by_loss" in p and not {"reads_rate", "skips", "decays_in_step"} & {*p}
-    words = "Only some clients have frozen", *["Clients end a step"] * (not is_set_anew)
-    if any(text.startswith(words) for text in run.warnings):
-        raise Skipped("the fit has warned that one client's step has changed the rate or requires_grad for all")
+    return "Only some clients have frozen", *["Clients end a step"] * (not is_set_anew)
 
 
 class Trial:
@@ -348,7 +359,8 @@ class Trial:
         if any("so this one step is inexact" in text or "can omit the last" in text for text in run.warnings):
             raise Skipped("the resumed fit has warned that it differs")
         self.skip_if_warned_of_ranks(run)
-        compare_weights(run, self.run.weights, 1e-6)
+        with unless_warned(self.run, *of_unequal_steps(self.p)):
+            compare_weights(run, self.run.weights, 1e-6)
 
     def evaluated(self):
         """After the fit, ``validate`` repeats the last validation, also from a checkpoint."""
@@ -365,13 +377,17 @@ class Trial:
     def observers(self):
         """Validation, monitors, loggers and checkpoints do not change a bit of the weights."""
         expected, p = self.run, without(self.p, *OBSERVERS)
-        if any(text.startswith("Fine-tuning ") for text in expected.warnings):
+        moves = "Fine-tuning counts", "Fine-tuning also consumes"
+        if getattr(strategy_class(p), "fine_tunes_all", False):  # else it changes only held-out clients
+            moves += ("Fine-tuning also changes",)
+        if any(text.startswith(moves) for text in expected.warnings):
             raise Skipped("the fit has warned that evaluation moves its schedule, its end or the module's state")
         validates = "early_stopping" in p or p.get("scheduler") == "plateau"
         validates |= "accumulates" in p  # Lightning drops a module's accumulated gradients before it validates
         if not validates:
             p = without(p, *VALIDATION, *["evaluate"] * (p.get("evaluate") != "personal"))
-        compare_weights(fit(p, records=False, validates=validates), expected.weights, 0)
+        with unless_warned(expected, "Fine-tuning also changes"):  # the mean of the heads includes theirs
+            compare_weights(fit(p, records=False, validates=validates), expected.weights, 0)
 
     @staticmethod
     def same_as(other, run, tolerance):
@@ -462,11 +478,11 @@ class Trial:
             run = run or fit(p | {"strategy": "local", "optimizer_state": "keep"}, validates=False)
             if any(text.startswith("optimizer_zero_grad keeps") for text in run.warnings):
                 raise Skipped("the fit has warned that it does not step parameters without a gradient")
-            skip_if_steps_disagree(p, run)
             for (epoch, index, _), step in plain.steps.items():
                 if (own := run.steps.get(key := (epoch, index, str(client)))) is None:
                     raise Wrong("a step is missing", str(key))
-                compare_metrics({"loss": own.loss}, {"loss": step.loss}, 1e-8, key)
+                with unless_warned(run, *of_unequal_steps(p)):
+                    compare_metrics({"loss": own.loss}, {"loss": step.loss}, 1e-8, key)
 
     def rewritten(self):
         """Another way to write the program gives the same weights."""
@@ -489,7 +505,6 @@ class Trial:
         return self.vectorized(compile_clients="trace")
 
     def skip_if_warned_of_ranks(self, run):
-        skip_if_steps_disagree(self.p, self.run)
         if "skips" in self.p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
             raise Skipped("the fit has warned that global_step depends on the ranks")
         if {"initializes", "rate_by_loss"} & {*self.p} and any(UNEQUAL_WEIGHTS in text for text in run.warnings):
@@ -509,7 +524,8 @@ class Trial:
             run.logged.pop("train_loss_step", None)  # includes padding, or was not known to be the last and shared
         if options and "unequal" in self.p:  # with batch_size=1, a minibatch that one replica pads has half the weight
             run.logged = without(run.logged, "train_bias", "train_gradient")
-        self.same_as(self.run, run, 1e-6)
+        with unless_warned(self.run, *of_unequal_steps(self.p)):
+            self.same_as(self.run, run, 1e-6)
 
     def replicas(self):
         """Two ranks that share each client, with half the batch size, equal one."""
