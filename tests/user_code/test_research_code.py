@@ -67,12 +67,12 @@ def test_a_copy_of_batch_norm_is_its_own_layer_on_a_minibatch_of_one_task():
     assert_close(federated.state_dict(), plain.state_dict(), rtol=0, atol=1e-12)
 
 
-def test_an_optimizer_without_state_may_serve_as_a_template():
+def test_an_unknown_optimizer_is_refused_also_without_state():
+    """Its steps would get neither DP-SGD's noise nor an algorithm's corrections."""
     module = Regression()
     module.inner = torch.optim.SGD(module.parameters(), 0.01)
-    fit(module)
-    fit(expected := Regression())
-    assert_close(module.state_dict(), expected.state_dict(), rtol=0, atol=0)
+    with pytest.raises(ValueError, match="configure_optimizers has not returned"):
+        fit(module)
 
 
 @pytest.mark.parametrize("hook", ["on_fit_start", "on_sanity_check_start", "on_validation_end", "on_train_start"])

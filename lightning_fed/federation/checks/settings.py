@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch.distributed as dist
-from torch.optim import SGD, Optimizer
+from torch.optim import Optimizer
 
 from lightning_fed._lightning import LightningModule, _MockOptimizer, is_param_in_hook_signature
 from lightning_fed.checks import check_kinds, check_names, given
@@ -161,12 +161,7 @@ def check_stepped(federation: Federation, module: LightningModule) -> None:
         return
     optimizers = with_inner(module.trainer.optimizers)
     for name, value in vars(module).items():
-        is_stateless = type(value) is SGD and not any(group["momentum"] for group in value.param_groups)
-        if (
-            isinstance(value, Optimizer)
-            and not is_stateless
-            and not any(value is optimizer for optimizer in optimizers)
-        ):
+        if isinstance(value, Optimizer) and not any(value is optimizer for optimizer in optimizers):
             raise ValueError(
                 f"{type(module).__name__}.{name} is an optimizer that configure_optimizers has not returned, so "
                 "clients would share its state: return it there, and step it in manual optimization."
