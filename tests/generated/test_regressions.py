@@ -17,7 +17,12 @@ DIVIDES_BY_RATE = "scaffold", "dadao"
 OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
+STOPPED = {"strategy": "fedavg", "unequal": 80, "cohort_size": 2, "max_steps": 5, "save": "shorter_fit"}
 PROGRAMS = {
+    "EarlyStopping forgets the score of a round that a shorter fit has cut": (
+        "resume",
+        STOPPED | {"drop_last": True, "val_check_interval": 0.5, "check_val_every_n_epoch": 2, "early_stopping": True},
+    ),
     "a hook ends an epoch while a request to stop waits for min_steps": (
         "alone",
         {"strategy": "fedavg", "data": "unpartitioned", "val_check_interval": 0.5, "early_stopping": True}
@@ -600,8 +605,9 @@ def test_resuming_a_stopped_fit_warns_about_the_modules_own_entries(in_tmp_path)
 
 
 @pytest.mark.integration
-def test_a_late_client_refuses_ida_before_the_first_step(in_tmp_path):
-    verdict = Trial({"strategy": "fedbuff", "unequal": 72, "weight_rule": "IDA"}, ["runs"], None).verdicts()["runs"]
+@pytest.mark.parametrize("options", [{"unequal": 72}, {"accumulate_grad_batches": 3, "max_steps": 7}])
+def test_a_late_client_refuses_ida_before_the_first_step(options, in_tmp_path):
+    verdict = Trial({"strategy": "fedbuff", "weight_rule": "IDA", **options}, ["runs"], None).verdicts()["runs"]
     assert verdict.outcome == "refused" and "needs synchronous rounds" in verdict.kind
 
 

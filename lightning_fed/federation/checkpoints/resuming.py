@@ -203,6 +203,7 @@ class FederationCheckpoint:
             return
         entries, weights = dict(last_step["entries"]), checkpoint.get("current_model_state", checkpoint["state_dict"])
         weights.update(entries.pop("state_dict", {}))
+        checkpoint.get("callbacks", {}).update(entries.pop("callbacks", {}))
         checkpoint.update(entries)
         self.header.update(last_step["header"])
         self.reads_last_step = has_files

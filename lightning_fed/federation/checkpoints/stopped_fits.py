@@ -14,8 +14,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from lightning_fed._lightning import LightningModule, Trainer, apply_to_collection, is_overridden, rank_zero_warn
+from lightning_fed._lightning import (
+    EarlyStopping,
+    LightningModule,
+    Trainer,
+    apply_to_collection,
+    is_overridden,
+    rank_zero_warn,
+)
 from lightning_fed.federation.algorithm import AUXILIARY
 from lightning_fed.federation.checkpoints.disks import Disk
 from lightning_fed.federation.checkpoints.resaved_files import weights_checksum
@@ -133,12 +141,21 @@ def trainer_state(trainer: Trainer) -> dict[str, Any]:
         "optimizer_states": [trainer.strategy.optimizer_state(optimizer) for optimizer in trainer.optimizers],
         "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
     }
+    stoppers = [each for each in vars(trainer)["callbacks"] if isinstance(each, EarlyStopping)]
+    if stoppers or any(isinstance(config.scheduler, ReduceLROnPlateau) for config in trainer.lr_scheduler_configs):
+        state["callbacks"] = {each.state_key: each.state_dict() for each in stoppers}
     copied: dict[str, Any] = apply_to_collection(state, Tensor, lambda tensor: tensor.detach().clone())
     progress = copy.deepcopy(copied["loops"]["fit_loop"]["epoch_loop.batch_progress"])
     for counts in (progress["total"], progress["current"]):
         counts["completed"] -= 1
     copied["loops"]["fit_loop"]["epoch_loop.batch_progress"] = progress
     return copied
+
+
+def keeps_last_validation(checkpoint: dict[str, Any]) -> bool:
+    """Whether a stopped fit's validation after its last step counts. If scores steer training, it is repeated."""
+    last_step = checkpoint.get(KEY, {}).get(LAST_STEP)
+    return last_step is not None and "callbacks" not in last_step["entries"]
 
 
 def goes_on_after(checkpoint: dict[str, Any], trainer: Trainer) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import ceil
+
 import numpy as np
 
 from lightning_fed._lightning import EarlyStopping, Timer, Trainer
@@ -23,7 +25,11 @@ def active_clients(sampler: ClientBatchSampler, round: int) -> np.ndarray:
 
 
 def certain_rounds(trainer: Trainer, sampler: ClientBatchSampler) -> int:
-    """How many rounds an early check may take for certain; none if the fit can end before ``max_epochs``."""
-    may_stop = any(isinstance(each, (EarlyStopping, Timer)) for each in vars(trainer)["callbacks"])
-    epochs = 0 if may_stop or trainer.max_steps >= 0 else max(trainer.max_epochs or 0, 0)
-    return epochs * sampler.rounds_per_epoch
+    """How many rounds an early check may take for certain; none if a callback can end the fit."""
+    if any(isinstance(each, (EarlyStopping, Timer)) for each in vars(trainer)["callbacks"]):
+        return 0
+    limits = [trainer.max_epochs * sampler.rounds_per_epoch] if (trainer.max_epochs or 0) > 0 else []
+    if trainer.max_steps >= 0:  # under manual optimization, a minibatch can count any number of steps
+        most = ceil(sampler.max_steps_per_epoch / sampler.rounds_per_epoch / sampler.work.accumulate)
+        limits.append(ceil(trainer.max_steps / most) if trainer.lightning_module.automatic_optimization else 0)
+    return min(limits, default=0)

@@ -15,7 +15,7 @@ class ValidationTimes:
     """Sets the Trainer's ``val_check_batch``, which Lightning derives once from the length of the loader.
 
     Attributes:
-        was_stopped: the resumed checkpoint is from a fit that has ended, and so has validated after its last step.
+        has_validated: the resumed checkpoint is from a stopped fit, whose validation after its last step counts.
     """
 
     def __init__(self, federation: Federation, trainer: Any, length: Callable[[], float], patches: Patches) -> None:
@@ -23,7 +23,7 @@ class ValidationTimes:
         self._interval: int | float | None = None  # None if Lightning's own value is right
         self._assigned: int | None = None
         self._length = length
-        self.was_stopped = False
+        self.has_validated = False
         patches.wrap(trainer.fit_loop, "setup_data", self._setup_data)
         patches.wrap(self._loop, "_should_check_val_fx", self._is_due)
         patches.wrap(self._loop, "advance", self._advance)
@@ -98,7 +98,7 @@ class ValidationTimes:
     def _advance(self, advance: Callable[[Any], None], data_fetcher: Any) -> None:
         """A checkpoint from the end of a batch precedes that batch's validation, which Lightning would skip."""
         loop = self._loop
-        is_within_epoch = loop.restarted_on_train_batch_end and loop.batch_idx >= 0 and not self.was_stopped
+        is_within_epoch = loop.restarted_on_train_batch_end and loop.batch_idx >= 0 and not self.has_validated
         if is_within_epoch and loop._should_check_val_fx(data_fetcher):
             loop._batches_that_stepped -= not loop._should_accumulate()  # counted again after the validation
             loop.val_loop.restarting = False
