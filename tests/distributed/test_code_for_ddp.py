@@ -332,9 +332,11 @@ def count_samples(number):
     return module.seen, any("no such minibatch" in str(each.message) for each in caught)
 
 
-@pytest.mark.parametrize(("number", "expected"), [(9, (10, True)), (11, (11, False)), (8, (8, False))])
+@pytest.mark.parametrize(
+    ("number", "expected"), [(9, [(10, True), (8, False)]), (11, [(11, False)] * 2), (8, [(8, False)] * 2)]
+)
 def test_a_collective_in_a_validation_step_that_another_rank_lacks_does_not_hang(number, expected):
-    assert run_ranks(2, count_samples, number)[0] == expected
+    assert run_ranks(2, count_samples, number) == expected
 
 
 class GoesOn:

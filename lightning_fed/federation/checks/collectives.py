@@ -5,7 +5,6 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from functools import partialmethod
 from typing import Any
 
 import torch
@@ -13,9 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_fed._lightning.patches import Patches
-from lightning_fed.federation.exchange.unpaired_collectives import ALONE, is_unpaired
-
-COLLECTIVES = "allreduce", "allgather", "all_gather_single", "_allgather_base", "broadcast", "barrier"
+from lightning_fed.federation.exchange.unpaired_collectives import has_unequal_clients, intercept_collectives
 
 
 def watch_collectives(local: Any, patches: Patches) -> None:
@@ -42,19 +39,16 @@ def watch_collectives(local: Any, patches: Patches) -> None:
                 stacklevel=1,
             )
 
-    def announced(group: Any, name: str, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if has_turn and group is world:
+    def is_alone() -> bool:
+        if has_turn:
             warn()
-            if name in ALONE and is_unpaired(local):
-                return ALONE[name](dist.get_world_size(), *args, **kwargs)
-        return collective(group, *args, **kwargs)
+        return has_turn and has_unequal_clients(local)
 
     def all_gather(
         gather: Callable[..., Tensor], tensor: Tensor, group: Any = None, sync_grads: bool = False
     ) -> Tensor:
         """Its backward pass would scatter gradients, for which a process group alone has no answer."""
-        if has_turn and sync_grads and group in (None, world) and is_unpaired(local):
-            warn()
+        if sync_grads and group in (None, world) and is_alone():
             return torch.stack([tensor] * dist.get_world_size())
         return gather(tensor, group=group, sync_grads=sync_grads)
 
@@ -70,8 +64,7 @@ def watch_collectives(local: Any, patches: Patches) -> None:
         if count() != before:
             warn()
 
-    for name in vars(dist.ProcessGroup).keys() & COLLECTIVES:
-        patches.set(dist.ProcessGroup, name, partialmethod(announced, name, getattr(dist.ProcessGroup, name)))
+    intercept_collectives(is_alone, patches)
     patches.hide_from_copies(strategy := local.module.trainer.strategy)
     patches.wrap(strategy, "all_gather", all_gather)
     patches.wrap(local, "turn", lambda turn, part: watched(turn(part)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partialmethod
 from typing import Any
 
 import numpy as np
@@ -10,10 +11,23 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.exchange.single_rank_group import completed
 
 
-def is_unpaired(local: Any) -> bool:
+def intercept_collectives(is_alone: Callable[[], bool], patches: Patches) -> None:
+    """Ask before each common collective of the default process group whether to answer it on this rank."""
+
+    def call(group: Any, name: str, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if group is dist.group.WORLD and is_alone() and name in ALONE:
+            return ALONE[name](dist.get_world_size(), *args, **kwargs)
+        return collective(group, *args, **kwargs)
+
+    for name in vars(dist.ProcessGroup).keys() & {*ALONE, "broadcast"}:
+        patches.set(dist.ProcessGroup, name, partialmethod(call, name, getattr(dist.ProcessGroup, name)))
+
+
+def has_unequal_clients(local: Any) -> bool:
     """Whether the ranks train different numbers of clients in the present joint step of a ``LocalStep``."""
     federation, joint = local.federation, local.joint
     ranks, sampler = federation.ranks, federation.sampler

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partialmethod
 from typing import Any
 
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchmetrics import Metric
@@ -16,7 +14,7 @@ from torchmetrics import Metric
 from lightning_fed._lightning import Trainer, is_overridden, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.clients.values import copied, equal, named_tensors
-from lightning_fed.federation.exchange.unpaired_collectives import ALONE
+from lightning_fed.federation.exchange.unpaired_collectives import intercept_collectives
 from lightning_fed.module_state.snapshot import INTERNAL, LARGE_BYTES
 
 
@@ -50,19 +48,17 @@ def warning_of_carried_state(module: nn.Module) -> Iterator[None]:
 def answering_collectives() -> Iterator[None]:
     """Around a step that some rank lacks, since no sample is repeated. Its collective calls would hang."""
 
-    def answer(group: Any, name: str, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if group is not dist.group.WORLD:
-            return collective(group, *args, **kwargs)
+    def is_alone() -> bool:
         warnings.warn(
             "An evaluation step calls a collective, but another rank has no such minibatch. The call gets copies of "
-            "this rank's value, so its last sample counts several times, as under DDP. Use a torchmetrics object.",
+            "this rank's value, so its last sample counts several times here, and not at all on that rank. Use a "
+            "torchmetrics object.",
             stacklevel=1,
         )
-        return ALONE[name](dist.get_world_size(), *args, **kwargs)
+        return True
 
     with Patches() as patches:
-        for name in vars(dist.ProcessGroup).keys() & ALONE:
-            patches.set(dist.ProcessGroup, name, partialmethod(answer, name, getattr(dist.ProcessGroup, name)))
+        intercept_collectives(is_alone, patches)
         yield
 
 
