@@ -87,12 +87,13 @@ def test_it_is_refused_if_its_steps_would_miss_noise_or_corrections(kind, option
         fit(module, strategy=kind(num_clients=2, **options))
 
 
-@pytest.mark.parametrize("hook", ["on_train_batch_start", "on_train_batch_end"])
+@pytest.mark.parametrize("hook", ["batch_start", "batch_end", "epoch_start", "epoch_end", "on_after_backward"])
 @pytest.mark.parametrize("rate", [0, 0.1])
-def test_a_batch_hook_that_writes_weights_past_the_noise_gets_a_warning(hook, rate, recwarn):
+def test_a_hook_that_writes_weights_past_the_noise_gets_a_warning(hook, rate, recwarn):
     def update(self, *args):
-        self.net[0].weight.data -= rate * args[-2].sum(dim=0)
+        self.net[0].weight.data -= rate * (args[-2] if args else X).sum(dim=0)
 
+    hook = hook if hook.startswith("on_") else f"on_train_{hook}"
     module = type("Updating", (Regression,), {hook: update})()
     fit(module, strategy=FedAvgStrategy(num_clients=2, sample_privacy=PRIVACY), max_epochs=1)
     assert heard(f"{hook} changes trained weights", recwarn) == bool(rate)

@@ -51,7 +51,7 @@ from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.secret import Secret
 from lightning_fed.federation.privacy_options import SampleLevelPrivacy
-from lightning_fed.federation.steps.hooks_in_use import END, START, has_transfer_hooks
+from lightning_fed.federation.steps.hooks_in_use import END, IN_A_STEP, START, has_transfer_hooks, is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.module_state.snapshot import Usage, tensors_in
@@ -179,6 +179,9 @@ class DPSGD(Extension):
         self._has_clients = True
         if self._ledger is not None and module.trainer.train_dataloader is not None:
             self._ledger.open()
+        for hook in (*IN_A_STEP, "on_train_epoch_start", "on_train_epoch_end"):
+            if is_in_use(hook, module):
+                stack.enter_context(Patch(module, hook, partial(self._warn_of_writes, hook, getattr(module, hook))))
         end_epoch = partial(self._end_epoch, module, module.on_train_epoch_end)
         stack.enter_context(Patch(module, "on_train_epoch_end", end_epoch))
         loop = module.trainer.fit_loop
@@ -277,9 +280,9 @@ class DPSGD(Extension):
     def _needs_trial(self, part: ClientBatch) -> bool:
         return len(self._tried) < TRIED_CLIENTS and part.client not in self._tried
 
-    def _warn_of_writes(self, hook: str, call: Callable[..., Any], *args: Any) -> Any:
-        """These hooks get the minibatch."""
-        before, result = self._gradients.weights(), call(*args)
+    def _warn_of_writes(self, hook: str, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """A hook can read the minibatch, or what steps have collected."""
+        before, result = self._gradients.weights(), call(*args, **kwargs)
         if not torch.equal(before, self._gradients.weights()):
             warnings.warn(
                 f"{hook} changes trained weights, and that change gets no noise. Epsilon holds only if it does not "
