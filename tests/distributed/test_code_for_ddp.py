@@ -339,6 +339,37 @@ def test_a_collective_in_a_validation_step_that_another_rank_lacks_does_not_hang
     assert run_ranks(2, count_samples, number) == expected
 
 
+class GathersInSteps(Net):
+    def on_validation_epoch_start(self):
+        self.own, self.of_steps = [], []
+
+    def validation_step(self, batch, batch_idx):
+        self.own.append(batch)
+        self.of_steps += self.all_gather(batch).flatten().tolist()
+
+    def on_validation_epoch_end(self):
+        self.of_epoch = self.all_gather(torch.cat(self.own)).tolist()
+
+
+def gather_samples(number):
+    trainer, module = silent_trainer(FedAvgStrategy(num_clients=2, timeout=20), 2), GathersInSteps()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer.validate(module, DataLoader(torch.arange(number), 2), verbose=False)
+    return module.of_steps, module.of_epoch, any("repeats entries" in str(each.message) for each in caught)
+
+
+@pytest.mark.parametrize(
+    ("number", "expected"),
+    [
+        (7, ([0, 2, 1, 3, 4, 6, 5, 5], [[0, 2, 4, 6], [1, 3, 5, 1]], True)),
+        (6, ([0, 2, 1, 3, 4, 5], [[0, 2, 4], [1, 3, 5]], False)),
+    ],
+)
+def test_evaluation_gathers_an_odd_number_of_samples(number, expected):
+    assert run_ranks(2, gather_samples, number) == [expected] * 2
+
+
 class GoesOn:
     """A batch sampler whose passes continue each other."""
 

@@ -1,18 +1,37 @@
-"""Lets an epoch hook gather tensors whose lengths differ between ranks, although under DDP they would be equal."""
+"""Lets user code gather tensors whose lengths differ between ranks, although under DDP they would be equal."""
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from functools import partialmethod
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_fed._lightning import _augment_message
+from lightning_fed._lightning import Trainer, _augment_message
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.exchange.single_rank_group import completed
+
+
+def gather_padded(
+    trainer: Trainer, ranks: Ranks, gather: Callable[..., Tensor], tensor: Tensor, *args: Any, **kwargs: Any
+) -> Tensor:
+    """``self.all_gather``. In an evaluation, a shorter tensor repeats entries, as DDP's sampler repeats samples."""
+    is_of_all = (args[0] if args else kwargs.get("group")) in (None, dist.group.WORLD)
+    if (trainer.evaluating or trainer.sanity_checking) and tensor.dim() and is_of_all:
+        lengths = ranks.gather_plain(len(tensor))
+        if 0 < min(lengths) < max(lengths):
+            warnings.warn(
+                "Ranks have unequal shares of the evaluation data, so self.all_gather repeats entries of the shorter "
+                "tensor. They count twice, like the samples that DDP repeats. Use torchmetrics.CatMetric to avoid it.",
+                stacklevel=1,
+            )
+            tensor = tensor[torch.arange(max(lengths), device=tensor.device) % len(tensor)]
+    return gather(tensor, *args, **kwargs)
 
 
 def with_uneven_gathers(ranks: Ranks, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

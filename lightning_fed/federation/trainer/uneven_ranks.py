@@ -19,13 +19,15 @@ from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.federation.trainer.borrowed_results import run_with_results
-from lightning_fed.federation.trainer.uneven_gathers import with_uneven_gathers
+from lightning_fed.federation.trainer.uneven_gathers import gather_padded, with_uneven_gathers
 
 HOOK = "on_train_epoch_end"
 
 
 def allow_uneven_ranks(fit: Fit, module: LightningModule) -> None:
     fit.patches.set(Metric, "_sync_dist", partialmethod(sync_metric, Metric._sync_dist, fit.federation.ranks.site))
+    fit.patches.hide_from_copies(strategy := module.trainer.strategy)
+    fit.patches.wrap(strategy, "all_gather", partial(gather_padded, module.trainer, fit.federation.ranks.site))
     for hook in (HOOK, "on_validation_epoch_end", "on_test_epoch_end"):
         if is_in_use(hook, module):
             fit.patches.wrap(module, hook, partial(with_uneven_gathers, fit.federation.ranks.site))
