@@ -127,7 +127,7 @@ class KeepsAveragedModel:
 
     def on_validation_epoch_end(self):
         super().on_validation_epoch_end()
-        self.log("val_averaged", self.averaged.module.bias.sum())
+        self.log("val_averaged", self.averaged.module.bias[0])
 
 
 class SwapsInShadowWeights:

@@ -23,6 +23,10 @@ PROGRAMS = {
         "resume",
         STOPPED | {"drop_last": True, "val_check_interval": 0.5, "check_val_every_n_epoch": 2, "early_stopping": True},
     ),
+    "the validation that a stopped fit repeats sees the mean of the teachers": (
+        "resume",
+        STOPPED | {"max_steps": 4, "val_check_interval": 2, "early_stopping": True, "averaged_model": True},
+    ),
     "a hook ends an epoch while a request to stop waits for min_steps": (
         "alone",
         {"strategy": "fedavg", "data": "unpartitioned", "val_check_interval": 0.5, "early_stopping": True}

@@ -51,6 +51,7 @@ class LastStep:
 
     Attributes:
         entries: of Lightning's checkpoint; ``state_dict`` has only frozen weights, and buffers of replaced layers.
+            ``callbacks`` has only ``EarlyStopping``, and is absent unless validation scores steer training.
         header: entries of the federation header.
         files: entries of this rank's files, by name.
         was_aggregated: whether the round was aggregated afterwards; otherwise the clients' state is the final one.
@@ -150,12 +151,6 @@ def trainer_state(trainer: Trainer) -> dict[str, Any]:
         counts["completed"] -= 1
     copied["loops"]["fit_loop"]["epoch_loop.batch_progress"] = progress
     return copied
-
-
-def keeps_last_validation(checkpoint: dict[str, Any]) -> bool:
-    """Whether a stopped fit's validation after its last step counts. If scores steer training, it is repeated."""
-    last_step = checkpoint.get(KEY, {}).get(LAST_STEP)
-    return last_step is not None and "callbacks" not in last_step["entries"]
 
 
 def goes_on_after(checkpoint: dict[str, Any], trainer: Trainer) -> bool:

@@ -12,8 +12,7 @@ from lightning_fed._lightning import Callback, LightningModule, Trainer, rank_ze
 from lightning_fed.federation.callbacks.lightning_callbacks import adapt_callbacks
 from lightning_fed.federation.callbacks.probes import guard_early_probes, note_original_parameters, protect_batch_norm
 from lightning_fed.federation.checkpoints.preemption import Preemption
-from lightning_fed.federation.checkpoints.saving import FLAGS, UNFROZEN
-from lightning_fed.federation.checkpoints.stopped_fits import keeps_last_validation
+from lightning_fed.federation.checkpoints.saving import FLAGS, KEY, LAST_STEP, UNFROZEN
 from lightning_fed.federation.checkpoints.unfinished_epoch import count_epoch_as_begun
 from lightning_fed.federation.checks.runtime_checks import (
     agree_on_monitors,
@@ -111,7 +110,9 @@ class Companion(EngineCallback):
             self.fit.unfrozen = checkpoint.get(UNFROZEN, [])
         if self._validation is not None:
             self._flags = checkpoint.get(FLAGS, {})
-            self._validation.has_validated = keeps_last_validation(checkpoint)
+            if last_step := checkpoint.get(KEY, {}).get(LAST_STEP):  # which has callbacks if scores steer training
+                self._validation.was_stopped = True
+                self._validation.has_validated = "callbacks" not in last_step["entries"]
         for extension in self.federation.extensions:
             extension.on_load_checkpoint(checkpoint)
 

@@ -15,7 +15,8 @@ class ValidationTimes:
     """Sets the Trainer's ``val_check_batch``, which Lightning derives once from the length of the loader.
 
     Attributes:
-        has_validated: the resumed checkpoint is from a stopped fit, whose validation after its last step counts.
+        was_stopped: the resumed checkpoint is from a fit that has ended, and so has validated after its last step.
+        has_validated: that validation counts, and is not repeated.
     """
 
     def __init__(self, federation: Federation, trainer: Any, length: Callable[[], float], patches: Patches) -> None:
@@ -23,7 +24,7 @@ class ValidationTimes:
         self._interval: int | float | None = None  # None if Lightning's own value is right
         self._assigned: int | None = None
         self._length = length
-        self.has_validated = False
+        self.was_stopped = self.has_validated = False
         patches.wrap(trainer.fit_loop, "setup_data", self._setup_data)
         patches.wrap(self._loop, "_should_check_val_fx", self._is_due)
         patches.wrap(self._loop, "advance", self._advance)
@@ -102,5 +103,7 @@ class ValidationTimes:
         if is_within_epoch and loop._should_check_val_fx(data_fetcher):
             loop._batches_that_stepped -= not loop._should_accumulate()  # counted again after the validation
             loop.val_loop.restarting = False
+            if self.was_stopped:  # the module has loaded the teachers and statistics of the fit's end
+                self._federation.consensus.invalidate()
         else:
             advance(data_fetcher)
