@@ -92,7 +92,7 @@ def found_inf(scaler: Any, optimizer: Optimizer) -> list[Tensor]:
 
 def gradients(optimizer: Optimizer) -> list[tuple[torch.nn.Parameter, Tensor]]:
     """The parameters that an optimizer is going to step, with their gradients."""
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    parameters = [*dict.fromkeys(parameter for group in optimizer.param_groups for parameter in group["params"])]
     make_dense(parameters, [optimizer])
     return [(parameter, parameter.grad) for parameter in parameters if parameter.grad is not None]
 

@@ -70,3 +70,8 @@ def names_like(patterns: Sequence[str], names: Sequence[str], setting: str) -> s
 def held_by(optimizers: Iterable[Optimizer]) -> set[Tensor]:
     """The parameters of some optimizers."""
     return {each for optimizer in optimizers for group in optimizer.param_groups for each in group["params"]}
+
+
+def has_duplicates(group: dict[str, Any]) -> bool:
+    """Whether a parameter group lists a parameter twice, which its optimizer then steps twice."""
+    return len({*map(id, group["params"])}) < len(group["params"])

@@ -11,6 +11,8 @@ import numpy as np
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
+from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.clients.parameters import has_duplicates
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.step_counts import active_clients
 from lightning_fed.federation.rounds.learning_rates import per_element
@@ -25,6 +27,11 @@ def check_sgd(optimizers: Iterable[Optimizer], algorithm: str, allows_momentum: 
             raise ValueError(
                 f"{algorithm} requires {'' if allows_momentum else 'plain '}SGD steps, and training may diverge with "
                 f"{what}. Use torch.optim.SGD {'with or ' if allows_momentum else ''}without momentum."
+            )
+        if any(map(has_duplicates, optimizer.param_groups)):
+            rank_zero_warn(
+                f"The optimizer lists a parameter twice, and so steps it twice, but {algorithm} assumes one step per "
+                "minibatch and miscalculates that parameter's updates. List each parameter once."
             )
 
 

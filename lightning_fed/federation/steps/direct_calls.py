@@ -16,6 +16,7 @@ from torch.optim import SGD, Optimizer
 from torch.optim import optimizer as torch_optimizer
 
 from lightning_fed._lightning import ClosureResult
+from lightning_fed.federation.clients.parameters import has_duplicates
 
 Closure = Callable[[], Any]
 Outcome = tuple[Tensor | None, dict[str, Any]]  # the loss of a `training_step`, and its other outputs
@@ -92,6 +93,7 @@ def is_plain_sgd(optimizer: Optimizer) -> bool:
         and type(group["weight_decay"]) in (float, int)
         and not any(group[name] for name in ("momentum", "maximize", "differentiable", "fused"))
         and group["foreach"] is None
+        and not (group["weight_decay"] and has_duplicates(group))
         for group in optimizer.param_groups
     )
 

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 from torch.optim import SGD, Optimizer
 
+from lightning_fed.federation.clients.parameters import has_duplicates
 from lightning_fed.federation.clients.rows import Rows
 from lightning_fed.federation.clients.training_states import COUNTS
 from lightning_fed.federation.steps.direct_calls import Closure
@@ -157,7 +158,9 @@ def flat_step(optimizer: Optimizer, rows: Rows) -> FlatStep | None:
     """
     is_of_torch = type(optimizer).__module__.startswith("torch.optim.")
     is_cheap = isinstance(optimizer, SGD)  # its three calls per parameter cost no more than joining the gradients
-    is_special = any(group.get("fused") or group.get("differentiable") for group in optimizer.param_groups)
+    is_special = any(
+        each.get("fused") or each.get("differentiable") or has_duplicates(each) for each in optimizer.param_groups
+    )
     is_plain = type(rows) is Rows and rows.bound.is_cpu and all(like.numel() for like in rows.templates)
     if not (is_of_torch and is_plain) or is_special or is_cheap:
         return None
