@@ -225,14 +225,14 @@ class ClientBank:
     def rates(self) -> Tensor:
         """The learning rate beside each number of the columns that algorithms see, ``[shared]``, as it is now.
 
-        Never 0, so that one can divide by it: what is not stepped has not moved, and 0 / tiny is 0.
+        Always positive, so that one can divide by it: what is not stepped has not moved, and 0 / tiny is 0.
         """
         groups = [group for optimizer in self.training.optimizers for group in optimizer.param_groups]
         of_parameter = {id(parameter): float(group["lr"]) for group in groups for parameter in group["params"]}
         rates = [of_parameter.get(id(parameter), 0.0) for parameter in self.parameters[: len(self.shared_layers)]]
         if self._rates is None or self._rates[0] != rates or self._rates[1].device != self.rows_device:
             least, like = torch.finfo(self.rows.matrix.dtype).tiny, self.shared_rows
-            parts = [like.new_full((layer.size,), max(r, least)) for layer, r in zip(self.shared_layers, rates)]
+            parts = [like.new_full((layer.size,), max(abs(r), least)) for layer, r in zip(self.shared_layers, rates)]
             self._rates = rates, torch.cat(parts)
         return self._rates[1]
 

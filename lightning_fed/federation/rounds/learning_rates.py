@@ -35,7 +35,7 @@ def mean_rates(federation: Federation, clients: np.ndarray, weight: StepWeight |
 
 
 def per_element(federation: Federation, rates: np.ndarray) -> Tensor:
-    """Expand rates ``[..., groups]`` to ``[..., P]``; never 0, like :attr:`ClientBank.rates`."""
+    """Expand rates ``[..., groups]`` to ``[..., P]``; positive, like :attr:`ClientBank.rates`."""
     bank = federation.bank
     groups = [group for optimizer in bank.training.optimizers for group in optimizer.param_groups]
     if rates.tolist() == [float(group["lr"]) for group in groups]:
@@ -46,4 +46,4 @@ def per_element(federation: Federation, rates: np.ndarray) -> Tensor:
     for parameter, columns in zip(bank.parameters, result.split([layer.size for layer in bank.shared_layers], dim=-1)):
         if id(parameter) in group_of:
             columns.copy_(of_groups[..., group_of[id(parameter)], None])
-    return result.clamp_(min=torch.finfo(like.dtype).tiny)
+    return result.abs_().clamp_(min=torch.finfo(like.dtype).tiny)

@@ -5,6 +5,9 @@ Shapes: M = clients that take a local step together, S = elements of a row that 
 
 from __future__ import annotations
 
+from itertools import compress
+from typing import Any
+
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
@@ -25,12 +28,12 @@ class GradientRows:
 
     Attributes:
         y: the clients' weights, ``[M, S]``.
-        g: their unscaled gradients, ``[M, S]``; 0 where there is none.
+        g: their unscaled gradients, ``[M, S]``; 0 where there is none, and negated where the optimizer ascends.
     """
 
     def __init__(self, bank: ClientBank, optimizer: Optimizer, num_clients: int, scale: Tensor | None) -> None:
         make_dense(bank.parameters, [optimizer])  # in manual optimization modules may backpropagate by themselves
-        stepped = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+        stepped = {id(parameter): ascends(group) for group in optimizer.param_groups for parameter in group["params"]}
         self._shared = bank.parameters[: len(bank.shared_layers)]
         self._found = [parameter.grad is not None and id(parameter) in stepped for parameter in self._shared]
         self._sizes, self._scale = [layer.size for layer in bank.shared_layers], scale
@@ -42,8 +45,14 @@ class GradientRows:
             for parameter, size, has in zip(self._shared, self._sizes, self._found)
         ]
         self.g = torch.cat(parts, dim=1).to(self.y.dtype)
+        self._ascends = [stepped.get(id(parameter), False) for parameter in self._shared]
+        self._negate()
         if scale is not None:
             self.g /= scale
+
+    def _negate(self) -> None:
+        for view in compress(self.g.split(self._sizes, dim=1), self._ascends) if any(self._ascends) else ():
+            view.neg_()
 
     def has_gradient(self) -> Tensor:
         """Which elements have a gradient, bool ``[S]``."""
@@ -53,6 +62,7 @@ class GradientRows:
 
     def write_back(self) -> None:
         """Give the parameters their parts of ``g``, as views where possible."""
+        self._negate()
         if self._scale is not None:
             self.g *= self._scale
         for parameter, view, has in zip(self._shared, self.g.split(self._sizes, dim=1), self._found):
@@ -60,3 +70,8 @@ class GradientRows:
                 local_part(parameter.grad).copy_(view.view_as(local_part(parameter)))
             elif has:
                 parameter.grad = view.view(parameter.shape).to(parameter.dtype)
+
+
+def ascends(group: dict[str, Any]) -> bool:
+    """Whether a parameter group moves along its gradient, as Lagrange multipliers do."""
+    return bool(group.get("maximize")) != (isinstance(rate := group.get("lr"), float) and rate < 0)
