@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from lightning_fed._lightning import _augment_message
+from lightning_fed.federation.checkpoints.manifest import DIRECTORY
 from lightning_fed.federation.clients.state import declared
 from lightning_fed.federation.federation import Federation
 
@@ -24,6 +25,8 @@ def add_hints(error: BaseException, federation: Federation, module: nn.Module | 
             new_message=f"{error}. This rank had no client in the last round, so lists that training_step fills are "
             "empty here. Check for that, or log with on_epoch=True, which covers all ranks.",
         )
+    if isinstance(error, IsADirectoryError) and DIRECTORY in str(error.filename):
+        error.strerror = "This directory holds the clients of a checkpoint. Pass the .ckpt file beside it"
     _augment_message(
         error,
         pattern="'ClientLoaders' object has no attribute",

@@ -14,6 +14,8 @@ from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.federation import Federation
 
+MAX_NAMES = 20  # in one warning
+
 
 def new_parameters(federation: Federation, module: LightningModule) -> list[str]:
     """The names of trainable parameters that are not in the clients' rows."""
@@ -100,10 +102,10 @@ def warn_of_stale_averages(federation: Federation) -> None:
         return
     turns = federation.turns[: federation.num_trained].tolist()
     steps = [sampler.work.batches_per_phase(size, count) for size, count in zip(sampler.sizes, turns)]
-    if sum(steps) < 0.7 * len(steps) * max(steps):
+    if sum(steps) < 0.9 * len(steps) * max(steps):
         rank_zero_warn(
             f"Each client keeps its own {re.split('[#[]', names[0])[0]!r}, and idle or small clients update it less "
-            "often, so the mean that the module shows lags behind the model. To evaluate a moving average, use "
+            "often. The module shows their unweighted mean, which lags behind the model. To evaluate an average, use "
             "EMAWeightAveraging, or keep it in persistent buffers, which are averaged like weights."
         )
 
@@ -133,9 +135,11 @@ def compare_hook_logs(federation: Federation, trainer: Trainer, publish: Callabl
     first, *others = federation.ranks.site.gather_plain(mine)
     of_ranks = {name: [theirs.get(name, value) for theirs in others] for name, value in first.items()}
     if names := [name for name in first if not np.allclose(of_ranks[name], first[name], 1e-4, 0, equal_nan=True)]:
+        more = f" and {len(names) - MAX_NAMES} more" * (len(names) > MAX_NAMES)
         rank_zero_warn(
-            f"{hook} logs {', '.join(map(repr, names[:3]))}, which differs between ranks, so it covers only the first "
-            "rank's data. Use a torchmetrics object. A mean can also be logged in the step, or with sync_dist=True."
+            f"{hook} logs {', '.join(map(repr, names[:MAX_NAMES]))}{more}, which differs between ranks, so it "
+            "covers only the first rank's data. Use a torchmetrics object. A mean can also be logged in the step, or "
+            "with sync_dist=True."
         )
 
 
