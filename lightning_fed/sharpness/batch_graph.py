@@ -1,4 +1,4 @@
-"""Keeps the autograd graph of a minibatch, such as points that require gradients, for SAM's second pass."""
+"""Keeps what a first pass would consume of a minibatch for SAM's second: its autograd graph and its iterators."""
 
 from __future__ import annotations
 
@@ -6,9 +6,17 @@ from collections.abc import Iterable
 from typing import Any
 
 from torch import Tensor
+from torch.utils._pytree import tree_any_only, tree_map_only
 
 from lightning_fed._lightning import LightningModule, is_overridden
 from lightning_fed.module_state.snapshot import tensors_in
+
+ITERATORS: Any = zip, map, filter
+
+
+def repeatable(batch: Any) -> Any:
+    """The minibatch with lists in the place of iterators, such as a ``collate_fn``'s ``zip(*samples)``."""
+    return tree_map_only(ITERATORS, list, batch) if tree_any_only(ITERATORS, bool, batch) else batch
 
 
 def first_pass_options(module: LightningModule, batch: Any) -> dict[str, bool]:

@@ -40,7 +40,7 @@ from lightning_fed.federation.steps.rules import SharpnessAwareRule
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.second_pass import loss_of
 from lightning_fed.sharpness import check_ball, is_measured_by_size, perturbed
-from lightning_fed.sharpness.batch_graph import first_pass_options
+from lightning_fed.sharpness.batch_graph import first_pass_options, repeatable
 from lightning_fed.sharpness.replay import Recording, Replay, backward_with_hooks
 
 Filter = Literal["all", "normalization"] | list[str] | Callable[[str, nn.Parameter], bool]
@@ -261,7 +261,7 @@ class SharpnessAware(GradientCallback, EngineCallback):
         assert self._first_training_step is not None
         if not self._is_due(trainer):
             return self._first_training_step(*args)
-        recording = (replay := self._current_replay(module)).record(args)
+        recording = (replay := self._current_replay(module)).record(args := repeatable(args))
         # Only the forward pass asks DDP whether gradients are going to be reduced.
         with self._unsynced(trainer.strategy) if self._is_per_rank(trainer) else nullcontext():
             output = self._first_training_step(*args)

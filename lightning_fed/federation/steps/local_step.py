@@ -33,7 +33,7 @@ from lightning_fed.federation.steps.single_samples import (
 )
 from lightning_fed.module_state.layer_flags import LayerFlags
 from lightning_fed.second_pass import MissingForward, isolated, without_metrics
-from lightning_fed.sharpness.batch_graph import first_pass_options
+from lightning_fed.sharpness.batch_graph import first_pass_options, repeatable
 
 
 class LocalStep:
@@ -244,7 +244,8 @@ class LocalStep:
         step = self._step_of(self.part, step)
         if self.passes.rule is None:
             return step(self.part.batch, *args, **kwargs)
-        return self.passes.record(partial(step, self.part.batch, *args, **kwargs), self.part.batch)
+        batch = repeatable(self.part.batch)
+        return self.passes.record(partial(step, batch, *args, **kwargs), batch)
 
     def _aligned_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self.bank.rows.align()  # an algorithm or DP-SGD may have read the row
