@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from torchmetrics import MeanMetric, R2Score
 
 from lightning_fed import DFedSAMStrategy, FedAMDStrategy, FedAvgStrategy, SampleLevelPrivacy, ScaffoldStrategy
+from lightning_fed.callbacks import SharpnessAware
 from lightning_fed.data import ClientLoaders
 from lightning_fed.step_watchers.sample_order import keys_of
 
@@ -308,3 +309,71 @@ def test_a_cycle_between_the_steps_of_the_fit_and_those_of_all_clients_gets_a_wa
 
     assert fit(Cycles(), strategy=FedAvgStrategy(num_clients=5)).global_step == 4
     assert heard("The length of OneCycleLR", recwarn) == (total_steps == 8)
+
+
+class Optimized(Regression):
+    def __init__(self, make, sign=1):
+        super().__init__()
+        self.make, self.sign = make, sign
+
+    def training_step(self, x, batch_idx):
+        return self.sign * super().training_step(x, batch_idx)
+
+    def configure_optimizers(self):
+        return self.make([*self.parameters()])
+
+
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.SGD])
+def test_a_parameter_that_is_listed_twice_is_stepped_twice(kind):
+    ours, plain = (Optimized(lambda weights: kind(weights + weights[:1], 0.05, weight_decay=0.1)) for _ in range(2))
+    fit(ours, ClientLoaders([DataLoader(X, 4)] * 2), strategy=FedAvgStrategy(optimizer_state="keep"))
+    fit(plain, strategy="auto")
+    assert_close(ours.state_dict(), plain.state_dict(), rtol=0, atol=1e-12)
+
+
+def test_sam_perturbs_a_parameter_that_is_listed_twice_once():
+    twice = Optimized(lambda weights: torch.optim.SGD(weights * 2, 0.025))
+    for module in (twice, once := Regression()):
+        fit(module, strategy="auto", callbacks=[SharpnessAware()])
+    assert_close(twice.state_dict(), once.state_dict(), rtol=0, atol=1e-12)
+
+
+def test_drift_correction_warns_of_a_parameter_that_is_listed_twice():
+    with pytest.warns(match="lists a parameter twice"):
+        fit(Optimized(lambda weights: torch.optim.SGD(weights * 2, 0.025)), strategy=ScaffoldStrategy(num_clients=2))
+
+
+@pytest.mark.parametrize("group", [{"maximize": True}, {"lr": -0.05}])
+@pytest.mark.parametrize("clients_per_step", [1, 2])
+@pytest.mark.parametrize(("kind", "options"), [(FedAvgStrategy, {"mu": 1.0}), (ScaffoldStrategy, {})])
+def test_corrections_are_the_same_for_ascent_on_the_negated_loss(kind, options, clients_per_step, group):
+    ascent = Optimized(lambda weights: torch.optim.SGD([{"params": weights, **group}], 0.05), sign=-1)
+    for module in (ascent, descent := Regression()):
+        fit(module, strategy=kind(num_clients=2, clients_per_step=clients_per_step, **options), max_epochs=3)
+    assert_close(ascent.state_dict(), descent.state_dict(), rtol=0, atol=1e-12)
+
+
+class ReadsColumns(Regression):
+    def training_step(self, batch, batch_idx):
+        return super().training_step(torch.stack([*map(torch.stack, batch["columns"])], dim=1), batch_idx)
+
+
+@pytest.mark.parametrize("is_federated", [False, True])
+def test_sam_repeats_a_minibatch_with_an_iterator(is_federated):
+    loader = DataLoader(X, 4, collate_fn=lambda rows: {"columns": zip(*rows)})
+    for module, data in ((columns := ReadsColumns(), loader), (rows := Regression(), None)):
+        strategy = FedAvgStrategy(num_clients=2) if is_federated else "auto"
+        fit(module, data, strategy=strategy, callbacks=[SharpnessAware()])
+    assert_close(columns.state_dict(), rows.state_dict(), rtol=0, atol=1e-12)
+
+
+def test_the_directory_of_a_checkpoint_is_explained(tmp_path):
+    fit(Regression()).save_checkpoint(tmp_path / "last.ckpt")
+    with pytest.raises(IsADirectoryError, match="ckpt file beside it"):
+        fit(Regression(), ckpt_path=next(tmp_path.glob("*.federation-*")))
+
+
+def test_a_batch_hook_that_reads_missing_outputs_is_told_why():
+    reads = LambdaCallback(on_validation_batch_end=lambda trainer, module, outputs, *_: outputs["logits"])
+    with pytest.raises(TypeError, match="gets outputs only where the consensus model"):
+        fit(Regression(), strategy=FedAvgStrategy(num_clients=2, evaluate="clients"), callbacks=[reads])

@@ -25,6 +25,14 @@ def add_hints(error: BaseException, federation: Federation, module: nn.Module | 
             new_message=f"{error}. This rank had no client in the last round, so lists that training_step fills are "
             "empty here. Check for that, or log with on_epoch=True, which covers all ranks.",
         )
+    is_after_step = getattr(module, "_current_fx_name", None) in ("on_validation_batch_end", "on_test_batch_end")
+    if is_after_step and federation.policy.evaluate in ("clients", "both"):
+        _augment_message(
+            error,
+            pattern=".*NoneType",
+            new_message=f"{error}. This hook gets outputs only where the consensus model is evaluated on its rank. "
+            "Log in the step, or use evaluate='consensus' or 'personal'.",
+        )
     if isinstance(error, IsADirectoryError) and DIRECTORY in str(error.filename):
         error.strerror = "This directory holds the clients of a checkpoint. Pass the .ckpt file beside it"
     _augment_message(
