@@ -13,6 +13,7 @@ from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
 from tests.generated.methods import MANUAL, METHODS
+from tests.generated.parameter_groups import PARAMETER_GROUPS
 from tests.generated.practices import PRACTICES
 from tests.generated.recipes import RECIPES
 from tests.generated.rewrites import REWRITES
@@ -101,6 +102,7 @@ def draw(seed, number):
     p.flags(skewed=0.25 * ("unequal" in p))  # from one minibatch to several accumulation windows
     draw_recipes(p)
     draw_privacy(p)
+    draw_parameter_groups(p)
     return dict(p)
 
 
@@ -355,6 +357,13 @@ def draw_recipes(p):
         return
     p.flags(**dict.fromkeys(RECIPES, 0.1))
     remove_excluded(p)
+
+
+def draw_parameter_groups(p):
+    """Unusual parameters, groups and optimizers, in an eighth of the programs."""
+    if p.rng.random() < 1 / 8:
+        p.flags(**dict.fromkeys(PARAMETER_GROUPS, 0.25))
+        p.maybe("optimizer", 0.3, "nadam", "adadelta", "adafactor")
 
 
 def draw_argument(p):

@@ -14,6 +14,7 @@ from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
 from tests.generated.methods import MANUAL, METHODS
+from tests.generated.parameter_groups import PARAMETER_GROUPS
 from tests.generated.practices import PRACTICES
 from tests.generated.problem import CLASSES, PER_STEP
 from tests.generated.recipes import RECIPES
@@ -21,7 +22,7 @@ from tests.generated.rewrites import MIXINS
 
 # The fit's record. It is kept outside the module, where it would be a client's state.
 RECORD = ContextVar("record")
-DRAWN = RECIPES | PRACTICES | IDIOMS | HOOKS | EVALUATION | METHODS | MANUAL
+DRAWN = PARAMETER_GROUPS | RECIPES | PRACTICES | IDIOMS | HOOKS | EVALUATION | METHODS | MANUAL
 Step = namedtuple("Step", "x y generator_state loss")
 
 

@@ -201,8 +201,11 @@ OPTIMIZERS = {
     "fused": partial(torch.optim.AdamW, lr=0.01, fused=True),
     "foreach": partial(torch.optim.Adam, lr=0.01, foreach=True, amsgrad=True),
     "radam": partial(torch.optim.RAdam, lr=0.05),
+    "nadam": partial(torch.optim.NAdam, lr=0.01),
+    "adadelta": partial(torch.optim.Adadelta, lr=1.0, eps=1e-4),
+    "adafactor": partial(torch.optim.Adafactor, lr=0.02),
 }
-NO_MOMENTUM = ("counting", "adagrad", "asgd")
+NO_MOMENTUM = ("counting", "adagrad", "asgd", "adadelta", "adafactor")
 
 
 def optimized_parameters(p, net):

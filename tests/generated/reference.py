@@ -14,6 +14,7 @@ from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
 from tests.generated.learner import Learner, assign
 from tests.generated.methods import MANUAL, METHODS
+from tests.generated.parameter_groups import PARAMETER_GROUPS
 from tests.generated.practices import PRACTICES
 from tests.generated.problem import BATCH, PER_STEP
 from tests.generated.recipes import RECIPES
@@ -29,7 +30,7 @@ def unsupported(p):
     if {"privacy", "sample_privacy"} & {*p}:
         return "secret samples and noise"
     of_callbacks = "swa", "pruning", "projects", "constraint", "mixes", "finetuning"
-    of_module = *IDIOMS, *HOOKS, *METHODS, *MANUAL, *PRACTICES, *RECIPES
+    of_module = *IDIOMS, *HOOKS, *METHODS, *MANUAL, *PRACTICES, *RECIPES, *PARAMETER_GROUPS
     if {*of_module, *of_callbacks, "frequency", "param_groups", "augment", "stream", "sampler"} & {*p}:
         return "an idiom of the module, the loaders or the callbacks"
     if p.get("layer") in ("spectral_norm", "cumulative_norm"):
