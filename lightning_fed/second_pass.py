@@ -166,7 +166,8 @@ def loss_of(output: Any, accumulate: int) -> Tensor | None:
 def training_loss(module: LightningModule, batch: Any, index: int = 0) -> Tensor | None:
     """What the module's ``training_step`` makes of a minibatch, with or without a ``batch_idx``."""
     takes_index = is_param_in_hook_signature(module.training_step, "batch_idx", min_args=2)
-    return loss_of(module.training_step(*(batch, index) if takes_index else (batch,)), 1)
+    loss = loss_of(module.training_step(*(batch, index) if takes_index else (batch,)), 1)
+    return None if loss is None else loss.squeeze()
 
 
 def on_gpu(module: LightningModule) -> bool:

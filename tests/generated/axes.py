@@ -364,6 +364,8 @@ def draw_parameter_groups(p):
     if p.rng.random() < 1 / 8:
         p.flags(**dict.fromkeys(PARAMETER_GROUPS, 0.25))
         p.maybe("optimizer", 0.3, "nadam", "adadelta", "adafactor")
+    if p.get("optimizer") == "adafactor":  # which divides by a parameter's size once it has a gradient
+        p.pop("empty_parameter", None)
 
 
 def draw_argument(p):

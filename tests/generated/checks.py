@@ -39,7 +39,7 @@ DELAYED = AsynchronousStrategy, OverlappedStrategy, FedLExStrategy, FedAMDStrate
 # EControl has whole accumulation windows, takes zero for a missing gradient, and finishes a pass in the next epoch.
 UNLIKE_ECONTROL = {
     *("accumulate_grad_batches", "limit_train_batches", "ends_epoch"),
-    *("branch", "skips", "schedules_decay", "drops_gradients"),
+    *("branch", "skips", "schedules_decay", "drops_gradients", "unused_parameter", "assigns_gradient"),
 }
 # These read or write the model of all clients, or count the steps of the largest.
 OF_ALL_CLIENTS = (
@@ -206,8 +206,9 @@ def of_unequal_steps(p):
 
 
 def of_late_schedulers(p):
-    """The warning that a hook has read the rate before the program's own scheduler has set it."""
-    return ["on_train_batch_end runs before the scheduler's"] * ({"uses_next_rate", "foreign_scheduler"} <= {*p})
+    """The warning that a hook has read the rate before the program's own scheduler, or one of a tensor, has set it."""
+    is_late = "uses_next_rate" in p and not {"foreign_scheduler", "tensor_rate"}.isdisjoint(p)
+    return ["on_train_batch_end runs before the scheduler's"] * is_late
 
 
 class Trial:

@@ -27,6 +27,8 @@ PROGRAMS = {
         "resume",
         STOPPED | {"max_steps": 4, "val_check_interval": 2, "early_stopping": True, "averaged_model": True},
     ),
+    "NAdam's scalar state keeps its precision": ("resume", {"strategy": "econtrol", "optimizer": "nadam"}),
+    "FedCE measures a loss of shape [1]": ("runs", {"strategy": "fedavg", "weight_rule": "FedCE", "vector_loss": True}),
     "a hook ends an epoch while a request to stop waits for min_steps": (
         "alone",
         {"strategy": "fedavg", "data": "unpartitioned", "val_check_interval": 0.5, "early_stopping": True}
@@ -700,6 +702,10 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         (OWN_SCHEDULER_STEP | {"clamps": True, "projects": True}, "before the scheduler's step", False),
         ({"scheduler": "epochs", "uses_next_rate": True}, "before the scheduler's step", False),
         ({"shadow": True, "cohort_size": 2}, "keeps its own", False),
+        ({"teacher": True, "unequal": 80}, "unweighted mean", True),
+        ({"strategy": "econtrol", "optimizer": "adamw", "unused_parameter": True}, "still shrinks it", True),
+        ({"strategy": "econtrol", "optimizer": "adamw", "empty_parameter": True}, "still shrinks it", False),
+        ({"strategy": "econtrol", "unused_parameter": True}, "still shrinks it", False),
     ],
 )
 def test_a_warning_comes_only_where_it_applies(program, words, warns, in_tmp_path):

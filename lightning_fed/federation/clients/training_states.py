@@ -406,6 +406,10 @@ class TrainingStates:
             plain = plain_optimizer(optimizer)
             groups = plain.state_dict()["param_groups"]
             plain.load_state_dict({"state": state, "param_groups": groups})  # of all clients: it takes long for each
+            for number, entries in numbered(plain, plain.state).items():  # torch has cast them like their parameter
+                for name in COUNTS & entries.keys() if type(number) is int else ():
+                    if isinstance(count := state[number][name], Tensor):
+                        entries[name] = count.to(entries[name].device, copy=True)
             # torch has moved only the entries of parameters.
             loaded: dict[Any, Any] = {
                 key: value if torch.is_tensor(key) else moved(value, compute) for key, value in plain.state.items()

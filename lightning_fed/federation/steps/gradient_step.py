@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch._utils import _unflatten_dense_tensors
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.columns import Columns
 from lightning_fed.federation.clients.common_row import CommonRow
 from lightning_fed.federation.clients.state import state_dtype
@@ -107,6 +108,8 @@ class GradientStep:
         self.bank.put_away()  # the algorithm may change rows
         trainable = self.bank.parameters if self._trainable is None else self._trainable
         used = self._used | {parameter for parameter in trainable if parameter.requires_grad}
+        if self.federation.round == 0:
+            self._warn_of_decay(used - self._used)
         directions, self._used, self._trainable = self._directions(), set(), None
         rates, self._rates = self._rates, {}
         if directions is None:
@@ -130,6 +133,16 @@ class GradientStep:
                     gradients = self.bank.training.offloaded([parameter.grad for parameter in self.bank.parameters])
                     self.applied[client] = [*zip(self.bank.parameters, gradients)]
                 self.bank.training.clear_gradients()
+
+    def _warn_of_decay(self, unused: set[Tensor]) -> None:
+        groups = (group for optimizer in self.bank.training.optimizers for group in optimizer.param_groups)
+        decayed = {each for group in groups if unused and group.get("weight_decay") for each in group["params"]}
+        shrinking = {each for each in unused & decayed if each.numel()}
+        if name := next((name for name, each in self.bank.named_parameters() if each in shrinking), ""):
+            rank_zero_warn(
+                f"{name!r} has got no gradient, which {type(self.federation.algorithm).__name__} takes as zero. Unlike "
+                "in plain Lightning, weight decay still shrinks it. If it is never trained, freeze it."
+            )
 
     def show(self, client: int) -> None:
         """Let hooks read a client's directions as gradients."""

@@ -188,8 +188,8 @@ class ClientSetup:
         if strategy._num_clients is None and strategy.num_clients == 1:
             rank_zero_warn(
                 f"{type(strategy).__name__} trains one client, which is ordinary training: there is one rank, and "
-                "num_clients is not set. For a federation pass data of several clients, or "
-                f"strategy={type(strategy).__name__}(num_clients=...)."
+                f"num_clients is not set. For a federation pass strategy={type(strategy).__name__}(num_clients=...), "
+                "or data of several clients."
             )
         _optimizers_to_device(strategy.optimizers, strategy.root_device)
         strategy._until_teardown.enter_context(layerwise_rnn_dropout(module))
