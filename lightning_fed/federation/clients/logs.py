@@ -250,7 +250,7 @@ class ClientLogs:
             if isinstance(value, Metric):
                 entry.metric_attribute = metric_attribute or self._attribute_of(value)
             else:
-                weight = 1 if reduction != "mean" else batch_size or extract_batch_size(self._batch)
+                weight = 1 if reduction != "mean" else self._weight(batch_size)
                 value = torch.as_tensor(value, device=self.module.device).detach().to(torch.float64, copy=True)
                 if self.also_into is not None:
                     self.also_into.setdefault(name, LogEntry(*entry.settings)).add(value, weight)
@@ -258,8 +258,11 @@ class ClientLogs:
                     self._take_apart(name, value, weight, entry)
                 if len(self._clients) > 1:
                     value = getattr(value.expand(len(self._clients)), reduction)()
-                    weight *= len(self._clients)
+                    weight = weight * len(self._clients)
                 entry.add(value, weight)
+
+    def _weight(self, batch_size: int | None) -> int:
+        return extract_batch_size(self._batch) if batch_size is None else batch_size
 
     @contextmanager
     def recording(self) -> Iterator[list[dict[str, Any]]]:
@@ -274,7 +277,7 @@ class ClientLogs:
             elif not isinstance(value, (Number, Tensor)):
                 raise TypeError(name)
             elif call.get("on_epoch") and call["reduce_fx"].lower() in ("mean", "avg"):
-                call["batch_size"] = int(call.get("batch_size") or extract_batch_size(self._batch))
+                call["batch_size"] = float(self._weight(call.get("batch_size")))
             value = None if value is None else torch.as_tensor(value).detach().clone()
             calls.append({**call, "value": value, "sync_dist_group": None})
 
