@@ -62,6 +62,21 @@ def isolated(module: LightningModule, *, attributes: bool = True, freezes_metric
         yield
 
 
+def on_unchanged_batch(step: Callable[..., Any], batch: Any) -> Callable[..., Any]:
+    """A step for repeated calls on one minibatch, which it may change in place or take entries from."""
+    state, is_used = Snapshot(), False
+    state.add(batch)
+
+    def run(*args: Any, **kwargs: Any) -> Any:
+        nonlocal is_used
+        if is_used:
+            state.restore()
+        is_used = True
+        return step(*args, **kwargs)
+
+    return run
+
+
 def untraced(module: LightningModule) -> AbstractContextManager[None]:
     """Run a block without affecting ``self.log``, metrics, buffers or random generators.
 

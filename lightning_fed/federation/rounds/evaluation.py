@@ -12,8 +12,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
-from torch.utils._pytree import tree_map_only
 
 from lightning_fed._lightning import LightningModule, is_param_in_hook_signature, isolate_rng, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
@@ -26,7 +24,7 @@ from lightning_fed.federation.rounds.client_steps import ClientSteps
 from lightning_fed.federation.rounds.collected_outputs import CollectedOutputs
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, is_unpaired
 from lightning_fed.federation.rounds.global_model_values import GlobalModelValues
-from lightning_fed.second_pass import unlogged
+from lightning_fed.second_pass import on_unchanged_batch, unlogged
 
 
 class Evaluation:
@@ -82,6 +80,7 @@ class Evaluation:
         evaluate, output = self.federation.policy.evaluate, None
         suffix = self._dataloader_suffix(args)
         self.federation.align_parameters()
+        step = step if evaluate == "consensus" else on_unchanged_batch(step, batch)
         if suffix != self._suffix:
             self._end_loader()
             self._suffix = suffix
@@ -275,9 +274,9 @@ class Evaluation:
                 for number, batch in enumerate(loader.minibatches_of(owner)):
                     batch = module.trainer.precision_plugin.convert_input(batch)
                     batch = self._to_device(module._on_before_batch_transfer(batch, *index), None, *index)
+                    step = partial(on_unchanged_batch(self._user_step, batch), batch, number, *index)
                     for client in self.federation.exchange.clients:
-                        own = tree_map_only(Tensor, torch.clone, batch)  # steps may change it
-                        self._steps.run(client, partial(self._user_step, own, number, *index), suffix)
+                        self._steps.run(client, step, suffix)
                 mine += [(client, owner, name, value) for client, name, value, *_ in self._steps.take_values()]
         matrices: dict[str, dict[str, Any]] = {}
         for client, owner, name, value in sorted(chain(*self.federation.ranks.gather_plain(mine))):
