@@ -41,10 +41,23 @@ def show_minibatches(trainer: Trainer, length: Callable[[float], float], patches
                 "A hook has replaced the loader inside the Trainer, which is ignored: clients go on with the original. "
                 "Return the new loader from train_dataloader instead."
             )
+        if (original := vars(combined.flattened[0]).get("_original")) is not None:
+            follow_changes(original, combined.flattened[0])
         run(*args)
 
     patches.wrap(loop, "_load_combined_loader_states", after_loading)
     patches.wrap(loop.epoch_loop, "run", run_epoch)
+
+
+def follow_changes(original: DataLoader[Any], joint: Any) -> None:
+    """A hook may have changed the user's loader, from which that of joint steps was made."""
+    if original.collate_fn is not joint.dataset.collate_of_user:
+        joint.dataset.replace_collate_of_user(original.collate_fn)
+    if (size := getattr(original.batch_sampler, "batch_size", None)) != joint.batch_size:
+        rank_zero_warn(
+            f"The training loader's batch size has changed to {size}, but clients keep {joint.batch_size}. Return a "
+            "new loader from train_dataloader, with reload_dataloaders_every_n_epochs=1."
+        )
 
 
 class OfEpoch:
@@ -92,6 +105,7 @@ class VisibleLoader(OfEpoch, DataLoader[Any]):
         if type(vars(self)["dataset"]) is not JointDataset:
             raise ValueError("With sample_privacy, collate_fn cannot be replaced. Change its attributes instead.")
         self.dataset.replace_collate_of_user(collate)
+        vars(self)["_original"].collate_fn = collate
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
         joint: Any = self.dataset

@@ -52,9 +52,14 @@ class JointDataset(Dataset[JointBatch]):
         inner = unwrapped(dataset)
         self.__concatenated = inner if type(inner) is ConcatDataset else None
         self.__generators = DataGenerators(dataset, collate)
-        tensors = inner.tensors if type(inner) is TensorDataset and collate is default_collate else None
+
+    @property
+    def __tensors(self) -> Sequence[torch.Tensor] | None:
+        """Those of a plain ``TensorDataset``, which a hook may replace."""
+        inner = unwrapped(self.__dataset)
+        tensors = inner.tensors if type(inner) is TensorDataset and self.__collate is default_collate else None
         # The first client's backward pass would free the graph of a gather for all clients.
-        self.__tensors = None if any(tensor.requires_grad for tensor in tensors or ()) else tensors
+        return None if any(tensor.requires_grad for tensor in tensors or ()) else tensors
 
     @property
     def data_of_user(self) -> Dataset[Any]:
@@ -79,7 +84,7 @@ class JointDataset(Dataset[JointBatch]):
 
     def __setattr__(self, name: str, value: Any) -> None:
         """What user code sets here (a curriculum's stage) is meant for its own data set."""
-        is_mine = "_JointDataset__tensors" not in self.__dict__ or name in self.__dict__
+        is_mine = "_JointDataset__generators" not in self.__dict__ or name in self.__dict__
         object.__setattr__(self, name, value) if is_mine else setattr(owner_of(self.__dataset, name), name, value)
 
     def __getitem__(self, plan: Any) -> Any:
@@ -137,8 +142,8 @@ class JointDataset(Dataset[JointBatch]):
 
     def samples_at(self, numbers: list[int]) -> Any:
         """These samples, as the user's collate function takes them."""
-        if hasattr(self.__dataset, "__getitems__"):
-            return self.__dataset.__getitems__(numbers)
+        if read_all := getattr(self.__dataset, "__getitems__", None):
+            return read_all(numbers)
         return [self.__dataset[number] for number in numbers]
 
 
@@ -218,6 +223,7 @@ def federated_loader(loader: DataLoader[Any], sampler: ClientBatchSampler, seed:
         dataset, batch_size=None, sampler=sampler, collate_fn=as_loaded, **loading_of(loader)
     )
     made.__dict__["batch_size"] = loader.batch_size  # for whom asks `trainer.train_dataloader`; torch reads the sampler
+    made.__dict__["_original"] = loader
     return made
 
 
