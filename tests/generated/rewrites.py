@@ -32,6 +32,16 @@ class PassesTransferOn:
         return super().transfer_batch_to_device(batch, device, dataloader_idx)
 
 
+class NegatesInputs:
+    """In place, and passes the original values on. A second pass must get the minibatch as it was."""
+
+    def training_step(self, batch, batch_idx):
+        return super().training_step([-batch[0].neg_(), batch[1]], batch_idx)
+
+    def validation_step(self, batch, batch_idx, dataloader_idx=0):
+        return super().validation_step([-batch[0].neg_(), batch[1]], batch_idx, dataloader_idx)
+
+
 class ReadsBatches(Callback):
     def on_train_batch_start(self, trainer, module, batch, batch_idx):
         assert len(batch[1])
@@ -53,6 +63,11 @@ class SavesStateDict(Callback):
         module.load_state_dict({name: value.clone() for name, value in module.state_dict().items()})
 
 
-MIXINS = {"hooks": PassesHooksOn, "optimizer_step": PassesStepOn, "transfer": PassesTransferOn}
+MIXINS = {
+    "hooks": PassesHooksOn,
+    "optimizer_step": PassesStepOn,
+    "transfer": PassesTransferOn,
+    "in_place": NegatesInputs,
+}
 CALLBACKS = {"reads_batches": ReadsBatches, "reads_weights": ReadsWeights, "reloads_weights": SavesStateDict}
 REWRITES = (*MIXINS, *CALLBACKS, "workers", "validates_first", "second_fit")

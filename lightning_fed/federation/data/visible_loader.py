@@ -41,7 +41,7 @@ def show_minibatches(trainer: Trainer, length: Callable[[float], float], patches
                 "A hook has replaced the loader inside the Trainer, which is ignored: clients go on with the original. "
                 "Return the new loader from train_dataloader instead."
             )
-        if (original := vars(combined.flattened[0]).get("_original")) is not None:
+        if (original := getattr(combined.flattened[0], "_original", None)) is not None:
             follow_changes(original, combined.flattened[0])
         run(*args)
 
