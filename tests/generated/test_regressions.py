@@ -27,6 +27,10 @@ PROGRAMS = {
         "resume",
         STOPPED | {"max_steps": 4, "val_check_interval": 2, "early_stopping": True, "averaged_model": True},
     ),
+    **{
+        f"{name} repeats a minibatch that the step changes": ("rewritten", {"rewrite": "in_place", **program})
+        for name, program in {"FedEM": {"strategy": "fedem"}, "DIMAT": {"strategy": "dimat"}}.items()
+    },
     "NAdam's scalar state keeps its precision": ("resume", {"strategy": "econtrol", "optimizer": "nadam"}),
     "FedCE measures a loss of shape [1]": ("runs", {"strategy": "fedavg", "weight_rule": "FedCE", "vector_loss": True}),
     "a hook ends an epoch while a request to stop waits for min_steps": (

@@ -84,6 +84,8 @@ class VectorizedJointStep(JointStep):
         if vectorized.compiled is not None:
             full_size = min(full_size, len(self.federation.exchange.share_of(self.federation.cohort)))
         groups, reason = [[number] for number in range(len(parts))], None
+        if self.local.sees_ends:
+            joint.unstack()  # the hooks get each client's minibatch
         of_last: list[Any] = []  # the gradients that callbacks would find after sequential steps
         try:
             groups = vectorized.groups(joint, clients_per_step)
