@@ -126,9 +126,12 @@ class GroupPasses:
 
         def of_one_client(_: Tensor, *arguments: Any) -> Any:
             *tensors, own_context, own_batch = arguments
+            entries = tree_leaves(own_batch) if local.shows_gradients else None  # then hooks may read them
             with self._view.showing(tensors, own_context, metrics.batch_values) as logged:
                 output = self._step(own_batch, *local.step_arguments)
                 replaced = self._view.replaced(tensors)
+            if entries is not None and [*map(id, entries)] != [*map(id, tree_leaves(own_batch))]:
+                raise CannotVectorize("changes the entries of its minibatch, which a later hook may read")
             loss, extra = loss_and_extra(output, self.module.trainer.accumulate_grad_batches)
             if extra and not all(isinstance(leaf, Tensor) or is_constant(leaf) for leaf in tree_leaves(extra)):
                 raise CannotVectorize("returns an object that cannot be split by client")

@@ -14,7 +14,7 @@ from lightning_fed.features.vectorized.clipping import clip_each
 from lightning_fed.features.vectorized.compiled.step import CompiledStep
 from lightning_fed.federation.plan.joint_batch import ClientBatch
 from lightning_fed.federation.steps.local_step import LocalStep
-from lightning_fed.federation.steps.optimizer_trials import parameters_of
+from lightning_fed.federation.steps.optimizer_trials import is_of_torch, parameters_of
 
 
 class GroupUpdate:
@@ -24,6 +24,10 @@ class GroupUpdate:
         self._local, self._training, self._compiled = local, local.bank.training, compiled
         scaler = self._training.scaler
         self.scaler = scaler if scaler is not None and scaler.is_enabled() else None
+
+    def is_stacked(self) -> bool:
+        """Whether the optimizer steps the clients of a group at once."""
+        return self._local.gradient_step is None and is_of_torch(self._local.module.trainer.optimizers[0])
 
     def by_scale(self, parts: Sequence[ClientBatch], numbers: list[int]) -> list[list[int]]:
         """Split the numbers of some parts by their clients' loss scales."""
@@ -40,12 +44,14 @@ class GroupUpdate:
     def step(
         self, optimizer: Optimizer, parts: Sequence[ClientBatch], losses: Tensor | None, lightning: Callable[..., Any]
     ) -> Callable[[int], None] | None:
-        """Step all clients. After an overflow some must skip the step, so return a function that steps one instead."""
+        """Step all clients. Unless :meth:`is_stacked`, or after an overflow, return a function that steps one."""
         local, clients = self._local, [part.client for part in parts]
-        if self.scaler is not None and local.gradient_step is None:
-            if losses is None:
+        if local.gradient_step is None:
+            if self.scaler is not None and losses is None:
                 return None
-            if not self._unscale(self.scaler, optimizer, clients):
+            if not self.is_stacked() or (
+                self.scaler is not None and not self._unscale(self.scaler, optimizer, clients)
+            ):
                 return partial(self._step_one, [each.grad for each in local.bank.parameters], losses, lightning)
         local.correct_gradients(optimizer, clients, parts[0])
         if local.gradient_step is not None:
@@ -75,11 +81,11 @@ class GroupUpdate:
         return True
 
     def _step_one(
-        self, gradients: list[Tensor | None], losses: Tensor, lightning: Callable[..., Any], number: int
+        self, gradients: list[Tensor | None], losses: Tensor | None, lightning: Callable[..., Any], number: int
     ) -> None:
         for parameter, gradient in zip(self._local.bank.parameters, gradients):
             parameter.grad = None if gradient is None else gradient[number].clone()
-        lightning(lambda: losses[number])
+        lightning(lambda: None if losses is None else losses[number])
 
     @torch.no_grad()
     def _clip(self, optimizer: Optimizer) -> None:

@@ -14,7 +14,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.sample_checksums import nested
 from lightning_fed.federation.checks.step_reads import watch_world_size
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.steps.hooks_in_use import is_in_use
+from lightning_fed.federation.steps.hooks_in_use import has_own_zero_grad, is_in_use
 from lightning_fed.module_state.weight_views import watch_weight_views
 from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
 from lightning_fed.step_watchers.late_initialization import watch_late_initialization
@@ -75,7 +75,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             watch_gradient_reads(hooks.local, patches)
             if is_in_use("on_before_zero_grad", module):
                 watch_gradient_reads(module, patches, "on_before_zero_grad")
-            if is_in_use("optimizer_zero_grad", module):
+            if is_in_use("optimizer_zero_grad", module) or any(map(has_own_zero_grad, trainer.optimizers)):
                 from lightning_fed.step_watchers.kept_gradients import watch_kept_gradients
 
                 watch_kept_gradients(module, patches)

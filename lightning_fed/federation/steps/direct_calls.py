@@ -67,7 +67,7 @@ def direct_step(optimizer: Optimizer) -> Callable[..., Any]:
             return optimizer.step
         optimizer._opt_called = True  # type: ignore[attr-defined]  # all that the scheduler's wrapping is there for
     if is_plain_sgd(optimizer):
-        return partial(step_plain_sgd, optimizer.param_groups)
+        return partial(step_plain_sgd, optimizer)
     return partial(wrapped.__wrapped__, optimizer)
 
 
@@ -98,11 +98,13 @@ def is_plain_sgd(optimizer: Optimizer) -> bool:
     )
 
 
-def step_plain_sgd(groups: list[dict[str, Any]], closure: Closure) -> Any:
+def step_plain_sgd(optimizer: Optimizer, closure: Closure) -> Any:
     """One step of such an SGD."""
     loss = closure()
+    if not is_plain_sgd(optimizer):  # the closure has changed a hyperparameter
+        return optimizer.step(lambda: loss)
     with torch.no_grad():
-        for group in groups:
+        for group in optimizer.param_groups:
             stepped = [parameter for parameter in group["params"] if parameter.grad is not None]
             if not stepped:
                 continue

@@ -24,7 +24,7 @@ from lightning_fed.federation.clients.parameters import has_duplicates
 from lightning_fed.federation.clients.rows import Rows
 from lightning_fed.federation.clients.training_states import COUNTS
 from lightning_fed.federation.steps.direct_calls import Closure
-from lightning_fed.federation.steps.optimizer_trials import copy_for, parameters_of, trial
+from lightning_fed.federation.steps.optimizer_trials import copy_for, is_of_torch, parameters_of, trial
 
 SMALL, PIECE = 2**16, 2**20  # elements up to which parameters are joined, and above which one is cut
 # Odd sizes: kernels treat the elements after the last full SIMD vector separately, and may round them differently.
@@ -151,18 +151,13 @@ def members_of(optimizer: Optimizer) -> list[list[int]]:
 
 
 def flat_step(optimizer: Optimizer, rows: Rows) -> FlatStep | None:
-    """The flat step, if a trial shows that it gives the same bits as the optimizer's own.
-
-    Only torch's optimizers are tried. Others may treat a parameter by its name or size, or differently in later steps,
-    which no trial would show.
-    """
-    is_of_torch = type(optimizer).__module__.startswith("torch.optim.")
+    """The flat step, if a trial shows that it gives the same bits as the optimizer's own."""
     is_cheap = isinstance(optimizer, SGD)  # its three calls per parameter cost no more than joining the gradients
     is_special = any(
         each.get("fused") or each.get("differentiable") or has_duplicates(each) for each in optimizer.param_groups
     )
     is_plain = type(rows) is Rows and rows.bound.is_cpu and all(like.numel() for like in rows.templates)
-    if not (is_of_torch and is_plain) or is_special or is_cheap:
+    if not (is_of_torch(optimizer) and is_plain) or is_special or is_cheap:
         return None
     templates = [[*map(rows.bound.new_empty, TRIAL_SHAPES)] for _ in optimizer.param_groups]
     try:

@@ -17,6 +17,11 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
+def is_of_torch(optimizer: Optimizer) -> bool:
+    """Others may treat a parameter by its attributes, or differently in later steps, which no trial would show."""
+    return type(optimizer).__module__.startswith("torch.optim.")
+
+
 def copy_for(optimizer: Optimizer, groups: Sequence[Sequence[Tensor]]) -> Optimizer:
     """An optimizer with the same settings and no hooks or state, for other parameters, with a learning rate of 0.1."""
     another = object.__new__(type(optimizer))

@@ -1,4 +1,4 @@
-"""Steps that change their minibatch, hooks that change the data, and the weights of logged values."""
+"""Steps, hooks and optimizers that change what a fast path could take for constant."""
 
 import pytest
 import torch
@@ -68,6 +68,56 @@ class LogsAfterStep(Regression):
         self.log("loss", outputs["loss"], on_step=False, on_epoch=True)
 
 
+class ReplacesEntry(Regression):
+    def training_step(self, batch, batch_idx):
+        batch[0] = 2 * batch[0]
+        return self.loss(batch[0])
+
+    def on_train_batch_end(self, outputs, batch, batch_idx):
+        self.log("input", batch[0].mean(), on_step=False, on_epoch=True)
+
+
+class GetsMomentum(Regression):
+    def training_step(self, batch, batch_idx):
+        self.trainer.optimizers[0].param_groups[0]["momentum"] = 0.4 * batch_idx
+        return self.loss(batch[0])
+
+
+class ClipsBias(Regression):
+    def setup(self, stage):
+        self.trainer.gradient_clip_val = 0.1
+
+    def clip_gradients(self, optimizer, gradient_clip_val=None, gradient_clip_algorithm=None):
+        torch.nn.utils.clip_grad_norm_(self.net.bias, gradient_clip_val)
+
+
+class LateNorm(torch.optim.Optimizer):
+    """Elementwise during a warm-up, as Shampoo is."""
+
+    def step(self, closure=None):
+        loss = closure and closure()
+        for weight in self.param_groups[0]["params"]:
+            count = self.state[weight]["count"] = self.state[weight].get("count", 0) + 1
+            weight.data -= 0.05 * weight.grad / (weight.grad.norm() if count > 4 else 1)
+        return loss
+
+
+class NormalizesLate(Regression):
+    def configure_optimizers(self):
+        return LateNorm(self.parameters(), {"lr": 0.05})
+
+
+class CountsResets(torch.optim.SGD):
+    def zero_grad(self, set_to_none=True):
+        super().zero_grad(set_to_none)
+        self.param_groups[0]["lr"] *= 0.9
+
+
+class DecaysInZeroGrad(Regression):
+    def configure_optimizers(self):
+        return CountsResets(self.parameters(), 0.05)
+
+
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
@@ -76,11 +126,13 @@ class LogsAfterStep(Regression):
         (ReplacesTensors, {}),
         (ReplacesCollation, {}),
         (LogsEmptyMinibatch, {}),
-        (LogsAfterStep, {"clients_per_step": 2}),
+        (GetsMomentum, {}),
+        (DecaysInZeroGrad, {}),
+        *((kind, {"clients_per_step": 2}) for kind in (LogsAfterStep, ReplacesEntry, ClipsBias, NormalizesLate)),
     ],
 )
 def test_identical_clients_equal_plain_lightning(kind, options):
-    plain, ours = results(kind, "auto"), results(kind, FedAvgStrategy(**options))
+    plain, ours = results(kind, "auto"), results(kind, FedAvgStrategy(optimizer_state="keep", **options))
     assert_close({name: ours[name] for name in plain}, plain, rtol=1e-6, atol=0)
     assert_close(ours.get("score/clients_max", ours["score"]), ours["score"])
 
