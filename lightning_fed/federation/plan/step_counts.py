@@ -28,7 +28,7 @@ def certain_rounds(trainer: Trainer, sampler: ClientBatchSampler) -> int:
     """How many rounds an early check may take for certain; none if a callback can end the fit."""
     if any(isinstance(each, (EarlyStopping, Timer)) for each in vars(trainer)["callbacks"]):
         return 0
-    limits = [trainer.max_epochs * sampler.rounds_per_epoch] if (trainer.max_epochs or 0) > 0 else []
+    limits = [epochs * sampler.rounds_per_epoch] if (epochs := trainer.max_epochs or 0) > 0 else []
     if trainer.max_steps >= 0:  # under manual optimization, a minibatch can count any number of steps
         most = ceil(sampler.max_steps_per_epoch / sampler.rounds_per_epoch / sampler.work.accumulate)
         limits.append(ceil(trainer.max_steps / most) if trainer.lightning_module.automatic_optimization else 0)
