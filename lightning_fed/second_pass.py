@@ -180,7 +180,8 @@ def loss_of(output: Any, accumulate: int) -> Tensor | None:
 
 def training_loss(module: LightningModule, batch: Any, index: int = 0) -> Tensor | None:
     """What the module's ``training_step`` makes of a copy of a minibatch, with or without a ``batch_idx``."""
-    batch = tree_map_only(Tensor, lambda each: each if vars(each) else each.clone(), batch)  # a clone has no attributes
+    # A clone has no attributes, and without gradients it would not require them.
+    batch = tree_map_only(Tensor, lambda each: each if vars(each) or each.requires_grad else each.clone(), batch)
     takes_index = is_param_in_hook_signature(module.training_step, "batch_idx", min_args=2)
     loss = loss_of(module.training_step(*(batch, index) if takes_index else (batch,)), 1)
     return None if loss is None else loss.squeeze()

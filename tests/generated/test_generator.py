@@ -31,7 +31,7 @@ SET_BY_CHECKS = {"devices": 2, "clients_per_step": 4, "compile_clients": "trace"
 
 def test_every_argument_is_drawn_or_excluded_with_a_reason(tmp_path):
     values = defaultdict(set)
-    for p in [*(draw(0, number) for number in range(600)), {"strategy": "fedavg", **SET_BY_CHECKS}]:
+    for p in [*(draw(0, number) for number in range(1200)), {"strategy": "fedavg", **SET_BY_CHECKS}]:
         of_trainer, of_strategy = trainer_options(p, tmp_path), strategy_options(p)
         for base in (base for base in ARGUMENTS if base is Trainer or issubclass(strategy_class(p), base)):
             options = of_trainer if base is Trainer else of_strategy

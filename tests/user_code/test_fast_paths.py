@@ -8,7 +8,7 @@ from torch.testing import assert_close
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from lightning_fed import FedAvgStrategy
-from lightning_fed.data import FederatedDataset
+from lightning_fed.data import ClientLoaders, FederatedDataset
 
 X = torch.randn(8, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 
@@ -145,3 +145,10 @@ class GrowsMinibatches(Regression):
 def test_a_batch_size_that_changes_within_the_loader_gets_a_warning():
     with pytest.warns(match="batch size has changed to 8, but clients keep 4"):
         results(GrowsMinibatches, FedAvgStrategy())
+
+
+def test_a_client_whose_values_have_no_weight_is_left_out_of_the_mean():
+    loaders = ClientLoaders([DataLoader(TensorDataset(part), 4) for part in X.split(4)])
+    module, trainer = LogsEmptyMinibatch(2), silent_trainer(FedAvgStrategy(num_clients=2, evaluate="personal"))
+    (scores,) = trainer.validate(module, loaders, verbose=False)
+    assert scores["score"] == pytest.approx(module.loss(X[4:]).item())

@@ -15,6 +15,7 @@ from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.steps.direct_calls import has_step_hooks
 from lightning_fed.federation.steps.hooks_in_use import IN_A_STEP, OF_BATCHES, is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.federation.steps.optimizer_trials import is_of_torch
 from lightning_fed.federation.steps.rules import Proximal, SharpnessAwareRule
 from lightning_fed.federation.trainer.companion import Companion
 from lightning_fed.module_state.objects import INFRASTRUCTURE, is_ours
@@ -52,7 +53,7 @@ def ignores_steps(callback: Callback) -> bool:
 
 
 def is_plain_optimizer(optimizer: Optimizer) -> bool:
-    return type(optimizer).__module__.startswith("torch.optim.") and not has_step_hooks(optimizer)
+    return is_of_torch(optimizer) and not has_step_hooks(optimizer)
 
 
 def can_start_again(local: LocalStep) -> bool:

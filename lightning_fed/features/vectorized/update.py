@@ -49,9 +49,8 @@ class GroupUpdate:
         if local.gradient_step is None:
             if self.scaler is not None and losses is None:
                 return None
-            if not self.is_stacked() or (
-                self.scaler is not None and not self._unscale(self.scaler, optimizer, clients)
-            ):
+            is_together = self.is_stacked() and (self.scaler is None or self._unscale(self.scaler, optimizer, clients))
+            if not is_together:
                 return partial(self._step_one, [each.grad for each in local.bank.parameters], losses, lightning)
         local.correct_gradients(optimizer, clients, parts[0])
         if local.gradient_step is not None:
