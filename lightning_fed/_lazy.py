@@ -5,6 +5,7 @@ from __future__ import annotations
 import dis
 import sys
 from collections.abc import Callable
+from functools import cache
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
@@ -52,8 +53,12 @@ def import_all() -> None:
 
 def has_submodule(module: ModuleType, name: str) -> bool:
     """Whether a package has a public module of this name, imported or not."""
-    submodules = iter_modules(vars(module).get("__path__", []))
-    return not name.startswith("_") and any(each.name == name for each in submodules)
+    return not name.startswith("_") and name in modules_in(*vars(module).get("__path__", []))
+
+
+@cache  # parsing one config asks thousands of times
+def modules_in(*folders: str) -> set[str]:
+    return {each.name for each in iter_modules(folders)}
 
 
 def after_import(name: str, callback: Callable[[ModuleType], None]) -> None:

@@ -6,7 +6,7 @@ import dis
 import hashlib
 import inspect
 from collections.abc import Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -40,7 +40,7 @@ def running_constructors(instance: object) -> list[dict[str, Any]]:
 
 def overridden_defaults(instance: object, settings: Mapping[str, Any]) -> dict[str, Any]:
     """The defaults of the settings that the user changed, as opposed to those that a class passes to its base."""
-    constructors = [vars(kind)["__init__"] for kind in type(instance).__mro__ if "__init__" in vars(kind)]
+    constructors = [vars(kind)["__init__"] for kind in type(instance).__mro__[:-1] if "__init__" in vars(kind)]
     # Unwrapping leaves out deprecated keywords, which are compared under their current names.
     signatures = [inspect.signature(inspect.unwrap(each)).parameters for each in constructors]
     chosen = {*signatures[0], *running_constructors(instance)[-1]} & settings.keys()
@@ -92,13 +92,18 @@ def plain(value: Any) -> Any:
     _described[type(value).__name__] = type(value)
     if vars(type(value)).get("__repr__") or not repr(value).startswith("<"):
         return repr(value)
-    parameters = inspect.signature(type(value)).parameters
+    parameters = parameters_of(type(value))
     places = [(name, place) for name in parameters for place in (f"_{name}", name)]
     found = {name: getattr(value, place) for name, place in places if hasattr(value, place)}
     if found.keys() < parameters.keys():  # some are kept under other names
         attributes = getattr(value, "__dict__", {})
         found |= {name: kept for name, kept in attributes.items() if isinstance(kept, OF_SETTINGS)}
     return f"{type(value).__name__}({', '.join(f'{name}={plain(kept)}' for name, kept in found.items())})"
+
+
+@lru_cache(maxsize=256)  # the signature of a builtin constructor is parsed from text, which takes milliseconds
+def parameters_of(kind: Any) -> Mapping[str, inspect.Parameter]:
+    return inspect.signature(kind).parameters
 
 
 def numbers_in(function: Any) -> list[Any]:
@@ -128,7 +133,7 @@ def data_settings(work: LocalWork, rounds_per_epoch: int, shards: Sequence[np.nd
 def is_default(kind: str, name: str, text: str) -> bool:
     """Whether ``text`` may describe the default of an argument of a class; True if the default is unknown."""
     try:
-        default = inspect.signature(_described[kind]).parameters[name].default
+        default = parameters_of(_described[kind])[name].default
     except (KeyError, ValueError):
         return True
     return default is None or text in (repr(default), str(plain(default)))  # constructors replace None by a value
