@@ -39,6 +39,7 @@ class RunningValues:
 
     Attributes:
         published: by an interrupted run, from which this one goes on: its ``trainer.callback_metrics``.
+        of_start_hooks: what ``on_train_epoch_start`` hooks have set; see ``start_hook_values.py``.
     """
 
     def __init__(self, module: LightningModule, logs: ClientLogs) -> None:
@@ -48,6 +49,7 @@ class RunningValues:
         self._before_validation: dict[str, Any] | None = None
         self._of_interrupted_run: list[dict[str, Any]] = []
         self.published: dict[str, Tensor] = {}
+        self.of_start_hooks: dict[Any, Any] = {}
 
     def next_batch(self) -> None:
         """The epoch goes on."""

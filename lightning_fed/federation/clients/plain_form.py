@@ -44,7 +44,9 @@ class MissingObject(Exception):
 
 
 def is_short_data(results: Any) -> bool:
-    """Whether a list may as well be a window that is still filling, and is cheap to save."""
+    """Whether a list is cheap to save. Steps may read it, as a history of norms or a window that is still filling."""
+    if type(results) is list and len(results) <= LARGE_BYTES // 8 and {*map(type, results)} <= {int, float}:
+        return True
     atoms = [*atoms_of(results)] if len(results) <= LARGE // 16 else [object]
     is_plain = all(is_constant(atom) or type(atom) in (Tensor, np.ndarray) for atom in atoms)
     return is_plain and sum(getattr(atom, "nbytes", 0) for atom in atoms) <= LARGE_BYTES

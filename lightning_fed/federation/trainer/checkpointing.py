@@ -21,6 +21,7 @@ from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.requeue import agree_with_requeues
 from lightning_fed.federation.checkpoints.saving import (
     FLAGS,
+    OF_START_HOOKS,
     UNFROZEN,
     CheckpointWriter,
     remove_checkpoint,
@@ -213,6 +214,10 @@ class Checkpointing:
             checkpoint[UNFROZEN] = [*unfrozen]
         if flags := self.fit.joint_step.local.flags.state(module.trainer.validating):
             checkpoint[FLAGS] = flags
+        if values := self.fit.running.of_start_hooks:
+            from lightning_fed.federation.checkpoints.start_hook_values import current_values
+
+            checkpoint[OF_START_HOOKS] = current_values(values, self.federation, module.trainer)
         if self._is_cut:
             checkpoint[WAS_CUT] = True
         if self.fit.is_within_joint_step:
@@ -286,6 +291,7 @@ class Checkpointing:
 
             restore_training(self.resume, self.federation.bank, keeps_states)
             self.fit.running.published = checkpoint[METRICS_KEY]
+            self.fit.running.of_start_hooks = checkpoint.get(OF_START_HOOKS, {})
             for logged in self.resume.logged:
                 self.fit.running.resume(logged)
             trainer = self.fit.joint_step.module.trainer

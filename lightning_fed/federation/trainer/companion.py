@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -35,6 +36,7 @@ from lightning_fed.federation.trainer.epoch_length import EpochLength
 from lightning_fed.federation.trainer.hook_seeds import seed_hooks
 from lightning_fed.federation.trainer.schedules import adapt_schedules
 from lightning_fed.federation.trainer.validation_times import ValidationTimes
+from lightning_fed.module_state.shared_values import is_users
 
 
 class Companion(EngineCallback):
@@ -49,6 +51,7 @@ class Companion(EngineCallback):
         self._preemption: Preemption | None = None
         self._validation: ValidationTimes | None = None
         self._flags: dict[str, bool] = {}
+        self._before_start_hooks: Callable[[], None] | None = None
 
     @classmethod
     def accompany(cls, trainer: Trainer, fit: Fit) -> None:
@@ -147,6 +150,19 @@ class Companion(EngineCallback):
             patches.set(pl_module, "client_context", getattr(pl_module, "client_context", {}))
         # Lightning would look at the signature of `training_step` again for every batch.
         patches.set(trainer.fit_loop.epoch_loop, "_build_kwargs", self._arguments_of_step)
+        self._follow_start_hooks(trainer)
+
+    def _follow_start_hooks(self, trainer: Trainer) -> None:
+        owners: list[Any] = [trainer.lightning_module, *callbacks_of_user(trainer)]
+        hooks = [each.on_train_epoch_start for each in (*owners, *map(type, owners))]  # the engine may have wrapped one
+        if any(is_users(getattr(hook, "__module__", None)) for hook in hooks):
+            from lightning_fed.federation.checkpoints.start_hook_values import StartHookValues
+
+            values = StartHookValues(self.federation, trainer, self.fit.running.of_start_hooks)
+            self.fit.patches.hide_from_copies(trainer.strategy)
+            self.fit.patches.wrap(trainer.strategy, "on_train_start", values.restore)
+            self.fit.patches.wrap(trainer.fit_loop, "on_advance_start", values.after_hooks)
+            self._before_start_hooks = values.before_hooks
 
     def _is_in_step(self) -> bool:
         return self.fit.is_within_joint_step and not self.fit.joint_step.hooks.callbacks.is_calling
@@ -160,6 +176,8 @@ class Companion(EngineCallback):
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.federation.align_parameters()
         self.federation.bank.own.begin_epoch()
+        if self._before_start_hooks is not None:
+            self._before_start_hooks()
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer) -> None:
         self.fit.joint_step.local.before_optimizer_step(optimizer)
