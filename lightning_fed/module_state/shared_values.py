@@ -13,15 +13,18 @@ from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from operator import length_hint
+from queue import Queue
 from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.distributions import Distribution, Transform
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import Dataset
 
-from lightning_fed._lightning import LightningModule, Trainer
+from lightning_fed._lightning import Callback, LightningModule, Trainer
 from lightning_fed.module_state.checksums import crc32
 from lightning_fed.module_state.generators import is_generator, position_bytes
 from lightning_fed.module_state.objects import LIBRARIES, closure_of, walk
@@ -30,7 +33,9 @@ MAX_VALUES, MAX_ENTRIES, MAX_NUMBERS = 20_000, 200, 1 << 16
 NUMBERS = (int, float, np.number, Tensor, np.ndarray)
 PLAIN = (type(None), bool, int, float, complex, str, bytes, np.generic, itertools.count)
 TORCH_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
-HOLDERS = (SimpleNamespace, Namespace, Dataset)
+OPAQUE = (Distribution, Transform, Queue, LRScheduler)  # clients share these, although the module holds them
+PRINTED = ("omegaconf", "pandas", "array", "fractions", "decimal")  # likewise; they are compared as text
+HOLDERS = (SimpleNamespace, Namespace, Dataset, Distribution, Transform)
 FRAMEWORK = {*vars(LightningModule())}
 MODULE_ATTRIBUTE = "the module's attribute"
 ATTACHED = "the attribute"
@@ -39,8 +44,8 @@ Name = tuple[str, str]  # the kind of value, such as "the global", and an expres
 Found = Iterator[tuple[Name, Any]]
 
 
-def outside_values(module: nn.Module) -> dict[Name, Any]:
-    """Checksums of a module's iterators, and of its code's numbers and generators outside it or in its callbacks."""
+def outside_values(module: nn.Module, own: Container[int]) -> dict[Name, Any]:
+    """Checksums of the iterators, numbers and generators that a module can reach, but not in the objects ``own``."""
     seeded = random.seed.__self__, np.random.mtrand._rand, torch.default_generator  # type: ignore[attr-defined]
     of_clients = {*map(id, (*module.parameters(), *module.buffers(), *seeded))}
     found = [*reachable([((MODULE_ATTRIBUTE, type(module).__name__), module)], MAX_VALUES // 10)]
@@ -53,21 +58,30 @@ def outside_values(module: nn.Module) -> dict[Name, Any]:
         is_held = name[1].startswith(in_callbacks)
         return isinstance(value, Iterator) or (is_state and (name[0] != MODULE_ATTRIBUTE or is_held))
 
-    return checksums_of(each for each in (*found, *attached_values(module, trainer)) if is_outside(*each))
+    held = [(path, value) for (kind, path), value in found if kind == MODULE_ATTRIBUTE and id(value) not in own]
+    return checksums_of(each for each in (*found, *attached_values(module, trainer, held)) if is_outside(*each))
 
 
-def attached_values(module: nn.Module, trainer: Any) -> Found:
-    """Configs, and public attributes of parameters, distributions, the data module and the Trainer."""
+def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, Any]]) -> Found:
+    """The public attributes of parameters, the data module, the Trainer, hook objects and libraries' objects."""
     owners = {**dict(module.named_parameters()), "trainer": trainer, "datamodule": getattr(trainer, "datamodule", None)}
-    for path, value in vars(module).items():
-        if isinstance(value, torch.distributions.Distribution):
+    hooks = (hook for layer in module.modules() for kind in TORCH_HOOKS for hook in getattr(layer, kind).values())
+    of_hooks = {id(getattr(hook, "__self__", hook)) for hook in hooks}
+    optimizers = [*map(id, getattr(trainer, "optimizers", ()))]  # whose schedulers are per client
+    for path, value in held:
+        if id(value) in of_hooks and is_users(type(value).__module__) and not isinstance(value, (nn.Module, Callback)):
+            owners[f"{path}.{type(value).__name__}"] = value
+        elif isinstance(value, OPAQUE) and id(getattr(value, "optimizer", None)) not in optimizers:
             owners[path] = value
-        elif type(value).__module__.startswith("omegaconf."):
-            yield (ATTACHED, path), hash(repr(value))
+        elif isinstance(value, partial):
+            yield from (((ATTACHED, f"{path}.keywords[{key!r}]"), each) for key, each in value.keywords.items())
+        elif str(type(value).__module__).partition(".")[0] in PRINTED:
+            yield (ATTACHED, path), hash(str(value))
     settings = inspect.signature(Trainer).parameters
     for path, owner in owners.items():
         for key, value in getattr(owner, "__dict__", {}).items():
-            if not key.startswith("_") and key not in settings:
+            is_activation = isinstance(value, Tensor) and value.grad_fn is not None
+            if not (key.startswith("_") or key in settings or is_activation):
                 yield (ATTACHED, f"{path}.{key}"), value
 
 
@@ -160,6 +174,9 @@ def held_by(name: Name, value: Any) -> Found:
     if is_users(type(value).__module__) or isinstance(value, HOLDERS) or type(value).__name__ == "LambdaCallback":
         yield from attributes(name, value, skipped=FRAMEWORK if isinstance(value, nn.Module) else ())
         yield name, type(value)
+    elif isinstance(value, nn.Module) and type(value).__module__.startswith("torch.nn."):
+        added = (each for each in attributes(name, value) if not isinstance(each[1], (*PLAIN, tuple, Tensor)))
+        yield from ((path, each) for path, each in added if not path[1].rpartition(".")[2].startswith("_"))
     elif "__wrapped__" in vars(value):  # functools.lru_cache
         yield name, vars(value)["__wrapped__"]
 

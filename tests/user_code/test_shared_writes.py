@@ -1,10 +1,15 @@
 """A step that changes state which clients cannot own gets a warning that names the value."""
 
+import array
 import itertools
+import queue
 import random
 import warnings
+from fractions import Fraction
+from functools import partial
 
 import pytest
+import torch
 from federations import silent_trainer
 from leaking_programs import (
     CLIENTS,
@@ -75,6 +80,67 @@ def warnings_of(module, strategy=None, data=None):
 def test_the_value_and_the_fix_are_named_once(make, value):
     (message,) = warnings_of(make())
     assert f"change {value}, which" in message and "Keep it in an attribute of the module" in message
+
+
+class Holds(Shifted):
+    def __init__(self, value, change):
+        super().__init__()
+        self.net.value, self.change = value, change
+
+    def shift(self, x):
+        self.change(self.net, x)
+        return 0.0
+
+
+def decay():
+    return torch.optim.lr_scheduler.ExponentialLR(torch.optim.SGD([torch.zeros(1)], 1.0), 0.9)
+
+
+def normal():
+    return torch.distributions.Normal(torch.zeros(()), 1.0)
+
+
+def move_mean(net, x):
+    net.value.loc = net.value.loc + x.mean()
+
+
+@pytest.mark.parametrize(
+    ("make", "change", "name"),
+    [
+        (lambda: partial(max, default=0), lambda net, x: net.value.keywords.update(default=x), "keywords['default']"),
+        (lambda: array.array("d"), lambda net, x: net.value.append(x.mean()), "value"),
+        (lambda: Fraction(1), lambda net, x: setattr(net, "value", net.value / 2), "value"),
+        (queue.Queue, lambda net, x: net.value.put(x), "value.unfinished_tasks"),
+        (decay, lambda net, x: net.value.step(), "value.last_epoch"),
+        (normal, move_mean, "value.loc"),
+    ],
+)
+def test_the_object_of_a_library_is_shared(make, change, name):
+    (message,) = warnings_of(Holds(make(), change))
+    assert "the attribute Holds.net." in message and f"{name}, " in message
+    assert not warnings_of(Holds(make(), lambda net, x: None))
+
+
+def test_a_vectorized_step_that_writes_into_a_distribution_runs_sequentially():
+    with pytest.warns(match="trains clients one by one"):
+        strategy = FedAvgStrategy(num_clients=CLIENTS, clients_per_step=2)
+        silent_trainer(strategy, max_epochs=1).fit(Holds(normal(), move_mean), loader())
+
+
+class Hook:
+    def __init__(self, detaches):
+        self.detaches = detaches
+
+    def __call__(self, layer, inputs, output):
+        self.last = output.detach() if self.detaches else output
+
+
+@pytest.mark.parametrize(("detaches", "is_held", "warns"), [(True, False, 1), (True, True, 0), (False, False, 0)])
+def test_a_hook_object_is_shared_unless_the_module_holds_it(detaches, is_held, warns):
+    hook = Hook(detaches)
+    module = Holds(hook if is_held else None, lambda net, x: None)
+    module.net.register_forward_hook(hook)
+    assert len(warnings_of(module)) == warns
 
 
 def test_no_warning_without_shared_state():

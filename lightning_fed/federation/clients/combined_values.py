@@ -82,7 +82,7 @@ class CombinedValues:
         self.keeps, self.hooks = True, InstalledHooks()
         self._hook_values = HookValues()
         self.detector = ChangeDetector(module, in_rows, width, shared, self.places, self._drop_replaced)
-        self._shared_writes = SharedWrites(module, num_clients)
+        self._shared_writes = SharedWrites(module, num_clients, self.detector.common)
         self._results = Results(self.detector.common)
         self._union = Union(self.detector.common, self._results)
         self.may_change = self.detector.graph.has_room_for_tensors()

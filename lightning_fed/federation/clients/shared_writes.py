@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Container
 from contextlib import suppress
 from typing import Any
 
@@ -17,7 +18,8 @@ STEPS, CHANGES = 3, 2  # the first step may only create a value, and a cache cha
 class SharedWrites:
     """Compares such values before and after the clients' turns of the first joint steps."""
 
-    def __init__(self, module: nn.Module, num_clients: int) -> None:
+    def __init__(self, module: nn.Module, num_clients: int, own: Container[int]) -> None:
+        self._own = own
         self._module, self._steps_left = module, STEPS if num_clients > 1 else 0
         self._before: dict[Name, Any] | None = None
         self._changes: Counter[Name] = Counter()
@@ -43,5 +45,5 @@ class SharedWrites:
 
     def _values(self) -> dict[Name, Any]:
         with suppress(Exception):  # any object may be reached, such as a proxy that raises when it is inspected
-            return outside_values(self._module)
+            return outside_values(self._module, self._own)
         return {}
