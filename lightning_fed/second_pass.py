@@ -183,7 +183,12 @@ def training_loss(module: LightningModule, batch: Any, index: int = 0) -> Tensor
     # A clone has no attributes, and without gradients it would not require them.
     batch = tree_map_only(Tensor, lambda each: each if vars(each) or each.requires_grad else each.clone(), batch)
     takes_index = is_param_in_hook_signature(module.training_step, "batch_idx", min_args=2)
-    loss = loss_of(module.training_step(*(batch, index) if takes_index else (batch,)), 1)
+    objects = Snapshot(copies=not torch.is_grad_enabled())  # a backward pass needs the tensors as the step left them
+    objects.add(tuple(each for each in tree_leaves(batch) if not isinstance(each, Tensor)))
+    try:
+        loss = loss_of(module.training_step(*(batch, index) if takes_index else (batch,)), 1)
+    finally:
+        objects.restore()
     return None if loss is None else loss.squeeze()
 
 

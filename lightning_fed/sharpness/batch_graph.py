@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import tee
 from typing import Any
 
 from torch import Tensor
@@ -14,9 +15,23 @@ from lightning_fed.module_state.snapshot import tensors_in
 ITERATORS: Any = zip, map, filter
 
 
+class Rewindable:
+    """An iterator whose position is an attribute, which a snapshot restores."""
+
+    def __init__(self, entries: Iterable[Any]) -> None:
+        (self._rest,) = tee(entries, 1)
+
+    def __iter__(self) -> Rewindable:
+        return self
+
+    def __next__(self) -> Any:
+        _, self._rest = tee(self._rest)
+        return next(self._rest)
+
+
 def repeatable(batch: Any) -> Any:
-    """The minibatch with lists in the place of iterators, such as a ``collate_fn``'s ``zip(*samples)``."""
-    return tree_map_only(ITERATORS, list, batch) if tree_any_only(ITERATORS, bool, batch) else batch
+    """The minibatch with iterators that a snapshot can rewind, as for a ``collate_fn``'s ``zip(*samples)``."""
+    return tree_map_only(ITERATORS, Rewindable, batch) if tree_any_only(ITERATORS, bool, batch) else batch
 
 
 def first_pass_options(module: LightningModule, batch: Any) -> dict[str, bool]:

@@ -1,5 +1,8 @@
 """Steps, hooks and optimizers that change what a fast path could take for constant."""
 
+import math
+from types import SimpleNamespace
+
 import pytest
 import torch
 from federations import silent_trainer
@@ -9,6 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import ClientLoaders, FederatedDataset
+from lightning_fed.second_pass import training_loss
 
 X = torch.randn(8, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 
@@ -152,3 +156,32 @@ def test_a_client_whose_values_have_no_weight_is_left_out_of_the_mean():
     module, trainer = LogsEmptyMinibatch(2), silent_trainer(FedAvgStrategy(num_clients=2, evaluate="personal"))
     (scores,) = trainer.validate(module, loaders, verbose=False)
     assert scores["score"] == pytest.approx(module.loss(X[4:]).item())
+
+
+def test_a_value_without_any_weight_is_nan_as_in_lightning():
+    trainer = silent_trainer(FedAvgStrategy(num_clients=2, evaluate="clients"))
+    (scores,) = trainer.validate(LogsEmptyMinibatch(2), DataLoader(TensorDataset(X), 8), verbose=False)
+    assert math.isnan(scores["score"])
+
+
+@pytest.mark.parametrize("has_gradients", [False, True])
+def test_an_extra_pass_leaves_a_batch_object_unchanged(has_gradients):
+    class ChangesObject(Regression):
+        def training_step(self, batch, batch_idx):
+            batch.x = 2 * batch.entries.pop("x")
+            return self.loss(batch.x if has_gradients else batch.y.mul_(2))
+
+    batch = SimpleNamespace(entries={"x": X}, y=X.clone())
+    with torch.set_grad_enabled(has_gradients):
+        assert training_loss(module := ChangesObject(1), batch) == module.loss(2 * X)
+    assert_close(vars(batch), {"entries": {"x": X}, "y": X})
+
+
+def test_an_extra_pass_can_differentiate_by_its_input():
+    class Slope(Regression):
+        def training_step(self, x, batch_idx):
+            with torch.enable_grad():
+                return torch.autograd.grad(self.net(x).sum(), x)[0][0, 0]
+
+    with torch.no_grad():
+        assert training_loss(module := Slope(1), X.clone().requires_grad_()) == module.net.weight[0, 0]

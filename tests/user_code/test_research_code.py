@@ -355,7 +355,8 @@ def test_corrections_are_the_same_for_ascent_on_the_negated_loss(kind, options, 
 
 class ReadsColumns(Regression):
     def training_step(self, batch, batch_idx):
-        return super().training_step(torch.stack([*map(torch.stack, batch["columns"])], dim=1), batch_idx)
+        columns = next(batch["columns"]), *batch["columns"]
+        return super().training_step(torch.stack([*map(torch.stack, columns)], dim=1), batch_idx)
 
 
 @pytest.mark.parametrize("is_federated", [False, True])

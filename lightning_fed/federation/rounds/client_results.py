@@ -74,9 +74,11 @@ class ClientResults:
         """By name, the value and the number of samples of each client of any rank; a collective call."""
         gathered = self._gather(source, self._steps.take_values())
         by_name: dict[str, ClientValues] = {}
-        for client, name, value, count, reduction in sorted(chain.from_iterable(gathered), key=itemgetter(0)):
+        logged = sorted(chain.from_iterable(gathered), key=itemgetter(0))
+        weighted = {name for _, name, _, count, _ in logged if count}  # the others are NaN, as in Lightning
+        for client, name, value, count, reduction in (each for each in logged if each[3] or each[1] not in weighted):
             values, samples, _ = by_name.setdefault(name, ClientValues({}, {}, reduction))
-            values[client], samples[client] = value, count
+            values[client], samples[client] = value, count or 1.0
         return by_name
 
 

@@ -101,7 +101,7 @@ class ClientSteps:
             (client, each, float(value), float(entry.weight), entry.reduction)
             for client, logs in self._logs.items()
             for name, entry in logs.entries.items()
-            if entry.metric_attribute is None and entry.weight and (value := entry.result()).numel() == 1
+            if entry.metric_attribute is None and (value := entry.result()).numel() == 1
             for each in ([name, forked(name, "epoch")] if forks and entry.also_on_step else [name])
         ]
         self._logs = {}

@@ -55,4 +55,4 @@ def loss_of(module: LightningModule, batch: Any) -> Tensor:
     """The module's training loss; 0 for a minibatch that it skips."""
     with module.trainer.precision_plugin.train_step_context():
         loss = training_loss(module, batch)
-    return torch.zeros((), dtype=torch.float64, device=module.device) if loss is None else loss.double().reshape(())
+    return torch.zeros((), dtype=torch.float64, device=module.device) if loss is None else loss.double()
