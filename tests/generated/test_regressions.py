@@ -19,6 +19,10 @@ SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 STOPPED = {"strategy": "fedavg", "unequal": 80, "cohort_size": 2, "max_steps": 5, "save": "shorter_fit"}
 PROGRAMS = {
+    "Poisson sampling leaves the first epoch's hooks their random numbers": (
+        "ranks",
+        {"strategy": "fedavg", "unequal": 41, "cohort_size": 2, "draws": True, "sample_privacy": True, "max_epochs": 2},
+    ),
     "EarlyStopping forgets the score of a round that a shorter fit has cut": (
         "resume",
         STOPPED | {"drop_last": True, "val_check_interval": 0.5, "check_val_every_n_epoch": 2, "early_stopping": True},

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler, Subset, default_collate
 
+from lightning_fed._lightning import isolate_rng
 from lightning_fed.data import FederatedDataset
 from lightning_fed.features.sample_privacy.samples import Samples, has_only_tensors
 from lightning_fed.federation.federation import Federation
@@ -64,7 +65,8 @@ class PoissonDataset(JointDataset):
     def __getitem__(self, plan: Any) -> Any:
         if not isinstance(plan, JointBatch):
             return super().__getitem__(plan)
-        plan.parts, plan.stacked = [self.__sample(plan.round, part) for part in plan.parts], None
+        with isolate_rng(include_cuda=False):  # hooks must not go on from the seed of this rank's last client
+            plan.parts, plan.stacked = [self.__sample(plan.round, part) for part in plan.parts], None
         return plan
 
     def __sample(self, round: int, part: ClientBatch) -> PoissonBatch:
