@@ -103,6 +103,7 @@ def draw(seed, number):
     draw_recipes(p)
     draw_privacy(p)
     draw_parameter_groups(p)
+    p.flags(starts_epochs_once=0.5)
     return dict(p)
 
 

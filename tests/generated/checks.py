@@ -66,6 +66,7 @@ BY_LARGEST_CLIENT = {
 FINAL_WRITES = {"shrinks", "writes_vector", "swa", "pruning"}  # after the last validation, and not to clients
 UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
 UNEQUAL_RATES = "Clients take the same step at different learning rates"
+LOST_VALUES = "The fit resumes within an epoch"
 UNEQUAL_WEIGHTS = "The ranks' weights differ"
 OF_MODULE = ("train_", "val_", "test_", "lr-", "logit")
 PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
@@ -332,7 +333,8 @@ class Trial:
                 raise Skipped("it has warned that the shorter fit has released the aggregate of an unfinished round")
             if any("what on_save_checkpoint has added" in text for text in resumed.warnings):
                 raise Skipped("it has warned that the module's own entries follow the end of the stopped epoch")
-            compare_runs(resumed, whole, 0)
+            with unless_warned(resumed, LOST_VALUES):
+                compare_runs(resumed, whole, 0)
             schedule.check_resumed_validations(resumed, whole, saved)
         except Refused as refusal:
             raise Crashed("refuses to resume", *refusal.args) from refusal
@@ -370,7 +372,7 @@ class Trial:
         if any("so this one step is inexact" in text or "can omit the last" in text for text in run.warnings):
             raise Skipped("the resumed fit has warned that it differs")
         self.skip_if_warned_of_ranks(run)
-        with unless_warned(self.run, *of_unequal_steps(self.p)):
+        with unless_warned(self.run, *of_unequal_steps(self.p)), unless_warned(run, LOST_VALUES):
             compare_weights(run, self.run.weights, 1e-6)
 
     def evaluated(self):
@@ -382,6 +384,9 @@ class Trial:
         tolerance = 0.02 if self.p.get("precision") == "bf16-mixed" else 1e-5
         for name in ("val_norm", "val_averaged") if "averaging" in self.p else ():
             last.metrics.pop(name, None)  # logged after the callback has swapped the average out, as in Lightning
+        if self.p["strategy"] == "single-merge" and whole.global_step == self.p.get("max_steps"):
+            for name in [name for name in last.metrics if "/clients_" in name]:
+                del last.metrics[name]  # the final merge follows this validation, as the manual says
         compare_metrics(again.metrics, last.metrics, tolerance, "validate()")
         compare_metrics(loaded.metrics, last.metrics, tolerance, "validate(ckpt_path=...)")
 
@@ -519,7 +524,8 @@ class Trial:
     def skip_if_warned_of_ranks(self, run):
         if "skips" in self.p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
             raise Skipped("the fit has warned that global_step depends on the ranks")
-        if {"initializes", "rate_by_loss"} & {*self.p} and any(UNEQUAL_WEIGHTS in text for text in run.warnings):
+        writes_by_data = {"initializes", "rate_by_loss"} & {*self.p} or {"skips", "quantizes"} <= {*self.p}
+        if writes_by_data and any(UNEQUAL_WEIGHTS in text for text in run.warnings):
             raise Skipped("the fit has warned that its ranks drift apart")
         if "rate_by_loss" in self.p and any(text.startswith(UNEQUAL_RATES) for text in self.run.warnings):
             raise Skipped("the fit has warned that the method divides by the rate of a rank's last client")

@@ -51,7 +51,8 @@ class Classifier(LightningModule):
         return self.current_epoch, batch_idx, getattr(self.trainer.strategy, "client_id", "0")
 
     def on_train_start(self):
-        self.on_train_epoch_start()  # which Lightning skips when it resumes within an epoch
+        if "starts_epochs_once" not in self.p:
+            self.on_train_epoch_start()  # which Lightning skips when it resumes within an epoch
 
     def on_train_epoch_start(self):
         if self.p.get("encoder") == "unfrozen_later" and self.current_epoch >= 1:
