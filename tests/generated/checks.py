@@ -8,11 +8,16 @@ import torch
 
 from lightning_fed import AsynchronousStrategy, FedAMDStrategy, FedLExStrategy, OverlappedStrategy
 from lightning_fed._lightning.patches import Patch
+from lightning_fed.features.run_ahead.conditions import OF_STEPS
 from lightning_fed.federation import selection
+from lightning_fed.federation.steps.hooks_in_use import TRANSFER
 from tests.generated import schedule
 from tests.generated.axes import LENGTH_OF_FIT, SHORTER
+from tests.generated.callbacks import OWN_CALLBACKS
 from tests.generated.fits import fit, save_after_fit, use_after_fit, validate_after_fit
 from tests.generated.learner import Learner, flatten
+from tests.generated.methods import MANUAL
+from tests.generated.module import DRAWN
 from tests.generated.options import OF_STRATEGY, strategy_class
 from tests.generated.problem import PER_STEP, has_statistics, max_epochs, num_clients, shards
 from tests.generated.reference import Reference, unsupported
@@ -97,6 +102,20 @@ SAMPLED = {
 
 def without(p, *keys):
     return {key: value for key, value in p.items() if key not in keys}
+
+
+def without_observed_steps(p):
+    """Most programs have something that keeps clients from running ahead, whatever their steps do."""
+    hooks = *OF_STEPS, *TRANSFER, "optimizer_step", "optimizer_zero_grad", "backward", "configure_gradient_clipping"
+    p = without(p, *(key for key, mixin in DRAWN.items() if any(hasattr(mixin, hook) for hook in hooks)))
+    p = without(
+        p, *VALIDATION, *OWN_CALLBACKS, "grokfast", "gradient_callback", "collapse", "monitor", "sharpness_monitor"
+    )
+    p = without(p, *MANUAL, "two_optimizers", "optimizer_state", "per_client", "data", "stream", "sampler")
+    p = without(p, *["scheduler", "schedule_by", "frequency"] * (p.get("scheduler") in PER_STEP))
+    if p["strategy"] in ("fedavg", "dfedsam", "gossip", "modest"):
+        return p
+    return without(p, *OF_STRATEGY, "argument", "compressor") | {"strategy": "fedavg"}
 
 
 def checks_for(p, rng=None):
@@ -430,6 +449,9 @@ class Trial:
     def ahead(self):
         """Clients that run ahead have the same bits and logs. The check removes what would usually prevent it."""
         p = without(self.run and self.p, *BETWEEN_STEPS)
+        return self.compare_ahead(p) and self.compare_ahead(without_observed_steps(p))
+
+    def compare_ahead(self, p):
         try:
             usual = fit(p, records=False)
         except Refused as refusal:
