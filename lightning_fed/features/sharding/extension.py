@@ -7,7 +7,9 @@ from datetime import timedelta
 from typing import cast
 
 from lightning_fed._lightning import LightningModule, _augment_message
+from lightning_fed._lightning.patches import Patches
 from lightning_fed.features.sharding.module import check_optimizers, check_shardable, sharded
+from lightning_fed.features.sharding.partial_values import watch_partial_values
 from lightning_fed.features.sharding.rows import ShardedRows
 from lightning_fed.features.sharding.shards import Sharding, client_mesh, sharding_of
 from lightning_fed.federation.exchange.collective import CollectiveExchange
@@ -39,6 +41,7 @@ class ShardedClients(Extension):
 
     def wrap_module(self, module: LightningModule, stack: ExitStack) -> None:
         stack.enter_context(sharded(module, self.federation))
+        watch_partial_values(stack.enter_context(Patches()))
 
     def reset(self, module: LightningModule) -> None:
         bank = self.federation.bank

@@ -89,8 +89,10 @@ class ShardedRows(Rows):
 
     def give_back(self) -> None:
         self.take_over()
-        self._version = None
+        if self._bound._base is not None:  # a row; hooks may go on writing into the consensus model
+            self._version = None
         super().give_back()
 
     def release(self) -> None:
         self.give_back()
+        self._version = None

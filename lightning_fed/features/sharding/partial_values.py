@@ -1,0 +1,72 @@
+"""Warns where a ``DTensor`` reads only this rank's shard, or drops a write, without an error of its own."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from functools import partialmethod
+from typing import Any
+
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.features.sharding.checks import OR_WHOLE
+
+READS = "item", "__float__", "__int__", "__bool__"
+SLICES = "__getitem__", "narrow", "select"
+WRITES = "zero_", "fill_", "copy_", "mul_", "add_", "sub_", "clamp_"
+IS_COPY = "_is_gathered_slice"
+
+
+def watch_partial_values(patches: Patches) -> None:
+    """Gathering the whole value instead would hang code that runs on one rank."""
+    for names, watch in ((READS, read), (SLICES, take_slice), (WRITES, write), (["__setitem__"], write_entries)):
+        for name in names:
+            patches.set(DTensor, name, partialmethod(watch, getattr(DTensor, name)))
+    data: Any = DTensor.data
+    patches.set(DTensor, "data", property(data.__get__, lambda tensor, new: assign(tensor, data.__set__, new)))
+
+
+def read(tensor: DTensor, method: Callable[..., Any]) -> Any:
+    if any(placement.is_partial() for placement in tensor.placements):
+        warnings.warn(
+            "A norm, sum or other reduction of a sharded tensor was read as a number, which covers only this rank's "
+            f"shard. Call .full_tensor() before .item() on all ranks, {OR_WHOLE}.",
+            stacklevel=1,
+        )
+    return method(tensor)
+
+
+def take_slice(tensor: DTensor, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    part = method(tensor, *args, **kwargs)
+    if isinstance(part, DTensor) and is_divided(tensor) and not is_divided(part):
+        vars(part)[IS_COPY] = True
+    return part
+
+
+def write(tensor: DTensor, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    if IS_COPY in vars(tensor):
+        warn_of_lost_write("A write into some rows of a sharded tensor")
+    return method(tensor, *args, **kwargs)
+
+
+def write_entries(tensor: DTensor, method: Callable[..., Any], index: Any, value: Any) -> None:
+    rows = index[0] if isinstance(index, tuple) and index else index
+    if is_divided(tensor) and isinstance(rows, (int, slice)) and rows != slice(None):
+        warn_of_lost_write("A write into some rows of a sharded tensor")
+    write(tensor, method, index, value)
+
+
+def assign(tensor: DTensor, set_data: Callable[..., None], new: Tensor) -> None:
+    if isinstance(new, DTensor) and new._local_tensor.data_ptr() != tensor._local_tensor.data_ptr():
+        warn_of_lost_write("An assignment to .data of a sharded tensor")
+    set_data(tensor, new)
+
+
+def is_divided(tensor: DTensor) -> bool:
+    return any(placement.is_shard() for placement in tensor.placements)
+
+
+def warn_of_lost_write(what: str) -> None:
+    warnings.warn(f"{what} has no effect. Change all of it in place, as with mul_ or copy_, {OR_WHOLE}.", stacklevel=1)

@@ -1,0 +1,80 @@
+"""Hooks that read and write sharded parameters: writes reach the clients, or else get a warning."""
+
+import warnings
+
+import pytest
+import torch
+from federations import silent_trainer
+from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import LambdaCallback
+from ranks import run_ranks
+from torch.utils.data import DataLoader
+
+from lightning_fed import FedAvgStrategy
+
+CODE = {
+    "weight.norm().item()": "A norm",
+    "float(weight.sum())": "A norm",
+    "weight[3].zero_()": "A write",
+    "weight[:2] *= 2": "A write",
+    "weight.view(-1)[7] = 0": "A write",
+    "weight.data = 2 * weight.data": "An assignment",
+    "weight.norm().full_tensor().item()": None,
+    "weight[3, 1].item()": None,
+    "weight[:, 0].mul_(2)": None,
+    "weight.data *= 0.5": None,
+    "weight.clamp_(-0.1, 0.1)": None,
+}
+
+
+class Reads(LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net, self.heard = torch.nn.Linear(2, 4), {}
+
+    def training_step(self, x, batch_idx):
+        return self.net(x).square().mean()
+
+    @torch.no_grad()
+    def on_train_end(self):
+        for code in CODE:
+            with warnings.catch_warnings(record=True) as caught:
+                warnings.simplefilter("always")
+                exec(code, {"weight": self.net.weight})
+            self.heard[code] = [text for each in caught if "shard_client=False" in (text := str(each.message))]
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters())
+
+
+def fit():
+    warnings.filterwarnings("error", ".*sharded tensor")
+    strategy, module = FedAvgStrategy(num_clients=2, ranks_per_client=2, shard_client=True), Reads()
+    silent_trainer(strategy, 2, max_epochs=2, gradient_clip_val=0.1).fit(module, DataLoader(torch.ones(16, 2), 2))
+    return module.heard, "data" in vars(torch.distributed.tensor.DTensor)
+
+
+@pytest.mark.integration
+def test_partial_reads_and_lost_writes_get_a_warning():
+    for heard, is_patched in run_ranks(2, fit):
+        assert not is_patched
+        for code, words in CODE.items():
+            assert heard[code] and all(text.startswith(words) for text in heard[code]) if words else not heard[code], (
+                code
+            )
+
+
+def weights_after_loading(hook):
+    torch.manual_seed(0)
+    module, loads = Reads(), LambdaCallback(**{hook: lambda trainer, module: module.net.bias.data.fill_(3)})
+    module.on_train_end = lambda: None
+    strategy = FedAvgStrategy(num_clients=2, ranks_per_client=2, shard_client=True)
+    silent_trainer(strategy, 2, max_epochs=1, callbacks=[loads]).fit(module, DataLoader(torch.ones(16, 2), 2))
+    return module.net.bias.tolist()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("hook", ["on_fit_start", "on_train_start", "on_train_epoch_start"])
+def test_clients_start_from_what_a_hook_has_written(hook):
+    for bias in run_ranks(2, weights_after_loading, hook):
+        assert bias == pytest.approx([3] * 4, abs=0.01)
