@@ -72,7 +72,10 @@ FINAL_WRITES = {"shrinks", "writes_vector", "swa", "pruning"}  # after the last 
 UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
 UNEQUAL_RATES = "Clients take the same step at different learning rates"
 LOST_VALUES = "The fit resumes within an epoch"
+OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assignment to .data"
 UNEQUAL_WEIGHTS = "The ranks' weights differ"
+# These keep a DTensor in a buffer or a copied layer, or have a parameter that FSDP cannot divide.
+FAIL_IF_SHARDED = {"restores_best", "plateau_by_hand", "snapshot", "empty_parameter"}
 OF_MODULE = ("train_", "val_", "test_", "lr-", "logit")
 PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
 # The keys with which a rewrite changes the result, as it does in plain Lightning.
@@ -97,6 +100,8 @@ SAMPLED = {
     "evaluated": 0.12,
     "moved": 0.08,
     "rewritten": 0.2,
+    "sharded": 0.1,
+    "sites": 0.05,
 }
 
 
@@ -158,6 +163,9 @@ def checks_for(p, rng=None):
     applies["moved"] = applies["resume"] and applies["ranks"] and p.get("save") not in SHORTER
     applies["moved"] &= "sample_privacy" not in p  # which excludes vectorized clients
     applies["rewritten"] = "rewrite" in p and not {*p} & CHANGED_BY.get(p["rewrite"], set())
+    applies["sharded"] = applies["replicas"] and p["strategy"] in ("fedavg", "diloco", "gossip", "dfedsam")
+    applies["sharded"] &= not FAIL_IF_SHARDED & {*p}
+    applies["sites"] = applies["ranks"]
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
 
@@ -564,9 +572,35 @@ class Trial:
             run.logged.pop("train_loss_step", None)  # includes padding, or was not known to be the last and shared
         if options and "unequal" in self.p:  # with batch_size=1, a minibatch that one replica pads has half the weight
             run.logged = without(run.logged, "train_bias", "train_gradient")
-        with unless_warned(self.run, *of_unequal_steps(self.p)):
+        with unless_warned(self.run, *of_unequal_steps(self.p)), unless_warned(run, *OF_SHARDS):
             self.same_as(self.run, run, 1e-6)
 
     def replicas(self):
         """Two ranks that share each client, with half the batch size, equal one."""
         self.ranks(ranks_per_client=2)
+
+    def sharded(self):
+        """So do two ranks that each hold half of a client's parameters."""
+        try:
+            self.ranks(ranks_per_client=2, shard_client=True)
+        except Refused as refusal:
+            raise Skipped("sharding refuses it", *refusal.args) from refusal
+        except Crashed as crash:
+            if "shard_client" in str(crash) or "A sharded parameter was used" in str(crash):
+                raise Skipped("an error explains a limit of sharding that shows only in a step") from crash
+            raise
+
+    def sites(self):
+        """Two sites with their own data equal their simulation."""
+        p = without(self.without_side_effects, "own_parameters", "float_buffers", "new_clients", "many_logs")
+        p |= {"clients": 2, "data": "loaders"}
+        try:
+            simulated, run = fit(p, records=False), self.on_two_ranks(p | {"devices": 2, "sites": True})
+        except Refused as refusal:
+            raise Skipped("two sites refuse it", *refusal.args) from refusal
+        self.skip_if_warned_of_ranks(run)
+        with unless_warned(simulated, *of_unequal_steps(p)):
+            shared = {name: value for name, value in simulated.weights.items() if name.startswith("net.")}
+            compare_weights(run, shared, 1e-6)  # a teacher stays at its site
+            for own, expected in zip(run.validations, simulated.validations, strict=True):
+                compare_metrics(own.metrics, expected.metrics, 1e-5, own.place)

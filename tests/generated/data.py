@@ -1,5 +1,7 @@
 """A program's loaders, written as a user would write them."""
 
+import os
+
 import numpy as np
 import torch
 from lightning.pytorch import LightningDataModule
@@ -29,6 +31,7 @@ class Data(LightningDataModule):
     def __init__(self, p, batch_size, validates_clients):
         super().__init__()
         self.p, self.batch_size, self.validates_clients = p, batch_size, validates_clients
+        self.site = int(os.environ.get("LOCAL_RANK", 0))
 
     def loader(self, samples):
         p, options = self.p, {"batch_size": self.batch_size, "drop_last": "drop_last" in self.p}
@@ -47,6 +50,8 @@ class Data(LightningDataModule):
         dataset = Augmented if "augment" in p else TensorDataset
         if "only_client" in p:
             return self.loader(dataset(x[shards[p["only_client"]]], y[shards[p["only_client"]]]))
+        if "sites" in p:
+            return self.loader(dataset(x[shards[self.site]], y[shards[self.site]]))
         if p.get("data") == "loaders":
             return ClientLoaders([self.loader(dataset(x[shard], y[shard])) for shard in shards])
         return self.loader(dataset(x, y) if {"data", "stream"} & {*p} else FederatedDataset(dataset(x, y), shards))
@@ -58,4 +63,5 @@ class Data(LightningDataModule):
             other = DataLoader(TensorDataset(x[:5], y[:5]), batch_size=2)
             return [loader, other] if "second_validation_set" in self.p else loader
         parts = np.array_split(np.arange(len(x)), problem.num_clients(self.p))
-        return ClientLoaders([DataLoader(TensorDataset(x[part], y[part]), batch_size=BATCH) for part in parts])
+        loaders = [DataLoader(TensorDataset(x[part], y[part]), batch_size=BATCH) for part in parts]
+        return loaders[self.site] if "sites" in self.p else ClientLoaders(loaders)

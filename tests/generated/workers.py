@@ -25,7 +25,7 @@ from tests.generated.fits import fit
 from tests.generated.verdicts import Outcome, Verdict
 
 DEADLINE = 180  # seconds for one program
-ON_TWO_RANKS = "ranks", "replicas", "moved"
+ON_TWO_RANKS = "ranks", "replicas", "moved", "sharded", "sites"
 IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # checkpoints wait for the disk
 
 
