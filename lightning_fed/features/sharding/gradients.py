@@ -79,12 +79,12 @@ class ShardedLocalStep(LocalStep):
         sharding_of(self.federation).checks.compares = self.bank.own.compares_all
 
     def _step_of(self, part: ClientBatch, step: Callable[..., Any]) -> Callable[..., Any]:
-        return partial(self._gathering, super()._step_of(part, step))
+        return partial(self._gathering, part.weight, super()._step_of(part, step))  # SAM repeats earlier parts
 
-    def _gathering(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _gathering(self, weight: float, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         output = self.federation.sharding.run(partial(step, *args, **kwargs))
-        if self.module.automatic_optimization and self.part is not None:
-            weigh_loss(output, self.part.weight, sharding_of(self.federation))
+        if self.module.automatic_optimization:
+            weigh_loss(output, weight, sharding_of(self.federation))
         return output
 
     def prepare_backward(self, loss: Tensor) -> dict[str, Any]:
