@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from lightning_fed.checks import check_choice
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.phases import MAIN, Phase
+from lightning_fed.second_pass import MissingForward
 from lightning_fed.strategies.clusters.clustered import ClusteredStrategy
 from lightning_fed.strategies.personalized.head import Head, Patterns, Tap
 from lightning_fed.strategies.personalized.step_changes import substituted
@@ -103,7 +104,10 @@ class MixtureStrategy(ClusteredStrategy):
             q, y, z = self.responsibilities(batch, omega)
             return torch.cat([q.sum(dim=0).flatten(), self.sums(q, y, z).flatten()]) / len(y)
 
-        (means,) = self.each_client(of_batch, clients=[client])
+        try:
+            (means,) = self.each_client(of_batch, clients=[client])
+        except MissingForward:  # training_step has skipped all its minibatches
+            return omega.new_zeros(self.num_sums)
         omega.copy_(means[: omega.numel()].view_as(omega))
         return means[omega.numel() :] * len(self.shards[client])
 
