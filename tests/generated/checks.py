@@ -100,7 +100,7 @@ SAMPLED = {
     "evaluated": 0.12,
     "moved": 0.08,
     "rewritten": 0.2,
-    "sharded": 0.1,
+    "sharded": 0.05,
     "sites": 0.05,
 }
 
@@ -163,7 +163,7 @@ def checks_for(p, rng=None):
     applies["moved"] = applies["resume"] and applies["ranks"] and p.get("save") not in SHORTER
     applies["moved"] &= "sample_privacy" not in p  # which excludes vectorized clients
     applies["rewritten"] = "rewrite" in p and not {*p} & CHANGED_BY.get(p["rewrite"], set())
-    applies["sharded"] = applies["replicas"] and p["strategy"] in ("fedavg", "diloco", "gossip", "dfedsam")
+    applies["sharded"] = applies["ranks"] and p["strategy"] in ("fedavg", "diloco", "gossip", "dfedsam")
     applies["sharded"] &= not FAIL_IF_SHARDED & {*p}
     applies["sites"] = applies["ranks"]
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
@@ -571,8 +571,8 @@ class Trial:
         if options or {"early_stopping", "stops_itself", "ends_epoch"} & {*self.p}:
             run.logged.pop("train_loss_step", None)  # includes padding, or was not known to be the last and shared
         if options and "unequal" in self.p:  # with batch_size=1, a minibatch that one replica pads has half the weight
-            run.logged = without(run.logged, "train_bias", "train_gradient")
-        with unless_warned(self.run, *of_unequal_steps(self.p)), unless_warned(run, *OF_SHARDS):
+            run.logged = without(run.logged, *(n for n in run.logged if n.startswith(("train_bias", "train_gradient"))))
+        with unless_warned(self.run, *of_unequal_steps(self.p)):
             self.same_as(self.run, run, 1e-6)
 
     def replicas(self):
@@ -580,19 +580,22 @@ class Trial:
         self.ranks(ranks_per_client=2)
 
     def sharded(self):
-        """So do two ranks that each hold half of a client's parameters."""
+        """Two ranks that each hold half of a client's parameters equal two that hold all."""
+        p = self.without_side_effects | {"devices": 2, "ranks_per_client": 2}
         try:
-            self.ranks(ranks_per_client=2, shard_client=True)
+            run = self.on_two_ranks(p | {"shard_client": True})
         except Refused as refusal:
             raise Skipped("sharding refuses it", *refusal.args) from refusal
         except Crashed as crash:
             if "shard_client" in str(crash) or "A sharded parameter was used" in str(crash):
                 raise Skipped("an error explains a limit of sharding that shows only in a step") from crash
             raise
+        with unless_warned(run, *OF_SHARDS):
+            self.same_as(self.on_two_ranks(p), run, 1e-6)
 
     def sites(self):
         """Two sites with their own data equal their simulation."""
-        p = without(self.without_side_effects, "own_parameters", "float_buffers", "new_clients", "many_logs")
+        p = without(self.without_side_effects, "own_parameters", "float_buffers", "new_clients", "many_logs", "pruning")
         p |= {"clients": 2, "data": "loaders"}
         try:
             simulated, run = fit(p, records=False), self.on_two_ranks(p | {"devices": 2, "sites": True})

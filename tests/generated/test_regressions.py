@@ -19,6 +19,14 @@ SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 STOPPED = {"strategy": "fedavg", "unequal": 80, "cohort_size": 2, "max_steps": 5, "save": "shorter_fit"}
 PROGRAMS = {
+    "SAM weights each minibatch of a sharded client's window by its own share": (
+        "sharded",
+        {"strategy": "dfedsam", "data": "loaders", "accumulate_grad_batches": 3},
+    ),
+    "a step skips all minibatches of a client's E-step": (
+        "runs",
+        {"strategy": "fedem", "unequal": 38, "body": "embedding", "skips": True, "stream": True},
+    ),
     "Poisson sampling leaves the first epoch's hooks their random numbers": (
         "ranks",
         {"strategy": "fedavg", "unequal": 41, "cohort_size": 2, "draws": True, "sample_privacy": True, "max_epochs": 2},
