@@ -123,6 +123,19 @@ def test_a_function_gets_a_warning_and_is_set_up_in_the_next_epoch(tmp_path):
     assert resumed.function is torch.abs
 
 
+def test_so_does_a_new_layer_unless_the_program_sets_it_again(tmp_path, recwarn):
+    def change(module, epoch=None):
+        module.function = nn.Softplus(module.current_epoch + 1)
+
+    whole, _ = fit(change, each_step(tmp_path), max_epochs=2)
+    again = LambdaCallback(on_train_start=lambda trainer, module: change(module))
+    resumed, _ = fit(change, again, each_step(tmp_path / "again"), ckpt_path=tmp_path / "6.ckpt", max_epochs=2)
+    assert_close(resumed.state_dict(), whole.state_dict(), rtol=0, atol=0)
+    assert not any("may be missing" in str(each.message) for each in recwarn)
+    with pytest.warns(match=r"\['module.function'\] may be missing"):
+        fit(change, ckpt_path=tmp_path / "6.ckpt", max_epochs=2)
+
+
 def test_workers_that_have_started_with_the_old_dataset_get_a_warning(tmp_path):
     fit(CHANGES["dataset"], each_step(tmp_path), max_epochs=2)
     with pytest.warns(match=r"\.scale'\] may be missing"):

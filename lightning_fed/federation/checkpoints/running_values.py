@@ -40,6 +40,7 @@ class RunningValues:
     Attributes:
         published: by an interrupted run, from which this one goes on: its ``trainer.callback_metrics``.
         of_start_hooks: what ``on_train_epoch_start`` hooks have set; see ``start_hook_values.py``.
+        may_publish: whether the ``.ckpt`` file may hold their numbers, which can depend on data and get no noise.
     """
 
     def __init__(self, module: LightningModule, logs: ClientLogs) -> None:
@@ -50,6 +51,7 @@ class RunningValues:
         self._of_interrupted_run: list[dict[str, Any]] = []
         self.published: dict[str, Tensor] = {}
         self.of_start_hooks: dict[Any, Any] = {}
+        self.may_publish = False
 
     def next_batch(self) -> None:
         """The epoch goes on."""

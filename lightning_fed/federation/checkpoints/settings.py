@@ -92,7 +92,8 @@ def plain(value: Any) -> Any:
     _described[type(value).__name__] = type(value)
     if vars(type(value)).get("__repr__") or not repr(value).startswith("<"):
         return repr(value)
-    parameters = parameters_of(type(value))
+    kind: Any = type(value)
+    parameters = parameters_of(kind)
     places = [(name, place) for name in parameters for place in (f"_{name}", name)]
     found = {name: getattr(value, place) for name, place in places if hasattr(value, place)}
     if found.keys() < parameters.keys():  # some are kept under other names

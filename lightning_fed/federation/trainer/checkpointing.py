@@ -214,10 +214,10 @@ class Checkpointing:
             checkpoint[UNFROZEN] = [*unfrozen]
         if flags := self.fit.joint_step.local.flags.state(module.trainer.validating):
             checkpoint[FLAGS] = flags
-        if values := self.fit.running.of_start_hooks:
+        if self.fit.running.of_start_hooks:
             from lightning_fed.federation.checkpoints.start_hook_values import current_values
 
-            checkpoint[OF_START_HOOKS] = current_values(values, self.federation, module.trainer)
+            checkpoint[OF_START_HOOKS] = current_values(self.fit.running, self.federation.bank.own.places.values())
         if self._is_cut:
             checkpoint[WAS_CUT] = True
         if self.fit.is_within_joint_step:

@@ -154,11 +154,11 @@ class Companion(EngineCallback):
 
     def _follow_start_hooks(self, trainer: Trainer) -> None:
         owners: list[Any] = [trainer.lightning_module, *callbacks_of_user(trainer)]
-        hooks = [each.on_train_epoch_start for each in (*owners, *map(type, owners))]  # the engine may have wrapped one
-        if any(is_users(getattr(hook, "__module__", None)) for hook in hooks):
+        owners += [*map(type, owners)]  # the engine may have wrapped an object's hook
+        if any(is_users(getattr(each.on_train_epoch_start, "__module__", None)) for each in owners):
             from lightning_fed.federation.checkpoints.start_hook_values import StartHookValues
 
-            values = StartHookValues(self.federation, trainer, self.fit.running.of_start_hooks)
+            values = StartHookValues(trainer, self.fit.running.of_start_hooks)
             self.fit.patches.hide_from_copies(trainer.strategy)
             self.fit.patches.wrap(trainer.strategy, "on_train_start", values.restore)
             self.fit.patches.wrap(trainer.fit_loop, "on_advance_start", values.after_hooks)
