@@ -590,8 +590,9 @@ class Trial:
             if "shard_client" in str(crash) or "A sharded parameter was used" in str(crash):
                 raise Skipped("an error explains a limit of sharding that shows only in a step") from crash
             raise
-        with unless_warned(run, *OF_SHARDS):
-            self.same_as(self.on_two_ranks(p), run, 1e-6)
+        whole = self.on_two_ranks(p)
+        with unless_warned(run, *OF_SHARDS), unless_warned(whole, "on_after_backward sees"):
+            self.same_as(whole, run, 1e-6)
 
     def sites(self):
         """Two sites with their own data equal their simulation."""

@@ -19,6 +19,11 @@ SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 STOPPED = {"strategy": "fedavg", "unequal": 80, "cohort_size": 2, "max_steps": 5, "save": "shorter_fit"}
 PROGRAMS = {
+    "two sharded parameters end the fit with one gradient": (
+        "sharded",
+        {"strategy": "fedavg", "max_steps": 4, "assigns_gradient": True},
+    ),
+    "two sites equal their simulation": ("sites", {"strategy": "fedavg", "unequal": 41, "batchnorm": True}),
     "SAM weights each minibatch of a sharded client's window by its own share": (
         "sharded",
         {"strategy": "dfedsam", "data": "loaders", "accumulate_grad_batches": 3},

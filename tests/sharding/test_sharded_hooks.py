@@ -1,4 +1,4 @@
-"""Hooks that read and write sharded parameters: writes reach the clients, or else get a warning."""
+"""Hooks of a client with several ranks: their writes reach the clients, and partial values get a warning."""
 
 import warnings
 
@@ -78,3 +78,21 @@ def weights_after_loading(hook):
 def test_clients_start_from_what_a_hook_has_written(hook):
     for bias in run_ranks(2, weights_after_loading, hook):
         assert bias == pytest.approx([3] * 4, abs=0.01)
+
+
+def warnings_of_gradient_hook(hook, shard_client):
+    module = type("Clips", (Reads,), {hook: lambda *_: None, "on_train_end": lambda _: None})()
+    strategy = FedAvgStrategy(num_clients=2, ranks_per_client=2, shard_client=shard_client)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        silent_trainer(strategy, 2, max_epochs=1).fit(module, DataLoader(torch.ones(8, 2), 2))
+    return sum("the gradient of one rank's samples" in str(each.message) for each in caught)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("hook", "shard_client", "count"),
+    [("on_after_backward", False, 1), ("on_after_backward", True, 0), ("on_before_optimizer_step", False, 0)],
+)
+def test_a_hook_that_precedes_the_average_over_ranks_gets_a_warning(hook, shard_client, count):
+    assert run_ranks(2, warnings_of_gradient_hook, hook, shard_client)[0] == count

@@ -56,6 +56,11 @@ class ShardedClients(Extension):
     def end_local_training(self) -> None:
         sharding_of(self.federation).checks.check(ends_round=True)
 
+    def teardown(self) -> None:
+        """Moving the module fails if a hook has given one sharded gradient to two parameters."""
+        for parameter in self.federation.bank.parameters if self.federation.has_bank else ():
+            parameter.grad = None
+
     def on_exception(self, exception: BaseException) -> None:
         _augment_message(
             exception,

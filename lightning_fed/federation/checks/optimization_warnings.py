@@ -42,9 +42,15 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
         from lightning_fed.step_watchers.two_step_optimizers import watch_two_step_optimizer
 
         watch_two_step_optimizer(trainer, patches)
+    hooks, module = trainer.strategy.fit.joint_step.hooks, trainer.lightning_module  # type: ignore[attr-defined]
+    if hooks.local.passes.has_replicas and any(
+        name.endswith(".on_after_backward") for name in hooks.local.hooks_in_use
+    ):
+        rank_zero_warn(
+            "on_after_backward sees the gradient of one rank's samples: unlike under DDP, the ranks of a client "
+            "average afterwards. Clip, check or log the whole gradient in on_before_optimizer_step."
+        )
     if federation.num_clients > 1:
-        hooks = trainer.strategy.fit.joint_step.hooks  # type: ignore[attr-defined]
-        module = trainer.lightning_module
         if any(isinstance(part, Metric) for part in module.modules()):
             from lightning_fed.step_watchers.metric_reads import MetricReads
 
