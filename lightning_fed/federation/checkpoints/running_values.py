@@ -39,7 +39,7 @@ class RunningValues:
 
     Attributes:
         published: by an interrupted run, from which this one goes on: its ``trainer.callback_metrics``.
-        of_start_hooks: what ``on_train_epoch_start`` hooks have set; see ``start_hook_values.py``.
+        of_start_hooks: what ``on_train_epoch_start`` hooks have set; see ``trainer/start_hook_values.py``.
         may_publish: whether the ``.ckpt`` file may hold their numbers, which can depend on data and get no noise.
     """
 

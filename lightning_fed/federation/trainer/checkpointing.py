@@ -215,7 +215,7 @@ class Checkpointing:
         if flags := self.fit.joint_step.local.flags.state(module.trainer.validating):
             checkpoint[FLAGS] = flags
         if self.fit.running.of_start_hooks:
-            from lightning_fed.federation.checkpoints.start_hook_values import current_values
+            from lightning_fed.federation.trainer.start_hook_values import current_values
 
             checkpoint[OF_START_HOOKS] = current_values(self.fit.running, self.federation.bank.own.places.values())
         if self._is_cut:

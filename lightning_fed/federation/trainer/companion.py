@@ -156,7 +156,7 @@ class Companion(EngineCallback):
         owners: list[Any] = [trainer.lightning_module, *callbacks_of_user(trainer)]
         owners += [*map(type, owners)]  # the engine may have wrapped an object's hook
         if any(is_users(getattr(each.on_train_epoch_start, "__module__", None)) for each in owners):
-            from lightning_fed.federation.checkpoints.start_hook_values import StartHookValues
+            from lightning_fed.federation.trainer.start_hook_values import StartHookValues
 
             values = StartHookValues(trainer, self.fit.running.of_start_hooks)
             self.fit.patches.hide_from_copies(trainer.strategy)
