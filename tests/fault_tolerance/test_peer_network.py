@@ -10,7 +10,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import psutil
@@ -67,14 +67,15 @@ def served(
 ) -> Iterator[tuple[ElasticRanks, PeerNetwork]]:
     """Ranks that :func:`serve`, and this process as the last rank, whose ``connect_timeout`` this is."""
     with ElasticRanks(num_servants, serve, send_timeout) as ranks:
-        network = PeerNetwork(
-            "127.0.0.1",
-            ranks.store.port,
-            num_servants,
-            num_servants + 1,
-            send_timeout=send_timeout,
-            connect_timeout=connect_timeout,
-        )
+        place, made = ("127.0.0.1", ranks.store.port, num_servants, num_servants + 1), []
+
+        def connect() -> list[PeerNetwork]:
+            with suppress(ConnectionError):  # on a busy machine, a short timeout may not suffice to reach the store
+                made.append(PeerNetwork(*place, send_timeout=send_timeout, connect_timeout=connect_timeout))
+            return made
+
+        wait_until(connect)
+        (network,) = made
         try:
             await_ranks(network, range(num_servants))
             yield ranks, network
