@@ -733,6 +733,12 @@ def test_a_warning_comes_only_where_it_applies(program, words, warns, in_tmp_pat
     assert any(words in text for text in fit({"strategy": "fedavg", **program}).warnings) == warns
 
 
+@pytest.mark.integration
+def test_sites_warn_if_their_copies_of_one_model_drift_apart(worker):
+    verdict = worker.check({"strategy": "econtrol", "shuffle": True, "initializes": True}, ["sites"])["sites"]
+    assert verdict.outcome == "skipped" and "ranks drift apart" in verdict.kind
+
+
 def test_an_optimizer_of_layers_that_the_strategy_freezes_is_explained(in_tmp_path):
     class TwoOptimizers(Classifier):
         def configure_optimizers(self):

@@ -113,7 +113,7 @@ def warn_of_stale_averages(federation: Federation) -> None:
 def warn_of_unequal_replicas(federation: Federation) -> None:
     """Warn if ranks that exchange only gradients no longer hold the same model; a collective call."""
     ranks, rows = federation.ranks, federation.bank.rows
-    if federation.bank.one_model and ranks.site.world_size == ranks.world_size > 1 and federation.sharding.size == 1:
+    if federation.bank.one_model and ranks.world_size > 1 and federation.sharding.size == 1:
         norms = ranks.gather_plain(float(rows.matrix[0].norm(dtype=torch.float64)))
         if max(norms) - min(norms) > 1e-7 * max(norms):
             rank_zero_warn(
