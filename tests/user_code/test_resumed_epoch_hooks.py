@@ -136,6 +136,13 @@ def test_so_does_a_new_layer_unless_the_program_sets_it_again(tmp_path, recwarn)
         fit(change, ckpt_path=tmp_path / "6.ckpt", max_epochs=2)
 
 
+def test_a_value_that_on_train_start_sets_is_kept(tmp_path):
+    fit(CHANGES["number"], each_step(tmp_path), max_epochs=2)
+    again = LambdaCallback(on_train_start=lambda trainer, module: setattr(module, "weight", 0.25))
+    resumed, _ = fit(CHANGES["number"], again, each_step(tmp_path / "b"), ckpt_path=tmp_path / "6.ckpt", max_epochs=2)
+    assert resumed.weight == 0.25
+
+
 def test_workers_that_have_started_with_the_old_dataset_get_a_warning(tmp_path):
     fit(CHANGES["dataset"], each_step(tmp_path), max_epochs=2)
     with pytest.warns(match=r"\.scale'\] may be missing"):

@@ -51,11 +51,10 @@ class StartHookValues:
         """After the user's ``on_train_start``, and before the strategy's, which may end the epoch."""
         saved = dict(self._values) if self._trainer.fit_loop.restarted_mid_epoch else {}
         self._values.clear()
-        set_again = {key for key, value, is_changed in self._compare() if is_changed and not is_constant(value)}
+        set_again = {key for key, _, is_changed in self._compare() if is_changed}  # perhaps by rank
         stores = stores_of(self._trainer) if saved else {}
-        places = {key: place_in(stores[key[0]], key[1]) for key in saved if key[0] in stores}
-        lost = [key for key, place in places.items() if not self._restore(key, place, saved[key])]
-        if names := [places[key].name for key in lost if key not in set_again]:
+        places = {key: place_in(stores[key[0]], key[1]) for key in saved if key[0] in stores and key not in set_again}
+        if names := [place.name for key, place in places.items() if not self._restore(key, place, saved[key])]:
             rank_zero_warn(
                 "The fit resumes within an epoch, where Lightning does not repeat on_train_epoch_start. So what that "
                 f"hook has set in {names[:5]} may be missing for the rest of the epoch. Also set it in on_train_start, "
