@@ -1,7 +1,6 @@
 """The promises that are checked on a program; each is a method of ``Trial``."""
 
 import math
-from contextlib import contextmanager
 from functools import cached_property
 
 import torch
@@ -14,12 +13,25 @@ from lightning_fed.federation.steps.hooks_in_use import TRANSFER
 from tests.generated import schedule
 from tests.generated.axes import LENGTH_OF_FIT, SHORTER
 from tests.generated.callbacks import OWN_CALLBACKS
+from tests.generated.comparisons import (
+    LOST_VALUES,
+    compare_metrics,
+    compare_outputs,
+    compare_runs,
+    compare_weights,
+    largest_difference,
+    of_late_schedulers,
+    of_unequal_steps,
+    unless_warned,
+    without,
+)
 from tests.generated.fits import fit, save_after_fit, use_after_fit, validate_after_fit
 from tests.generated.learner import Learner, flatten
 from tests.generated.methods import MANUAL
 from tests.generated.module import DRAWN
 from tests.generated.options import OF_STRATEGY, strategy_class
 from tests.generated.problem import PER_STEP, has_statistics, max_epochs, num_clients, shards
+from tests.generated.rank_checks import RankChecks
 from tests.generated.reference import Reference, unsupported
 from tests.generated.verdicts import Crashed, Outcome, Refused, Skipped, Verdict, Wrong
 
@@ -69,14 +81,8 @@ BY_LARGEST_CLIENT = {
     *("ends_epoch", "freezes_in_step", "decays_in_step", "on_new_step", "warms_up_in_step", "decays_in_update"),
 }
 FINAL_WRITES = {"shrinks", "writes_vector", "swa", "pruning"}  # after the last validation, and not to clients
-UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
-UNEQUAL_RATES = "Clients take the same step at different learning rates"
-LOST_VALUES = "The fit resumes within an epoch"
-OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assignment to .data"
-UNEQUAL_WEIGHTS = "The ranks' weights differ"
 # These keep a DTensor in a buffer or a copied layer, or have a parameter that FSDP cannot divide.
 FAIL_IF_SHARDED = {"restores_best", "plateau_by_hand", "snapshot", "empty_parameter"}
-OF_MODULE = ("train_", "val_", "test_", "lr-", "logit")
 PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
 # The keys with which a rewrite changes the result, as it does in plain Lightning.
 CHANGED_BY = {
@@ -103,10 +109,6 @@ SAMPLED = {
     "sharded": 0.05,
     "sites": 0.05,
 }
-
-
-def without(p, *keys):
-    return {key: value for key, value in p.items() if key not in keys}
 
 
 def without_observed_steps(p):
@@ -169,77 +171,7 @@ def checks_for(p, rng=None):
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
 
-def distance(found, expected):
-    return float((found - expected).where(found != expected, 0).abs().nan_to_num(math.inf).max())
-
-
-def largest_difference(weights, expected):
-    """Its size and the name of its tensor."""
-    return max(
-        (distance(value.double(), expected[name].double()), name)
-        for name, value in weights.items()
-        if value.is_floating_point() and value.numel() and name in expected
-    )
-
-
-def compare_weights(run, expected, tolerance):
-    size, name = largest_difference(run.weights, expected)
-    if size > tolerance:
-        moved = largest_difference(expected, run.initial_weights)[0]
-        raise Wrong("weights differ", f"{name} by {size:.2g}, while training moves weights by {moved:.2g}")
-
-
-def compare_metrics(metrics, expected, tolerance, where):
-    for name in metrics.keys() & expected.keys():
-        value, right = metrics[name], expected[name]
-        if not (abs(value - right) <= tolerance or (math.isnan(value) and math.isnan(right))):
-            raise Wrong("metrics differ", f"{name} at {where} is {value:.6g} instead of {right:.6g}")
-
-
-def compare_outputs(outputs, expected):
-    """The module's values and rates that plain Lightning has logged or returned; a federation adds further names."""
-    expected = {key: value for key, value in expected.items() if str(key[0]).startswith(OF_MODULE)}
-    if missing := sorted(expected.keys() - outputs.keys(), key=str):
-        raise Wrong("an output is missing", str(missing[:3]))
-    compare_metrics(outputs, expected, 1e-5, "the outputs")
-
-
-def compare_runs(run, expected, tolerance):
-    compare_weights(run, expected.weights, tolerance)
-    for key in run.steps.keys() & expected.steps.keys():
-        compare_metrics({"loss": run.steps[key].loss}, {"loss": expected.steps[key].loss}, tolerance, key)
-    scores, of_metrics = {each.place: each.metrics for each in expected.validations}, tolerance and 1e-5
-    for place, _, metrics, _ in run.validations:
-        compare_metrics(metrics, scores.get(place, {}), of_metrics, place)
-    compare_metrics(run.logged, expected.logged, of_metrics, "the end")
-    if run.bytes != expected.bytes:
-        raise Wrong("bytes differ", f"{run.bytes} instead of {expected.bytes}")
-
-
-@contextmanager
-def unless_warned(run, *words):
-    """Inside, a difference counts only if the fit has given no warning that begins with one of these."""
-    try:
-        yield
-    except Wrong as error:
-        if text := next((text for text in run.warnings if text.startswith(words)), None):
-            raise Skipped(f"the fit has warned: {text[:60]}") from error
-        raise
-
-
-def of_unequal_steps(p):
-    """The warnings that one client's step has changed requires_grad or the rate for all."""
-    is_set_anew = "rate_by_loss" in p and not {"reads_rate", "skips", "decays_in_step"} & {*p}
-    return "Only some clients have frozen", *["Clients end a step"] * (not is_set_anew)
-
-
-def of_late_schedulers(p):
-    """The warning that a hook has read the rate before the program's own scheduler, or one of a tensor, has set it."""
-    is_late = "uses_next_rate" in p and not {"foreign_scheduler", "tensor_rate"}.isdisjoint(p)
-    return ["on_train_batch_end runs before the scheduler's"] * is_late
-
-
-class Trial:
+class Trial(RankChecks):
     """The checks of one program, which share its fit. ``on_two_ranks`` fits a program there."""
 
     def __init__(self, p, names, on_two_ranks):
@@ -383,24 +315,6 @@ class Trial:
             fit(p, resume=saved and saved.path)
         except Outcome as outcome:
             return outcome.args[0]
-
-    def moved(self):
-        """A checkpoint of one rank resumes on two, with vectorized clients."""
-        saved, p = self.run.saved, self.without_side_effects
-        if saved is None or saved.global_step >= self.run.global_step or saved.was_stopping:
-            raise Skipped("no checkpoint from which the fit goes on")
-        try:
-            run = self.on_two_ranks(p | {"devices": 2, "clients_per_step": 2}, saved.path)
-        except Refused as refusal:
-            raise Skipped("two ranks refuse it") from refusal
-        except Crashed as crash:
-            self.skip_if_plain_resume_fails(crash)
-            raise
-        if any("so this one step is inexact" in text or "can omit the last" in text for text in run.warnings):
-            raise Skipped("the resumed fit has warned that it differs")
-        self.skip_if_warned_of_ranks(run)
-        with unless_warned(self.run, *of_unequal_steps(self.p)), unless_warned(run, LOST_VALUES):
-            compare_weights(run, self.run.weights, 1e-6)
 
     def evaluated(self):
         """After the fit, ``validate`` repeats the last validation, also from a checkpoint."""
@@ -550,61 +464,3 @@ class Trial:
 
     def traced(self):
         return self.vectorized(compile_clients="trace")
-
-    def skip_if_warned_of_ranks(self, run):
-        if "skips" in self.p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
-            raise Skipped("the fit has warned that global_step depends on the ranks")
-        writes_by_data = {"initializes", "rate_by_loss"} & {*self.p} or {"skips", "quantizes"} <= {*self.p}
-        if writes_by_data and any(UNEQUAL_WEIGHTS in text for text in run.warnings):
-            raise Skipped("the fit has warned that its ranks drift apart")
-        if "rate_by_loss" in self.p and any(text.startswith(UNEQUAL_RATES) for text in self.run.warnings):
-            raise Skipped("the fit has warned that the method divides by the rate of a rank's last client")
-
-    def ranks(self, **options):
-        """Two ranks equal one."""
-        if any("metrics can omit the last" in text for text in self.run.warnings):
-            raise Skipped("the fit has warned that a limit of batches counts per rank")
-        run = self.on_two_ranks(self.without_side_effects | {"devices": 2, **options})
-        self.skip_if_warned_of_ranks(run)
-        if any("has called a collective" in text for text in run.warnings):
-            raise Wrong("warns of a collective")
-        if options or {"early_stopping", "stops_itself", "ends_epoch"} & {*self.p}:
-            run.logged.pop("train_loss_step", None)  # includes padding, or was not known to be the last and shared
-        if options and "unequal" in self.p:  # with batch_size=1, a minibatch that one replica pads has half the weight
-            run.logged = without(run.logged, *(n for n in run.logged if n.startswith(("train_bias", "train_gradient"))))
-        with unless_warned(self.run, *of_unequal_steps(self.p)):
-            self.same_as(self.run, run, 1e-6)
-
-    def replicas(self):
-        """Two ranks that share each client, with half the batch size, equal one."""
-        self.ranks(ranks_per_client=2)
-
-    def sharded(self):
-        """Two ranks that each hold half of a client's parameters equal two that hold all."""
-        p = self.without_side_effects | {"devices": 2, "ranks_per_client": 2}
-        try:
-            run = self.on_two_ranks(p | {"shard_client": True})
-        except Refused as refusal:
-            raise Skipped("sharding refuses it", *refusal.args) from refusal
-        except Crashed as crash:
-            if "shard_client" in str(crash) or "A sharded parameter was used" in str(crash):
-                raise Skipped("an error explains a limit of sharding that shows only in a step") from crash
-            raise
-        whole = self.on_two_ranks(p)
-        with unless_warned(run, *OF_SHARDS), unless_warned(whole, "on_after_backward sees"):
-            self.same_as(whole, run, 1e-6)
-
-    def sites(self):
-        """Two sites with their own data equal their simulation."""
-        p = without(self.without_side_effects, "own_parameters", "float_buffers", "new_clients", "many_logs", "pruning")
-        p |= {"clients": 2, "data": "loaders"}
-        try:
-            simulated, run = fit(p, records=False), self.on_two_ranks(p | {"devices": 2, "sites": True})
-        except Refused as refusal:
-            raise Skipped("two sites refuse it", *refusal.args) from refusal
-        self.skip_if_warned_of_ranks(run)
-        with unless_warned(simulated, *of_unequal_steps(p)):
-            shared = {name: value for name, value in simulated.weights.items() if name.startswith("net.")}
-            compare_weights(run, shared, 1e-6)  # a teacher stays at its site
-            for own, expected in zip(run.validations, simulated.validations, strict=True):
-                compare_metrics(own.metrics, expected.metrics, 1e-5, own.place)

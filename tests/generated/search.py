@@ -5,7 +5,8 @@ import re
 from collections import Counter, defaultdict
 
 from tests.generated.axes import draw, generator_for
-from tests.generated.checks import checks_for, without
+from tests.generated.checks import checks_for
+from tests.generated.comparisons import without
 from tests.generated.verdicts import FAILURES, Verdict
 
 LABELS = {

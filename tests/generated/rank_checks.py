@@ -1,0 +1,97 @@
+"""The promises that are checked on several ranks."""
+
+from tests.generated.comparisons import (
+    LOST_VALUES,
+    compare_metrics,
+    compare_weights,
+    of_unequal_steps,
+    unless_warned,
+    without,
+)
+from tests.generated.fits import fit
+from tests.generated.verdicts import Crashed, Refused, Skipped, Wrong
+
+UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
+UNEQUAL_RATES = "Clients take the same step at different learning rates"
+OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assignment to .data"
+UNEQUAL_WEIGHTS = "The ranks' weights differ"
+
+
+class RankChecks:
+    """A part of ``Trial``."""
+
+    def moved(self):
+        """A checkpoint of one rank resumes on two, with vectorized clients."""
+        saved, p = self.run.saved, self.without_side_effects
+        if saved is None or saved.global_step >= self.run.global_step or saved.was_stopping:
+            raise Skipped("no checkpoint from which the fit goes on")
+        try:
+            run = self.on_two_ranks(p | {"devices": 2, "clients_per_step": 2}, saved.path)
+        except Refused as refusal:
+            raise Skipped("two ranks refuse it") from refusal
+        except Crashed as crash:
+            self.skip_if_plain_resume_fails(crash)
+            raise
+        if any("so this one step is inexact" in text or "can omit the last" in text for text in run.warnings):
+            raise Skipped("the resumed fit has warned that it differs")
+        self.skip_if_warned_of_ranks(run)
+        with unless_warned(self.run, *of_unequal_steps(self.p)), unless_warned(run, LOST_VALUES):
+            compare_weights(run, self.run.weights, 1e-6)
+
+    def skip_if_warned_of_ranks(self, run):
+        if "skips" in self.p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
+            raise Skipped("the fit has warned that global_step depends on the ranks")
+        writes_by_data = {"initializes", "rate_by_loss"} & {*self.p} or {"skips", "quantizes"} <= {*self.p}
+        if writes_by_data and any(UNEQUAL_WEIGHTS in text for text in run.warnings):
+            raise Skipped("the fit has warned that its ranks drift apart")
+        if "rate_by_loss" in self.p and any(text.startswith(UNEQUAL_RATES) for text in self.run.warnings):
+            raise Skipped("the fit has warned that the method divides by the rate of a rank's last client")
+
+    def ranks(self, **options):
+        """Two ranks equal one."""
+        if any("metrics can omit the last" in text for text in self.run.warnings):
+            raise Skipped("the fit has warned that a limit of batches counts per rank")
+        run = self.on_two_ranks(self.without_side_effects | {"devices": 2, **options})
+        self.skip_if_warned_of_ranks(run)
+        if any("has called a collective" in text for text in run.warnings):
+            raise Wrong("warns of a collective")
+        if options or {"early_stopping", "stops_itself", "ends_epoch"} & {*self.p}:
+            run.logged.pop("train_loss_step", None)  # includes padding, or was not known to be the last and shared
+        if options and "unequal" in self.p:  # with batch_size=1, a minibatch that one replica pads has half the weight
+            run.logged = without(run.logged, *(n for n in run.logged if n.startswith(("train_bias", "train_gradient"))))
+        with unless_warned(self.run, *of_unequal_steps(self.p)):
+            self.same_as(self.run, run, 1e-6)
+
+    def replicas(self):
+        """Two ranks that share each client, with half the batch size, equal one."""
+        self.ranks(ranks_per_client=2)
+
+    def sharded(self):
+        """Two ranks that each hold half of a client's parameters equal two that hold all."""
+        p = self.without_side_effects | {"devices": 2, "ranks_per_client": 2}
+        try:
+            run = self.on_two_ranks(p | {"shard_client": True})
+        except Refused as refusal:
+            raise Skipped("sharding refuses it", *refusal.args) from refusal
+        except Crashed as crash:
+            if "shard_client" in str(crash) or "A sharded parameter was used" in str(crash):
+                raise Skipped("an error explains a limit of sharding that shows only in a step") from crash
+            raise
+        whole = self.on_two_ranks(p)
+        with unless_warned(run, *OF_SHARDS), unless_warned(whole, "on_after_backward sees"):
+            self.same_as(whole, run, 1e-6)
+
+    def sites(self):
+        """Two sites with their own data equal their simulation."""
+        p = without(self.without_side_effects, "own_parameters", "float_buffers", "new_clients", "many_logs", "pruning")
+        p |= {"clients": 2, "data": "loaders"}
+        try:
+            simulated, run = fit(p, records=False), self.on_two_ranks(p | {"devices": 2, "sites": True})
+        except Refused as refusal:
+            raise Skipped("two sites refuse it", *refusal.args) from refusal
+        self.skip_if_warned_of_ranks(run)
+        with unless_warned(simulated, *of_unequal_steps(p)):
+            shared = {name: value for name, value in simulated.weights.items() if name.startswith("net.")}
+            compare_weights(run, shared, 1e-6)  # a teacher stays at its site
+            for own, expected in zip(run.validations, simulated.validations, strict=True):
+                compare_metrics(own.metrics, expected.metrics, 1e-5, own.place)
