@@ -226,7 +226,7 @@ PRIVATE_ATTRIBUTES = {
     "LightningModule": "_compiler_ctx _current_fx_name _device_mesh _on_before_batch_transfer _trainer",
     "Trainer": (
         "_accelerator_connector _checkpoint_connector _evaluation_loop _logger_connector _results _signal_connector"
-        " _run"
+        " _run _val_check_time_interval"
     ),
     "callbacks.Callback": "_generate_state_key",
     "callbacks.EarlyStopping": "_run_early_stopping_check _should_skip_check",
@@ -236,7 +236,7 @@ PRIVATE_ATTRIBUTES = {
     "callbacks.ModelCheckpoint": (
         "_should_skip_saving_checkpoint _find_last_checkpoints _ModelCheckpoint__resolve_ckpt_dir "
         "_save_topk_checkpoint _last_global_step_saved _last_checkpoint_saved _enable_version_counter "
-        "_get_metric_interpolated_filepath_name _remove_checkpoint _should_remove_checkpoint"
+        "_get_metric_interpolated_filepath_name _remove_checkpoint _should_remove_checkpoint _every_n_train_steps"
     ),
     "callbacks.ThroughputMonitor": "_update",
     "callbacks.WeightAveraging": "_average_model _copy_average_to_current _latest_update_step _swap_models",
@@ -254,7 +254,7 @@ PRIVATE_ATTRIBUTES = {
     ),
     "loops._TrainingEpochLoop": (
         "_batches_that_stepped _broadcast_sigterm_tensor _build_kwargs _is_training_done _should_check_val_fx"
-        " _should_accumulate"
+        " _should_accumulate _accumulated_batches_reached"
     ),
     "loops.optimization.automatic.Closure": "_result",
     "loops.optimization.automatic._AutomaticOptimization": "_training_step",

@@ -102,6 +102,7 @@ class LiveFederation(Environment):
         self._counted: dict[str, int] = {}
         self._tasks: dict[int, dict[int, Tensor]] = {}
         self._outbox: dict[tuple[Any, ...], tuple[dict[str, Any], list[Tensor]]] = {}
+        self._local: list[tuple[int, int, Message]] = []  # between nodes of this rank
         self._host_of = {client: host for host in range(layout.num_hosts) for client in layout.clients_of(host)}
         self._quiet_since, self._last_signs = self.network.clock(), (0, 0, 0)
         self._last_sign_given = -math.inf
@@ -194,7 +195,7 @@ class LiveFederation(Environment):
         if sender != receiver:
             self.sent_bytes[sender] += size_of(message)
         if receiver in self.nodes:
-            self.events.call(lambda: self._deliver(sender, receiver, message))
+            self._local.append((sender, receiver, message))
             return
         header, tensors = encode(sender, message)
         if isinstance(message, ModelMessage):  # one message to a rank, however many of its clients should have it
@@ -263,6 +264,14 @@ class LiveFederation(Environment):
         for (rank, *_), (header, tensors) in self._outbox.items():
             self.network.send(rank, header, tensors)
         self._outbox.clear()
+        if local := self._local:
+            self._local = []
+            self.events.call(lambda: self._deliver_together(local))
+
+    def _deliver_together(self, messages: list[tuple[int, int, Message]]) -> None:
+        """In one event, so that a sample's nodes on this rank train in the same steps of the schedule."""
+        for message in messages:
+            self._deliver(*message)
 
     def _announce(self, message: AggregatedModel) -> None:
         """Tell all ranks that a round has an aggregated model, once; show it to all ranks that evaluate it."""

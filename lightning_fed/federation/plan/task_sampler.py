@@ -8,6 +8,7 @@ from typing import Any
 
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
+from lightning_fed.federation.plan.sources.sizes import ENDLESS
 
 
 class TaskSampler(ClientBatchSampler):
@@ -15,7 +16,8 @@ class TaskSampler(ClientBatchSampler):
 
     A loader asks for batches before earlier ones are trained. So after each task come as many empty joint steps as it
     may ask for beforehand, and only then does the sampler wait for the next task: what it waits for may depend on what
-    was trained.
+    was trained. A rank with little or no work fills the round up to the steps of the largest client, so that its
+    schedules keep pace with the others'.
 
     Args:
         take: waits for clients that should train in a round; None when the round is over.
@@ -34,7 +36,8 @@ class TaskSampler(ClientBatchSampler):
             for step in chain(self.minibatches(clients, self._turns_before()), repeat(([], None), self.lookahead)):
                 yield JointBatch(round, index, False, *step)
                 index += 1
-        yield JointBatch(round, index, True, [])
+        last = max(index, steps - 1) if (steps := self.max_steps_per_epoch) < ENDLESS else index
+        yield from (JointBatch(round, number, number == last, []) for number in range(index, last + 1))
 
     def __len__(self) -> int:
         raise TypeError("the number of Trainer steps per round is not known in advance")

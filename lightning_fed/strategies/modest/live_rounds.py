@@ -61,7 +61,7 @@ def receive_tasks(strategy: FederatedStrategy, live: LiveFederation | None, roun
         for row, part in zip(_parts_of(strategy, client), model.split(_widths(strategy))):
             row.copy_(part)
         if strategy.optimizer_state_policy == "reset":
-            strategy.bank.forget(client)
+            strategy.bank.training.reset_model(client)
     return sorted(tasks)
 
 

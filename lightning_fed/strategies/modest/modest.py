@@ -33,6 +33,7 @@ from lightning_fed.modest.simulation import SEED_MODEL, FederationDied, Model, R
 from lightning_fed.strategies.modest import live_rounds
 from lightning_fed.strategies.modest.last_checkpoint import last_checkpoint
 from lightning_fed.strategies.modest.models import Models
+from lightning_fed.strategies.modest.step_counter import StepCounter
 
 if TYPE_CHECKING:
     from lightning_fed.modest.live import LiveFederation
@@ -359,6 +360,11 @@ class MoDeSTStrategy(FederatedStrategy):
             self._live = live_rounds.start_nodes(self, self.rules)
         lookahead = 1 + (loader.num_workers * (loader.prefetch_factor or 0) if plan["indexed"] else 0)
         return TaskSampler(self._take, lookahead, **plan)
+
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        if self.is_elastic:
+            StepCounter(self.fit).install()
 
     def _is_under_way(self) -> bool:
         """Whether nodes run already in this fit, which has a network of its own."""
