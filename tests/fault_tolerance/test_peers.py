@@ -13,6 +13,7 @@ from lightning.pytorch.utilities.rank_zero import rank_zero_only
 from torch import nn
 
 from lightning_fed.features.fault_tolerance.network import peers as elastic
+from lightning_fed.features.fault_tolerance.network.epoch_reports import EpochReport
 from lightning_fed.features.fault_tolerance.network.network import PeerNetwork
 from lightning_fed.features.fault_tolerance.network.peers import Peers
 from lightning_fed.features.fault_tolerance.network.survivors import Survivors
@@ -93,14 +94,17 @@ def tell_logs() -> list[dict[str, float]]:
     store, rank = peers.network.store.client, peers.network.rank
     mean = LogEntry("mean", True, True, False, torch.tensor(float(6 * rank), dtype=torch.float64), float(rank + 1))
     if rank > 0:
-        peers.gather_logs({"loss": mean, f"only/{rank}": mean})
+        peers.reports.gather(EpochReport(0, {"loss": mean, f"only/{rank}": mean}, {}))
+        peers.reports.gather(EpochReport(1, {"of the next epoch": mean}, {}))
     store.set(f"told/{rank}", "")
     store.wait([f"told/{other}" for other in range(3)])
     gathered: list[dict[str, LogEntry]] = []
     if rank == 0:
-        peers.events.wait_for(lambda: len(peers._logs) == 2, DEADLINE)
-        gathered = peers.gather_logs({"loss": mean})
-        assert peers.gather_logs({}) == [{}], "nothing is told twice"
+        peers.events.wait_for(lambda: len(peers.reports._arrived) == 4, DEADLINE)
+        mine = EpochReport(0, {"loss": mean}, {})
+        gathered = [report.logs for report in (mine, *peers.reports.gather(mine))]
+        assert peers.reports.gather(mine) == [], "nothing is told twice"
+        assert len(peers.reports.gather(mine._replace(epoch=1))) == 2
     store.set(f"done/{rank}", "")
     store.wait(["done/0"])
     peers.close()

@@ -22,6 +22,7 @@ from hypothesis import strategies as st
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
 from lightning_fed import GossipStrategy, newest_complete_checkpoint
+from lightning_fed.features.fault_tolerance.network.epoch_reports import EpochReport
 from lightning_fed.features.fault_tolerance.network.exchange import ElasticExchange
 from lightning_fed.features.fault_tolerance.network.links import DTYPES, pack, unpack
 from lightning_fed.features.fault_tolerance.network.mail import PairRecord
@@ -132,7 +133,7 @@ HEADERS = {
     "sum": {"weight": 2.0, "bytes": [7, 7]},
     "average": {"ranks": [0, 1]},
     "model": {"results": {}},
-    "logs": {"entries": {"loss": {"value": 1.0, "reduction": "mean", "weight": 2.0}}},
+    "logs": {"epoch": 0, "common": {"a": 1.0}, "entries": {"loss": {"value": 1.0, "reduction": "mean", "weight": 2.0}}},
     "want": {"leader": 0},
     "settled": {},
 }
@@ -162,7 +163,7 @@ def test_no_message_ends_a_rank_or_reaches_its_numbers(two: Two, data: st.DataOb
     mean = exchange.average(rows, np.ones(4))
     send("sum", 0, WIDTH)
     evaluated = exchange.mean(rows)
-    exchange.peers.gather_logs({})
+    exchange.peers.reports.gather(EpochReport(0, {}, {}))
     for numbers, shape in ((rows, (2, WIDTH)), (mean, (WIDTH,)), (evaluated, (WIDTH,))):
         assert numbers.shape == shape and bool(numbers.isfinite().all())
 

@@ -6,11 +6,14 @@ from collections.abc import Callable
 from functools import partial
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from lightning_fed.features.sites.consensus import SiteConsensus
 from lightning_fed.federation.exchange.exchange import Exchange
+from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.consensus import Consensus, squared_distances_to
+from lightning_fed.module_state.frozen_parameters import copied_frozen
 
 
 class PeerConsensus(Consensus):
@@ -37,3 +40,43 @@ class PeerConsensus(Consensus):
 
 class PeerSiteConsensus(PeerConsensus, SiteConsensus):
     pass
+
+
+class SharedDataConsensus(PeerConsensus):
+    """Notes what hooks write between epochs, since no broadcast makes that equal on all ranks."""
+
+    def __init__(self, federation: Federation) -> None:
+        super().__init__(federation)
+        self._before: dict[str, float] = {}
+        self._changes: dict[str, float] = {}
+
+    def watch_hooks(self) -> None:
+        self._before = self._norms()
+
+    def take_changes(self) -> dict[str, float]:
+        """The new norms of the tensors that hooks have changed, by name."""
+        changes, self._changes = self._changes, {}
+        return changes
+
+    def refresh(self, *, ends_epoch: bool = False) -> None:
+        is_new = self.is_stale
+        super().refresh(ends_epoch=ends_epoch)
+        if is_new:
+            self._before = self._norms() if ends_epoch else {}
+
+    def hide(self) -> None:
+        super().hide()
+        if before := self._before:
+            self._changes = {name: norm for name, norm in self._norms().items() if norm != before.get(name)}
+            self._before = {}
+
+    @torch.no_grad()
+    def _norms(self) -> dict[str, float]:
+        bank = self.federation.bank
+        kept = {*bank.parameters, *copied_frozen(bank.module, bank.parameters, bank.rows.width)}
+        buffers = {layer.name for layer in bank.buffer_layers}
+        tensors: dict[str, Tensor] = {name: each for name, each in bank.module.named_parameters() if each in kept}
+        tensors |= {name: each for name, each in bank.module.named_buffers() if name in buffers}
+        norms = {name: each.norm() for name, each in tensors.items() if each.is_floating_point()}
+        on_device = [norm.to(bank.placement.compute) for norm in norms.values()]
+        return dict(zip(norms, torch.stack(on_device).nan_to_num().tolist())) if norms else {}

@@ -27,7 +27,6 @@ from lightning_fed.federation.exchange.ranks import Result
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.nonfinite import settle_nonfinite_here
-from lightning_fed.watched_metrics import warn_of_leaders_metrics
 
 
 class FaultTolerance(Extension):
@@ -40,25 +39,27 @@ class FaultTolerance(Extension):
 
     def setup(self, trainer: Trainer, patches: Patches) -> None:
         ranks, loop = self.federation.ranks, trainer.fit_loop.epoch_loop
-
-        def validates() -> bool:
-            return self.federation.round >= self.federation.position.first_round and (
-                ranks.are_sites or ranks.is_global_zero
-            )
-
-        patches.wrap(loop, "_should_check_val_fx", lambda is_due, data_fetcher: validates() and is_due(data_fetcher))
+        patches.wrap(loop, "_should_check_val_fx", self._is_validation_due)
         for callback in trainer.callbacks:  # type: ignore[attr-defined]
             if isinstance(callback, EarlyStopping):
-                patches.wrap(callback, "_should_skip_check", partial(skip_unless, validates))
+                patches.wrap(callback, "_should_skip_check", partial(skip_unless, self._validates))
             if isinstance(callback, ModelCheckpoint):
-                patches.wrap(callback, "_should_skip_saving_checkpoint", partial(skip_unless, validates))
-        if ranks.world_size > 1 and not ranks.are_sites:
-            patches.enter_context(warn_of_leaders_metrics(trainer))
+                patches.wrap(callback, "_should_skip_saving_checkpoint", partial(skip_unless, self._validates))
         # A rank that takes over must log beside what other leaders have logged: a CSVLogger would delete that.
         for logger in () if ranks.is_global_zero else trainer.loggers:
             if getattr(logger, "_experiment", None) is None and hasattr(logger, "_version"):
                 version = f"version_{logger.version}" if isinstance(logger.version, int) else logger.version
                 logger._version = f"{version}_rank_{ranks.global_rank}"
+
+    def _is_current(self) -> bool:
+        """Whether this rank has caught up with the others."""
+        return self.federation.round >= self.federation.position.first_round
+
+    def _validates(self) -> bool:
+        return self._is_current()
+
+    def _is_validation_due(self, is_due: Callable[[Any], bool], data_fetcher: Any) -> bool:
+        return self._validates() and is_due(data_fetcher)
 
     def check_training(self, trainer: Trainer) -> None:
         if (rule := self.federation.participation).looks:
@@ -113,7 +114,7 @@ class FaultTolerance(Extension):
     def communicate(self, mix: Callable[[], None]) -> bool:
         """On a site's first rank, whose other ranks then copy the result."""
         federation = self.federation
-        if federation.round < federation.position.first_round:
+        if not self._is_current():
             return True
         excluded = settle_nonfinite_here(federation)
 

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from lightning_fed.features.fault_tolerance.checkpoints import LeaderCheckpointing, PeerDisk, PeerSiteCheckpointing
 from lightning_fed.features.fault_tolerance.connection import PeerConnection, PeerSiteConnection
-from lightning_fed.features.fault_tolerance.consensus import PeerConsensus, PeerSiteConsensus
+from lightning_fed.features.fault_tolerance.consensus import PeerSiteConsensus, SharedDataConsensus
 from lightning_fed.features.fault_tolerance.extension import FaultTolerance
-from lightning_fed.features.fault_tolerance.setup import LeaderLoaders, PeerSetup, PeerSiteSetup, PeerSources
+from lightning_fed.features.fault_tolerance.setup import (
+    LeaderEvaluation,
+    LeaderLoaders,
+    PeerSetup,
+    PeerSiteSetup,
+    PeerSources,
+)
+from lightning_fed.features.fault_tolerance.shared_data import SharedData
 from lightning_fed.features.fault_tolerance.sites.extension import FaultTolerantSites
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.strategy import FederatedStrategy
@@ -41,8 +48,10 @@ def overrides(strategy: FederatedStrategy) -> list[type]:
             PeerDisk,
             FaultTolerantSites,
         ]
-    return [PeerConnection, PeerConsensus, PeerSetup, LeaderCheckpointing, PeerDisk, PeerSources, LeaderLoaders]
+    of_leader = LeaderCheckpointing, LeaderLoaders, LeaderEvaluation
+    return [PeerConnection, SharedDataConsensus, PeerSetup, PeerDisk, PeerSources, *of_leader]
 
 
 def extensions(strategy: FederatedStrategy) -> list[Extension]:
-    return [FaultTolerance(strategy.federation)] if strategy.is_elastic else []
+    kind = FaultTolerance if strategy.federation.policy.data == "own" else SharedData
+    return [kind(strategy.federation)] if strategy.is_elastic else []

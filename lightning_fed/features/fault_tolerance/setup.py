@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
@@ -15,6 +17,7 @@ from lightning_fed.federation.launch.agreement import require_agreement
 from lightning_fed.federation.module.initial_model import digest_of
 from lightning_fed.federation.plan.sources.client_sources import ClientSources
 from lightning_fed.federation.plan.sources.loaders import Strided, independent, length_of
+from lightning_fed.federation.rounds.evaluation import Evaluation
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
 from lightning_fed.federation.trainer.client_setup import ClientSetup
 
@@ -67,3 +70,11 @@ class PeerSources(SourceSetup):
 class LeaderLoaders(HostedLoaders):
     def _hosted(self, clients: list[int], federation: Federation) -> list[int]:
         return clients  # the leader validates alone
+
+
+class LeaderEvaluation(Evaluation):
+    def _evaluate_clients(self, clients: Sequence[int], step: partial[Any], batch: Any) -> Any:
+        """The leader reads the data of all clients, but lacks the models of other ranks."""
+        hosted, held_out = self.federation.exchange.clients, self.federation.num_clients
+        clients = [client for client in clients if client in hosted or client >= held_out]
+        return super()._evaluate_clients(clients, step, batch) if clients else None

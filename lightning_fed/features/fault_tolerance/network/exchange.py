@@ -92,6 +92,11 @@ class ElasticExchange(Exchange):
             pair.newest_step() < (round, 0) for pair in self._pairs.values()
         )
 
+    def synchronous_ranks(self) -> set[int]:
+        """The running ranks that end a round together with this one; none if the algorithm has its own protocol."""
+        with self.events.changed:
+            return self.network.others - self.mail.suspects - self.mail.cut_off if self._step[1] else set()
+
     def keep_time(self, clock: VirtualClock | None, seed: int) -> None:
         if clock is not None:
             raise ValueError(
@@ -378,7 +383,8 @@ class ElasticExchange(Exchange):
         with self.events.changed:
             if late := self.network.others - sums.keys() - self.mail.suspects:
                 problem = f"The consensus model lacks the clients of {self.peers.names(late)}, which sent none in time."
-                warnings.warn(f"{problem} Unless that rank or the leader has failed, raise ping_timeout.", stacklevel=1)
+                advice = "raise ping_timeout, and validate and save by steps or epochs rather than by time"
+                warnings.warn(f"{problem} Unless that rank or the leader has failed, {advice}.", stacklevel=1)
             return [*sums.values()]
 
     def _is_sum(self, message: Received, like: Tensor) -> bool:

@@ -10,16 +10,16 @@ from typing import Any, NoReturn
 import torch
 
 from lightning_fed.features.fault_tolerance.network.connecting import open_network
+from lightning_fed.features.fault_tolerance.network.epoch_reports import EpochReports
 from lightning_fed.features.fault_tolerance.network.evaluations import Evaluations, close_evaluations, open_evaluations
 from lightning_fed.features.fault_tolerance.network.events import PeerEvents
-from lightning_fed.features.fault_tolerance.network.links import Received
 from lightning_fed.features.fault_tolerance.network.meetings import Meetings
 from lightning_fed.features.fault_tolerance.network.snapshots import Snapshots
 from lightning_fed.features.fault_tolerance.network.survivors import Survivors
 from lightning_fed.features.sites.ranks import SiteRanks
 from lightning_fed.features.sites.report_history import ReportHistory
 from lightning_fed.features.sites.store.addresses import INTERFACE_VARIABLE
-from lightning_fed.federation.clients.logs import ClientLogs, LogEntry, Logs
+from lightning_fed.federation.clients.logs import ClientLogs, Logs
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.launch.environment import START_TIMEOUT
 from lightning_fed.hub.membership import site_name
@@ -67,8 +67,7 @@ class Peers:
         self._running: set[int] = set()  # as far as known; empty before the start
         self.has_started = self._was_stopped = False
         self.events.on("stop", lambda message: self._stop())
-        self._logs: list[Logs] = []
-        self.events.on("logs", self._on_logs)
+        self.reports = EpochReports(self.events, self.survivors)
 
     @property
     def has_returned(self) -> bool:
@@ -196,19 +195,6 @@ class Peers:
             f"{INTERFACE_VARIABLE} selects the network interface (docs/guides/sites.md)."
         )
 
-    def gather_logs(self, mine: Logs) -> list[Logs]:
-        """What ranks have logged, on the leader; of the others as much as has arrived by now, without any waiting.
-
-        What comes late is in the next round's. torchmetrics objects stay on their rank.
-        """
-        if not self.survivors.is_leader:
-            plain = {name: entry.to_plain() for name, entry in mine.items() if entry.value is not None}
-            self.network.note(self.survivors.leader, {"kind": "logs", "entries": plain})
-            return [mine]
-        with self.events.changed:
-            arrived, self._logs = self._logs, []
-        return [mine, *arrived]
-
     def gather_sites(self, name: str, value: Any) -> dict[int, Any]:
         """See :meth:`Meetings.agree`. A leader that does not come may have failed, and is then replaced."""
         values = self.meetings.agree(name, value)
@@ -219,10 +205,6 @@ class Peers:
     def open_evaluations(self) -> None:
         """Stay in contact with the other sites after the fit."""
         open_evaluations(self.network.subnetwork("evaluation"), self.survivors.ping_timeout)
-
-    def _on_logs(self, message: Received) -> None:
-        entries = message.header["entries"].items()
-        self._logs.append({name: LogEntry.from_plain(plain) for name, plain in entries})
 
     def stop(self) -> None:
         """Tell all ranks to end their fit with the round in which they are."""
@@ -299,7 +281,7 @@ class ElasticRanks(Ranks):
         return [logs]
 
     def publish_training_logs(self, logs: ClientLogs) -> None:
-        logs.publish_epoch(self.gather_logs if self.peers is None else self.peers.gather_logs)
+        """The extension has published them."""
 
     def refuse(self, why: str) -> NoReturn:
         if self.peers is not None:

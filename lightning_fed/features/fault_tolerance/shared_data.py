@@ -1,0 +1,116 @@
+"""With shared data, the leader reports for all ranks. This gives it their part, or warns that it lacks it."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from math import isclose
+from typing import Any, cast
+
+from lightning_fed._lightning import ModelCheckpoint, Trainer, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.features.fault_tolerance.consensus import SharedDataConsensus
+from lightning_fed.features.fault_tolerance.extension import FaultTolerance
+from lightning_fed.features.fault_tolerance.network.epoch_reports import EpochReport
+from lightning_fed.federation.checkpoints.folders import saving_callbacks
+from lightning_fed.federation.clients.logs import Logs
+from lightning_fed.federation.steps.client_rates import rates_of
+from lightning_fed.federation.steps.local_step import LocalStep
+from lightning_fed.watched_metrics import warn_of_leaders_metrics
+
+CHANGE = "a hook's change of "
+
+
+class SharedData(FaultTolerance):
+    """The extension for ranks that are not sites."""
+
+    def setup(self, trainer: Trainer, patches: Patches) -> None:
+        super().setup(trainer, patches)
+        self._trainer, self._saved_step = trainer, 0
+        self._common: dict[str, float] = {}
+        self._earlier = deque[EpochReport](maxlen=2)  # this rank's, for others' reports that come late
+        patches.enter_context(warn_of_leaders_metrics(trainer))
+        for callback in saving_callbacks(trainer):
+            patches.wrap(callback, "on_train_batch_end", partial(self._save_by_steps, callback))
+        if (evaluate := self.federation.policy.evaluate) != "consensus":
+            rank_zero_warn(
+                f"With on_peer_loss='drop', evaluate={evaluate!r} scores only the leader's clients. To score all, "
+                "use on_peer_loss='raise' or data='own'."
+            )
+
+    def start_training(self, local: LocalStep, stack: ExitStack) -> None:
+        self._logs = local.logs
+        self._consensus.watch_hooks()
+
+    @property
+    def _consensus(self) -> SharedDataConsensus:
+        return cast(SharedDataConsensus, self.federation.consensus)
+
+    def _validates(self) -> bool:
+        return self._is_current() and self.federation.ranks.is_global_zero
+
+    def _is_validation_due(self, is_due: Callable[[Any], bool], data_fetcher: Any) -> bool:
+        """The leader's mean needs the clients of all ranks, also within a round."""
+        trainer: Any = self._trainer
+        if self._validates():
+            return is_due(data_fetcher)
+        if trainer._val_check_time_interval is None and is_due(data_fetcher):
+            self._contribute()
+        return False
+
+    def _save_by_steps(self, callback: ModelCheckpoint, hook: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        step, every = self._trainer.global_step, callback._every_n_train_steps
+        if every and step % every == 0 and step != self._saved_step:
+            self._saved_step = step
+            self._contribute()  # on the leader too, which may then decide not to save
+        hook(*args, **kwargs)
+
+    def _contribute(self) -> None:
+        strategy: Any = self._trainer.strategy
+        if self._is_current() and self._consensus.is_stale:
+            with strategy.fit.between_steps.engine_at_work():
+                bound = self.federation.bank.bound
+                self._consensus.refresh()
+                if bound is not None:
+                    self.federation.bank.bind_client(bound)
+
+    def end_batch(self) -> None:
+        federation, joint = self.federation, self.federation.position.joint_batch
+        if self._trainer.fit_loop.epoch_loop.batch_idx == 0 and joint.parts:
+            rates = enumerate(rates_of(federation.bank))
+            self._common = {f"the learning rate of group {number}": rate for number, (_, rate) in rates}
+            self._common["global_step"] = self._trainer.global_step
+
+    def end_epoch(self, trainer: Trainer) -> None:
+        super().end_epoch(trainer)
+        self._logs.publish_epoch(self._gather)
+        if names := self._consensus.weight_copies or [*self.federation.bank.own.frozen()]:
+            rank_zero_warn(
+                f"With on_peer_loss='drop', the module shows the mean of {names[0]!r} over the leader's clients only. "
+                "To average over all, keep it in persistent buffers, or use EMAWeightAveraging."
+            )
+
+    def _gather(self, logs: Logs) -> list[Logs]:
+        changes = {f"{CHANGE}{name!r}": norm for name, norm in self._consensus.take_changes().items()}
+        exchange, common, self._common = self._exchange, self._common and self._common | changes, {}
+        mine = EpochReport(self._trainer.current_epoch, logs, {} if exchange.peers.has_returned else common)
+        reports = exchange.peers.reports.gather(mine, exchange.synchronous_ranks())
+        self._earlier.append(mine._replace(logs={}))
+        for own in self._earlier:
+            for report in reports:
+                if report.epoch == own.epoch and report.common and own.common:
+                    warn_of_differences(own.common, report.common)
+        return [logs, *(report.logs for report in reports)]
+
+
+def warn_of_differences(mine: dict[str, float], theirs: dict[str, float]) -> None:
+    for name in mine | theirs:
+        if not (name in mine and name in theirs and isclose(mine[name], theirs[name], rel_tol=1e-5)):
+            rank_zero_warn(
+                f"With on_peer_loss='drop', ranks differ in {name}, and each trains with its own. Only the leader "
+                "validates, and the hooks and steps of another rank see only its own clients. Derive the value from "
+                "the epoch or with a scheduler, or use on_peer_loss='raise'."
+            )
+            return
