@@ -38,7 +38,7 @@ NOT_DRAWN = {
     "takes a user's implementation of a Lightning interface": "plugins cluster_environment checkpoint_io",
     "is another way to pass the Trainer's precision": "precision_plugin",
     "starts processes, which the search reuses instead": "start_method",
-    "needs failing ranks (tests/fault_tolerance)": "on_peer_loss ping_timeout min_sites start_timeout",
+    "needs failing ranks (tests/fault_tolerance)": "ping_timeout min_sites start_timeout",
     "needs three sites and a hub (tests/sites)": "secure_aggregation",
 }
 # What privacy refuses. It is left out, so that most private programs train.

@@ -5,7 +5,7 @@ from functools import cached_property
 
 import torch
 
-from lightning_fed import AsynchronousStrategy, FedAMDStrategy, FedLExStrategy, OverlappedStrategy
+from lightning_fed import AsynchronousStrategy, FedAMDStrategy, FedLExStrategy, OverlappedStrategy, PersonalizedStrategy
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.features.run_ahead.conditions import OF_STEPS
 from lightning_fed.federation import selection
@@ -108,6 +108,8 @@ SAMPLED = {
     "rewritten": 0.2,
     "sharded": 0.05,
     "sites": 0.05,
+    "tolerant": 0.06,
+    "tolerant_sites": 0.06,
 }
 
 
@@ -168,6 +170,9 @@ def checks_for(p, rng=None):
     applies["sharded"] = applies["ranks"] and p["strategy"] in ("fedavg", "diloco", "gossip", "dfedsam")
     applies["sharded"] &= not FAIL_IF_SHARDED & {*p}
     applies["sites"] = applies["ranks"]
+    applies["tolerant_sites"] = applies["ranks"] and strategy_class(p).supports_fault_tolerance
+    applies["tolerant_sites"] &= p.get("scheduler") != "plateau"  # refused, as is the following
+    applies["tolerant"] = applies["tolerant_sites"] and not issubclass(strategy_class(p), PersonalizedStrategy)
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
 

@@ -9,12 +9,18 @@ from tests.generated.comparisons import (
     without,
 )
 from tests.generated.fits import fit
+from tests.generated.tolerant_fits import fit_with_fault_tolerance
 from tests.generated.verdicts import Crashed, Refused, Skipped, Wrong
 
 UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
 UNEQUAL_RATES = "Clients take the same step at different learning rates"
 OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assignment to .data"
 UNEQUAL_WEIGHTS = "The ranks' weights differ"
+OF_FAULT_TOLERANCE = (
+    *(f"With on_peer_loss='drop', {words}" for words in ("every client", "evaluate=", "the module", "ranks differ")),
+    "With on_peer_loss='drop', MoDeST calls",
+    "epoch ",  # that has ended within a round
+)
 
 
 class RankChecks:
@@ -95,3 +101,38 @@ class RankChecks:
             compare_weights(run, shared, 1e-6)  # a teacher stays at its site
             for own, expected in zip(run.validations, simulated.validations, strict=True):
                 compare_metrics(own.metrics, expected.metrics, 1e-5, own.place)
+
+    def tolerant(self):
+        """Fault tolerance changes nothing while no rank fails."""
+        self.compare_tolerant(self.without_side_effects)
+
+    def tolerant_sites(self):
+        """Nor does it at sites."""
+        self.compare_tolerant(self.without_side_effects | {"clients": 2, "data": "loaders", "sites": True})
+
+    def compare_tolerant(self, p):
+        p = without(p, "clock", "churn", "aggregators")  # simulated time, and rounds that do not wait for all
+        if is_modest := p["strategy"] == "modest":  # whose rounds have further Trainer steps, and one length
+            p = without(p, "val_check_interval", "argument", *["unequal"] * ("local_steps" not in p))
+            p = without(p, *["check_val_every_n_epoch"] * (p.get("check_val_every_n_epoch") is None))
+        if p.get("encoder") == "unfrozen_later":  # which is refused only when it happens
+            p = without(p, "encoder", "thaws", "thaws_in_hook")
+        try:
+            run, other = fit_with_fault_tolerance(p)
+            usual = self.on_two_ranks(p | {"devices": 2}) if "sites" in p else fit(p, records=False)
+        except Refused as refusal:
+            raise Skipped("it is refused", *refusal.args) from refusal
+        except Crashed as crash:
+            if "while the nodes of MoDeSTStrategy" in str(crash):
+                raise Skipped("MoDeST refuses a hook's first write, which cannot be known in advance") from crash
+            raise
+        self.skip_if_warned_of_ranks(run)
+        run.bytes, run.logged = usual.bytes, without(run.logged, "train_loss_step", "train_acc")  # the leader's own
+        if is_modest:
+            run.logged = {}  # its leader waits for no rank's logs
+            for record in (run, usual):
+                record.validations = [each._replace(place=each.place[0]) for each in record.validations]
+        with unless_warned(usual, *of_unequal_steps(p)), unless_warned(run, *OF_FAULT_TOLERANCE):
+            self.same_as(usual, run, 1e-6)
+            if "sites" not in p:
+                compare_weights(other, run.weights, 1e-6)

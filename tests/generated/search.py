@@ -85,6 +85,6 @@ def summary(results):
                 refusals[re.sub(r"\b(\w+Strategy|\d[\d.]*)\b", "_", kind)[:160]] += 1
     lines = ["Refusals:", *(f"{count:6}  {message}" for message, count in refusals.most_common()), "Checks:"]
     for name, counts in checks.items():
-        lines.append(f"  {name:11}" + ", ".join(f"{count} {outcome}" for outcome, count in counts.most_common()))
+        lines.append(f"  {name:15}" + ", ".join(f"{count} {outcome}" for outcome, count in counts.most_common()))
     lines += [f"{len(results)} programs:", *(f"{programs[key]:6}  {label}" for key, label in LABELS.items())]
     return "\n".join(lines)

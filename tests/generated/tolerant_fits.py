@@ -1,0 +1,66 @@
+"""Runs a program on two fault-tolerant ranks. They are new processes, since such a fit leaves threads behind."""
+
+import multiprocessing
+import os
+import pickle
+import signal
+import tempfile
+import traceback
+from contextlib import ExitStack
+from multiprocessing.connection import wait
+from pathlib import Path
+
+from lightning.pytorch.utilities import rank_zero_only
+
+import lightning_fed.features.fault_tolerance.plugin  # noqa: F401  # once, instead of in each fork
+from lightning_fed.features.sites.store.store_host import host_store, listen
+from lightning_fed.federation.launch.environment import STORE_VARIABLE
+from tests.generated.fits import fit
+from tests.generated.verdicts import Crashed, Outcome
+
+context = multiprocessing.get_context("fork")
+DEADLINE = 60  # seconds
+
+
+def fit_with_fault_tolerance(p):
+    """The records of both ranks, none of which fails."""
+    folder, records, pipes = Path(tempfile.mkdtemp(dir=".")).resolve(), {}, {}
+    with listen("127.0.0.1") as listener, ExitStack() as processes:
+
+        def start(function, *args):
+            (process := context.Process(target=function, args=args)).start()
+            processes.callback(process.join)
+            processes.callback(process.kill)
+
+        start(serve_store, listener)
+        for rank in range(2):
+            ours, theirs = context.Pipe()
+            start(fit_as_peer, rank, p, listener.getsockname()[1], folder, theirs)
+            theirs.close()
+            pipes[processes.enter_context(ours)] = rank
+        while pipes:
+            if not (ready := wait(pipes, DEADLINE)):
+                raise Crashed("hangs with fault tolerance", f"ranks {[*pipes.values()]}")
+            result = records[pipes.pop(ready[0])] = pickle.loads(ready[0].recv_bytes())
+            if isinstance(result, Outcome):
+                raise result
+    return records[0], records[1]
+
+
+def serve_store(listener):
+    store = host_store(listener)
+    signal.pause()
+    del store
+
+
+def fit_as_peer(rank, p, port, folder, pipe):
+    os.environ.update({"WORLD_SIZE": "2", "LOCAL_RANK": str(rank), STORE_VARIABLE: f"127.0.0.1:{port}"})
+    rank_zero_only.rank = rank
+    try:
+        result = fit(p | {"devices": 2, "on_peer_loss": "drop"}, records=False, folder=folder)
+        del result.callbacks
+    except Outcome as outcome:
+        traceback.print_exception(outcome)
+        result = type(outcome)(*outcome.args)
+    pipe.send_bytes(pickle.dumps(result))
+    signal.pause()
