@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Container
+from collections.abc import Container
 from itertools import chain
 
-import numpy as np
 import torch
 
 from lightning_fed._lightning import Callback, EarlyStopping, LightningModule, ModelCheckpoint, Trainer, rank_zero_warn
 from lightning_fed.federation.callbacks.probes import probe_tensors
 from lightning_fed.federation.clients.parameters import held_by
 from lightning_fed.federation.federation import Federation
-
-MAX_NAMES = 20  # in one warning
 
 
 def new_parameters(federation: Federation, module: LightningModule) -> list[str]:
@@ -121,26 +118,6 @@ def warn_of_unequal_replicas(federation: Federation) -> None:
                 "and a step has written values that depend on its minibatch, as nn.Embedding(max_norm=...) does. "
                 "Change all weights alike on every rank, or use FedEControlStrategy."
             )
-
-
-def compare_hook_logs(federation: Federation, trainer: Trainer, publish: Callable[[], None]) -> None:
-    """After an epoch's hooks, warn if they have logged a value that covers only this rank; a collective call."""
-    publish()
-    stage = "train" if trainer.training else "test" if trainer.testing else "validation"
-    hook, results = f"on_{stage}_epoch_end", (trainer._results or {}).values()
-    if federation.ranks.site.world_size == 1:
-        return
-    logged = (each for each in results if each.meta.fx == hook and each.is_tensor and each._computed is not None)
-    mine = {each.meta.name: float(each._computed) for each in logged}
-    first, *others = federation.ranks.site.gather_plain(mine)
-    of_ranks = {name: [theirs.get(name, value) for theirs in others] for name, value in first.items()}
-    if names := [name for name in first if not np.allclose(of_ranks[name], first[name], 1e-4, 0, equal_nan=True)]:
-        more = f" and {len(names) - MAX_NAMES} more" * (len(names) > MAX_NAMES)
-        rank_zero_warn(
-            f"{hook} logs {', '.join(map(repr, names[:MAX_NAMES]))}{more}, which differs between ranks, so it "
-            "covers only the first rank's data. Use a torchmetrics object. A mean can also be logged in the step, or "
-            "with sync_dist=True."
-        )
 
 
 def check_accumulation(federation: Federation, trainer: Trainer) -> None:

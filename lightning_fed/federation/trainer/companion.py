@@ -17,7 +17,6 @@ from lightning_fed.federation.checkpoints.saving import FLAGS, KEY, LAST_STEP, U
 from lightning_fed.federation.checkpoints.unfinished_epoch import count_epoch_as_begun
 from lightning_fed.federation.checks.runtime_checks import (
     agree_on_monitors,
-    compare_hook_logs,
     warn_of_late_buffers,
     warn_of_stale_averages,
     warn_of_unequal_counts,
@@ -77,6 +76,8 @@ class Companion(EngineCallback):
         # What steps log is reduced over ranks already; what hooks log is compared.
         patches.ignore_warning(r"It is recommended to use `self\.log\(.*sync_dist=True")
         if trainer.world_size > 1:
+            from lightning_fed.federation.checks.hook_logs import compare_hook_logs
+
             patches.wrap(
                 trainer._logger_connector, "on_epoch_end", partial(compare_hook_logs, self.federation, trainer)
             )
