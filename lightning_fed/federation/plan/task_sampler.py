@@ -22,15 +22,25 @@ class TaskSampler(ClientBatchSampler):
     Args:
         take: waits for clients that should train in a round; None when the round is over.
         lookahead: batches that the loader fetches before they are trained.
+        is_training: until it is true, nothing is yielded, since other ranks may wait for this one in a sanity check.
         **plan: see :class:`~lightning_fed.federation.plan.sampler.ClientBatchSampler`.
     """
 
-    def __init__(self, take: Callable[[int], list[int] | None], lookahead: int, **plan: Any) -> None:
+    def __init__(
+        self,
+        take: Callable[[int], list[int] | None],
+        lookahead: int,
+        *,
+        is_training: Callable[[], bool] = lambda: True,
+        **plan: Any,
+    ) -> None:
         super().__init__(**plan)
-        self.take = take
+        self.take, self._is_training = take, is_training
         self.lookahead = lookahead
 
     def __iter__(self) -> Iterator[JointBatch]:
+        if not self._is_training():
+            return
         round, index = self.next_position()[0], 0
         while (clients := self.take(round)) is not None:
             for step in chain(self.minibatches(clients, self._turns_before()), repeat(([], None), self.lookahead)):

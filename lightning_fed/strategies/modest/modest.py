@@ -93,6 +93,7 @@ class MoDeSTStrategy(FederatedStrategy):
     shared = ("models",)
     client_means: ClassVar[Mapping[str, str]] = {}
     supports_fault_tolerance = True
+    _takes_tasks = False
 
     def __init__(
         self,
@@ -359,11 +360,12 @@ class MoDeSTStrategy(FederatedStrategy):
         if self.peers is not None and not self._is_under_way():
             self._live = live_rounds.start_nodes(self, self.rules)
         lookahead = 1 + (loader.num_workers * (loader.prefetch_factor or 0) if plan["indexed"] else 0)
-        return TaskSampler(self._take, lookahead, **plan)
+        return TaskSampler(self._take, lookahead, is_training=lambda: self._takes_tasks, **plan)
 
     def on_train_start(self) -> None:
         super().on_train_start()
         if self.is_elastic:
+            self.fit.patches.set(self, "_takes_tasks", True)
             StepCounter(self.fit).install()
 
     def _is_under_way(self) -> bool:

@@ -10,6 +10,8 @@ from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.fit import Fit
 from lightning_fed.module_state.shared_values import is_users
 
+ENDS_WINDOW = "_accumulated_batches_reached"
+
 
 class StepCounter:
     """Keeps the further Trainer steps of ``TaskSampler`` out of ``global_step`` and the schedulers.
@@ -19,13 +21,24 @@ class StepCounter:
 
     def __init__(self, fit: Fit) -> None:
         self._fit, self._loop = fit, fit.joint_step.module.trainer.fit_loop.epoch_loop
+        self._last = 0  # the index of the largest client's last minibatch
 
     def install(self) -> None:
+        patches, loop = self._fit.patches, self._loop
+        patches.wrap(loop, "on_run_start", self._start_epoch)
         if self._fit.joint_step.module.automatic_optimization:
-            self._fit.patches.wrap(self._loop, "_accumulated_batches_reached", self._counts)
+            patches.wrap(loop, ENDS_WINDOW, lambda ends_window: ends_window() and loop.batch_idx < self._last)
+            patches.wrap(loop.automatic_optimization, "run", self._run_automatic)
+            patches.wrap(loop, "update_lr_schedulers", self._update_schedulers)
         else:
-            self._fit.patches.wrap(self._fit.joint_step, "run_manual", self._run_manual)
+            patches.wrap(self._fit.joint_step, "run_manual", self._run_manual)
         self._warn_of_callbacks()
+
+    def _start_epoch(self, start: Callable[[Any], None], fetcher: Any) -> None:
+        self._last = self._fit.federation.sampler.max_steps_per_epoch - 1
+        start(fetcher)
+        if fetcher.done:  # it was started before training, when the sampler yields nothing
+            iter(fetcher)
 
     def _warn_of_callbacks(self) -> None:
         step = self._fit.joint_step
@@ -38,14 +51,27 @@ class StepCounter:
                         "which no client trains. If it counts steps, use trainer.global_step."
                     )
 
-    def _counts(self, ends_window: Callable[[], bool]) -> bool:
-        """The last step counts only at the epoch's end, so that ``max_steps`` does not stop before the aggregation."""
-        return ends_window() and self._loop.batch_idx + 1 < self._fit.federation.sampler.max_steps_per_epoch
+    def _run_automatic(self, run: Callable[..., Any], *args: Any) -> Any:
+        """Callbacks and ``max_steps`` see the last step only after the aggregation, as in a simulation."""
+        loop = self._loop
+        if loop.batch_idx != self._last or loop.batch_progress.is_last_batch:
+            return run(*args)
+        steps = loop.automatic_optimization.optim_progress.optimizer.step
+        before = steps.state_dict()
+        with Patch(loop, ENDS_WINDOW, lambda: True):
+            outputs = run(*args)
+            loop.update_lr_schedulers("step", update_plateau_schedulers=False)
+        steps.load_state_dict(before)  # Lightning counts one on the epoch's last batch
+        return outputs
+
+    def _update_schedulers(self, update: Callable[..., None], interval: str, update_plateau_schedulers: bool) -> None:
+        if interval != "step" or self._loop.batch_idx <= self._last:
+            update(interval, update_plateau_schedulers)
 
     def _run_manual(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """A step without work usually repeats the counts and scheduler steps of the previous one."""
         step, federation = self._fit.joint_step, self._fit.federation
-        if federation.position.joint_batch.parts or self._loop.batch_idx < federation.sampler.max_steps_per_epoch:
+        if federation.position.joint_batch.parts or self._loop.batch_idx <= self._last:
             return run(*args, **kwargs)
         with Patch(step, "_manual_steps", []), Patch(step.local.schedulers, "_last", {False: [], True: []}):
             return run(*args, **kwargs)
