@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import io
 import logging
+import re
 import sys
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -16,6 +17,7 @@ from torch.utils.hooks import RemovableHandle
 from lightning_fed._lightning.patches import Patches
 
 Refuse = Callable[[str], NoReturn]  # is given what the code was about to do
+WARNING = re.compile(r"Warning: |^\S*lightning\S*\.py:\d+: ")  # Lightning omits the category for such paths
 
 
 def forbid_output(patches: Patches, files: Iterable[Any], refuse: Refuse) -> None:
@@ -23,7 +25,7 @@ def forbid_output(patches: Patches, files: Iterable[Any], refuse: Refuse) -> Non
     thread, handle, open_file = get_ident(), logging.Logger.handle, builtins.open
 
     def write(original: Callable[..., Any], text: Any) -> Any:
-        if get_ident() == thread and text and "Warning: " not in str(text):  # Python shows a warning only once
+        if get_ident() == thread and text and not WARNING.search(str(text)):  # Python shows a warning only once
             refuse("prints or writes to a file")
         return original(text)
 

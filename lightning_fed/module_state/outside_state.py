@@ -6,7 +6,7 @@ import io
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from types import BuiltinMethodType, CellType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -19,6 +19,7 @@ from lightning_fed.module_state.references import contents_of, is_unchanged
 from lightning_fed.module_state.shared_values import HOLDERS, is_users, reachable
 
 MAX_VALUES, MAX_WATCHES = 2000, 256  # that are searched, and that are compared; the nearest first
+CACHED_FUNCTION: Any = type(cache(id))
 LARGE = 4096  # entries of a list or a dictionary of which only the length is compared
 
 
@@ -52,6 +53,7 @@ class OutsideState:
         self.metrics: dict[int, Any] = {}
         self.files: dict[int, Any] = {}
         self.iterators: list[str] = []
+        self._caches: list[tuple[Any, int]] = []  # each with its number of misses
         for roots in ([module], others):
             with suppress(Exception):  # any object may be reached, such as a proxy that raises when it is inspected
                 for (_, name), value in reachable([(("", type(root).__name__), root) for root in roots], MAX_VALUES):
@@ -67,6 +69,12 @@ class OutsideState:
             elif (watch := watch_of(name, leaf)) is not None:
                 self.watches.append(watch)
 
+    def clear_new_caches(self) -> None:
+        """Empty each ``lru_cache`` that has got entries since it was found."""
+        for function, misses in self._caches:
+            if function.cache_info().misses != misses:
+                function.cache_clear()
+
     def _add(self, name: str, value: Any, is_of_module: bool) -> None:
         if not self._claim(value):
             return
@@ -79,6 +87,8 @@ class OutsideState:
             self.files[id(value)] = value
         elif isinstance(value, Iterator):
             self.iterators += [name] if is_of_module else []
+        elif type(value) is CACHED_FUNCTION:
+            self._caches.append((value, value.cache_info().misses))
         elif isinstance(value, FunctionType):
             self._add_function(value)
         elif isinstance(value, np.ndarray) and value.size > LARGE:  # probably data, and too slow to copy

@@ -78,6 +78,7 @@ class Snapshot:
         self._reused: list[References] = []
         self._lengths: list[tuple[list[Any], int, Hashable]] = []
         self._tensors: list[tuple[Tensor, Tensor, Tensor | None, bool]] = []
+        self._sparse: list[tuple[Tensor, int, Tensor]] = []
         self._arrays: list[tuple[np.ndarray, np.ndarray, Hashable]] = []
         self._versions: list[tuple[Tensor, int, Hashable, bool]] = []
         self._generators: list[tuple[Any, Any]] = []
@@ -183,6 +184,8 @@ class Snapshot:
 
     def add_tensor(self, tensor: Tensor, name: Hashable = None, *, expect_constant: bool = False) -> None:
         """Save a tensor. With ``expect_constant``, its values are copied only once it is known to be written."""
+        if tensor.is_sparse and not (tensor.requires_grad or tensor.is_inference()):
+            self._add_sparse(tensor)
         if not is_writable(tensor):
             return
         data, copies = untracked(tensor), True
@@ -191,6 +194,13 @@ class Snapshot:
             copies = not expect_constant and name not in self._usage.constant
             self._versions.append((tensor, tensor._version, name, copies))
         self._tensors.append((tensor, data, Tensor.clone(data) if copies else None, tensor.requires_grad))
+
+    def _add_sparse(self, tensor: Tensor) -> None:
+        """Most are constant, such as the edges of a graph, and are then copied only once."""
+        name = tensor.layout, tensor.shape
+        self._versions.append((tensor, tensor._version, name, copies := name not in self._usage.constant))
+        if copies:
+            self._sparse.append((tensor, tensor._version, tensor.clone()))
 
     def discard(self, ids: Collection[int]) -> None:
         """Do not restore the tensors with these ids."""
@@ -223,6 +233,9 @@ class Snapshot:
             references.restore()
         for saved_tensor in self._tensors:
             restore_tensor(*saved_tensor)
+        for tensor, version, earlier in self._sparse:
+            if tensor._version != version:
+                tensor.copy_(earlier)
         for array, values, _ in self._arrays:
             array[...] = values
         for generator, position in self._generators:

@@ -6,7 +6,7 @@ import math
 import sys
 import warnings
 from collections import defaultdict
-from functools import partial
+from functools import lru_cache, partial
 from types import SimpleNamespace
 
 import lightning.pytorch as pl
@@ -528,3 +528,42 @@ def test_a_list_outside_the_module_gets_each_loss_once(setting, convert):
         return losses
 
     torch.testing.assert_close(losses_with(setting), losses_with(1))
+
+
+def test_a_first_step_that_caches_weights_runs_sequentially():
+    @lru_cache
+    def zero_like_weights(module):
+        return 0 * next(module.parameters()).detach().sum()
+
+    with falls_back("vmap|vectorized step fails"):
+        assert_as_sequential(lambda self, loss, *_: loss + zero_like_weights(self))
+
+
+class Sparse(Program):
+    def __init__(self, body):
+        super().__init__(body)
+        self.register_buffer("edges", torch.eye(2).to_sparse(), persistent=False)
+        self.register_buffer("dense", torch.eye(2), persistent=False)
+
+
+def decays_edges(self, loss, *_):
+    return loss * self.edges.mul_(0.5).to_dense().sum()
+
+
+def test_a_step_that_changes_a_sparse_tensor_runs_sequentially():
+    with falls_back("changes a tensor in place"):
+        assert_as_sequential(decays_edges, module=Sparse)
+
+
+def test_a_second_pass_does_not_change_a_sparse_tensor_again():
+    bodies = decays_edges, lambda self, loss, *_: loss * self.dense.mul_(0.5).sum()
+    sparse, dense = (all_rows(fit(body, 1, DFedSAMStrategy, Sparse)[0].strategy) for body in bodies)
+    np.testing.assert_array_equal(sparse, dense)
+
+
+def test_a_warning_in_lightnings_format_is_no_output(vectorized):
+    def warns(*_):
+        sys.stderr.write(warnings.formatwarning("no batching rule", UserWarning, "lightning_fed/step.py", 1))
+
+    fit(warns, 4)
+    assert sum(vectorized) == 20

@@ -107,6 +107,6 @@ class PureFunctions(StackedFunctions):
 
 
 def addresses_of(values: Iterable[Any]) -> set[int]:
-    """Of the memory of the dense tensors among some values."""
-    tensors = (each for each in values if isinstance(each, Tensor) and torch._C._has_storage(each))
-    return {each.untyped_storage()._cdata for each in tensors}
+    """Of the memory of the dense tensors among some values, and of the sparse ones themselves."""
+    tensors = (each for each in values if isinstance(each, Tensor))
+    return {each.untyped_storage()._cdata if torch._C._has_storage(each) else id(each) for each in tensors}

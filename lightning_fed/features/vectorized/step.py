@@ -114,14 +114,14 @@ class VectorizedStep:
             self._purity.begin_step()
         passes = GroupPasses(self._view, self._purity, step, parts, batch)
         if not self._is_tried:
-            with any_error_refuses():
+            with any_error_refuses(self._purity):
                 with self._bound(clients, steps=False), torch.enable_grad():
                     trial = Trial(local, parts, passes.eager(counts=False).losses)
                 joint.unstack()
                 self._is_tried = trial.compare(step, self._purity.outside.metrics.values(), self._retries > 0)
             self._retries -= bool(trial.together)
         with self._bound(clients, steps):
-            with any_error_refuses():
+            with any_error_refuses(self._purity):
                 first = passes.run(self._graphs_for(len(parts), batch, is_full), optimizer)
             passes.log(first.logged)
             losses, deferred = None if first.losses is None else first.losses.detach(), []
@@ -154,11 +154,12 @@ class VectorizedStep:
 
 
 @contextmanager
-def any_error_refuses() -> Iterator[None]:
+def any_error_refuses(purity: Purity) -> Iterator[None]:
     """If an error is the step's own, the sequential step raises it again."""
     try:
         yield
-    except CannotVectorize:
-        raise
     except Exception as error:
+        purity.outside.clear_new_caches()  # that step cannot use a tensor that was cached under vmap
+        if isinstance(error, CannotVectorize):
+            raise
         raise CannotVectorize(f"the vectorized step fails: {first_line(error)}") from error
