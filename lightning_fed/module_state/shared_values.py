@@ -80,7 +80,7 @@ def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, A
     settings = inspect.signature(Trainer).parameters
     for path, owner in owners.items():
         for key, value in getattr(owner, "__dict__", {}).items():
-            is_activation = isinstance(value, Tensor) and value.grad_fn is not None
+            is_activation = id(owner) in of_hooks and isinstance(value, Tensor) and value.grad_fn is not None
             if not (key.startswith("_") or key in settings or is_activation):
                 yield (ATTACHED, f"{path}.{key}"), value
 

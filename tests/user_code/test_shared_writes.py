@@ -113,6 +113,7 @@ def move_mean(net, x):
         (queue.Queue, lambda net, x: net.value.put(x), "value.unfinished_tasks"),
         (decay, lambda net, x: net.value.step(), "value.last_epoch"),
         (normal, move_mean, "value.loc"),
+        (normal, lambda net, x: setattr(net.value, "loc", net.value.loc.detach() + net(x).mean()), "value.loc"),
     ],
 )
 def test_the_object_of_a_library_is_shared(make, change, name):
