@@ -6,6 +6,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import Callback, LightningModule
+from lightning.pytorch.callbacks import EarlyStopping
 from lightning.pytorch.loggers.logger import DummyLogger
 from ranks import run_ranks
 from torch.utils.data import DataLoader
@@ -233,3 +234,56 @@ def weight_with_tensor_rate(devices):
 @pytest.mark.integration
 def test_an_idle_rank_follows_a_rate_that_is_a_tensor():
     assert run_ranks(2, weight_with_tensor_rate, 2) == pytest.approx([weight_with_tensor_rate(1)] * 2)
+
+
+def warnings_of_validation_hooks(clients):
+    class LogsOutputs(Scored):
+        on_train_epoch_end = LightningModule.on_train_epoch_end
+
+        def on_validation_start(self):
+            self.log("unsynced", torch.cat(self.seen).mean())
+
+        def on_validation_epoch_end(self):
+            self.log_dict({"synced": torch.cat(self.seen).mean(), "constant": 1.0}, sync_dist=True)
+            self.seen.clear()
+
+    torch.manual_seed(0)
+    data = [DataLoader(torch.randn(8, 2), 4) for _ in range(clients)]
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer = silent_trainer(FedAvgStrategy(), devices=2, max_epochs=1, num_sanity_val_steps=0)
+        trainer.fit(LogsOutputs(), ClientLoaders(data), data[0])
+    return " ".join(str(each.message) for each in caught)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("clients", [2, 3])
+def test_validation_hooks_that_log_their_ranks_training_outputs(clients):
+    heard = run_ranks(2, warnings_of_validation_hooks, clients)[0]
+    assert "on_validation_start logs 'unsynced', which differs" in heard
+    assert ("logs 'synced' with sync_dist=True" in heard) == (clients == 3)
+
+
+def losses_at_validation(devices):
+    class Forked(Unguarded):
+        def training_step(self, x):
+            self.log("loss", loss := super().training_step(x), on_step=True, on_epoch=True)
+            return loss
+
+        def on_validation_end(self):
+            seen.append(self.trainer.callback_metrics["loss"].item())
+
+        def on_train_epoch_end(self):
+            seen.append(self.trainer.callback_metrics["loss"].item())
+
+    torch.manual_seed(0)
+    seen, data = [], [DataLoader(torch.randn(size, 2), 4) for size in (4, 8)]
+    stopping = EarlyStopping("loss", check_on_train_epoch_end=False)
+    trainer = silent_trainer(FedAvgStrategy(), devices=devices, num_sanity_val_steps=0, callbacks=[stopping])
+    trainer.fit(Forked(), ClientLoaders(data), data[0])
+    return seen
+
+
+@pytest.mark.integration
+def test_a_value_of_steps_and_epochs_has_its_own_name_in_validation():
+    assert run_ranks(2, losses_at_validation, 2) == [pytest.approx(losses_at_validation(1))] * 2

@@ -124,7 +124,7 @@ class ClientLogs:
         on_epoch: likewise.
         per_client: log the epoch values of each client beside the mean, as ``name/client_3``.
         is_alone: there is one rank. Callbacks then find a value of steps and epochs under its own name in steps too, as
-            Lightning shows it; several ranks would disagree about it, and save or stop at different times.
+            Lightning shows it. Several ranks find it only once they have shared it, or they would stop at other times.
 
     Attributes:
         entries: what the epoch has logged so far.
@@ -392,7 +392,7 @@ class ClientLogs:
         for name, (of_clients, entry) in (self._step_values | self._shared_values).items():
             values = list(of_clients.values())
             mean = torch.stack(values).to(logged_dtype(self.module)).mean() if len(values) > 1 else values[0]
-            if entry.also_on_step and self.is_alone:
+            if entry.also_on_step and (self.is_alone or name in self._shared_values):
                 step[name] = LogEntry(entry.reduction, False, False, False, value=mean)
             step[forked(name, "step") if entry.also_on_step else name] = replace(entry, value=mean)
         for name, entry in step.items():

@@ -75,12 +75,6 @@ class Companion(EngineCallback):
             extension.setup(trainer, patches)
         # What steps log is reduced over ranks already; what hooks log is compared.
         patches.ignore_warning(r"It is recommended to use `self\.log\(.*sync_dist=True")
-        if trainer.world_size > 1:
-            from lightning_fed.federation.checks.hook_logs import compare_hook_logs
-
-            patches.wrap(
-                trainer._logger_connector, "on_epoch_end", partial(compare_hook_logs, self.federation, trainer)
-            )
         if self.federation.ranks.site.world_size > 1:
             from lightning_fed.federation.trainer.uneven_ranks import allow_uneven_ranks
 

@@ -14,6 +14,7 @@ from torchmetrics.utilities.distributed import gather_all_tensors
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.checks.hook_logs import HookLogs
 from lightning_fed.federation.clients.logs import LogEntry, logged_dtype, merge_logs
 from lightning_fed.federation.exchange.ranks import Ranks
 from lightning_fed.federation.fit import Fit
@@ -25,6 +26,7 @@ HOOK = "on_train_epoch_end"
 
 
 def allow_uneven_ranks(fit: Fit, module: LightningModule) -> None:
+    HookLogs(fit.federation, module.trainer, fit.patches)
     fit.patches.set(Metric, "_sync_dist", partialmethod(sync_metric, Metric._sync_dist, fit.federation.ranks.site))
     fit.patches.hide_from_copies(strategy := module.trainer.strategy)
     fit.patches.wrap(strategy, "all_gather", partial(gather_padded, module.trainer, fit.federation.ranks.site))
