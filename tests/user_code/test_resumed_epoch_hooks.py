@@ -139,8 +139,16 @@ def test_so_does_a_new_layer_unless_the_program_sets_it_again(tmp_path, recwarn)
 def test_a_value_that_on_train_start_sets_is_kept(tmp_path):
     fit(CHANGES["number"], each_step(tmp_path), max_epochs=2)
     again = LambdaCallback(on_train_start=lambda trainer, module: setattr(module, "weight", 0.25))
-    resumed, _ = fit(CHANGES["number"], again, each_step(tmp_path / "b"), ckpt_path=tmp_path / "6.ckpt", max_epochs=2)
+    with pytest.warns(match=r"\['module.weight'\] may be missing"):
+        resumed, _ = fit(CHANGES["number"], again, each_step(tmp_path), ckpt_path=tmp_path / "6.ckpt", max_epochs=2)
     assert resumed.weight == 0.25
+
+
+@pytest.mark.parametrize("samples", [X, (X, X), X.numpy(), X[:, 0].tolist(), ["a", "text"]])
+def test_a_checkpoint_holds_no_samples(samples, tmp_path):
+    fit(lambda module, epoch: setattr(module.data, "samples", samples), each_step(tmp_path), max_epochs=1)
+    saved = torch.load(tmp_path / "2.ckpt")["epoch_start_values"]
+    assert [(key, value) for (_, key), value in saved.items()] == [("samples", 0)]
 
 
 def test_workers_that_have_started_with_the_old_dataset_get_a_warning(tmp_path):
@@ -152,6 +160,7 @@ def test_workers_that_have_started_with_the_old_dataset_get_a_warning(tmp_path):
 def test_the_end_of_an_epoch_restores_nothing(tmp_path):
     fit(CHANGES["number"], max_epochs=2)[1].save_checkpoint(path := tmp_path / "end.ckpt")
     assert fit(lambda module, epoch: None, ckpt_path=path)[0].weight == 1
+    assert "epoch_start_values" not in torch.load(path)
 
 
 @pytest.mark.integration

@@ -46,7 +46,7 @@ class RunningValues:
     def __init__(self, module: LightningModule, logs: ClientLogs) -> None:
         self.module = module
         self.logs = logs
-        self._epoch_is_over = False  # and what it has logged is published
+        self.epoch_is_over = False  # and what it has logged is published
         self._before_validation: dict[str, Any] | None = None
         self._of_interrupted_run: list[dict[str, Any]] = []
         self.published: dict[str, Tensor] = {}
@@ -56,7 +56,7 @@ class RunningValues:
     def next_batch(self) -> None:
         """The epoch goes on."""
         self.take()
-        self._epoch_is_over, self._before_validation = False, None
+        self.epoch_is_over, self._before_validation = False, None
 
     def enter_validation(self) -> None:
         """From now on metrics are validation's."""
@@ -65,11 +65,11 @@ class RunningValues:
 
     def end_epoch(self) -> None:
         """What the epoch has logged is published."""
-        self._epoch_is_over = True
+        self.epoch_is_over = True
 
     def saved(self) -> dict[str, Any] | None:
         """What a checkpoint keeps of the epoch: in validation as it was before, and nothing when the epoch is over."""
-        if self._epoch_is_over:
+        if self.epoch_is_over:
             return None
         if self.module.trainer.validating:
             return self._before_validation

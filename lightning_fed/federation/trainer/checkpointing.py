@@ -214,7 +214,7 @@ class Checkpointing:
             checkpoint[UNFROZEN] = [*unfrozen]
         if flags := self.fit.joint_step.local.flags.state(module.trainer.validating):
             checkpoint[FLAGS] = flags
-        if self.fit.running.of_start_hooks:
+        if self.fit.running.of_start_hooks and (self._last_step or not self.fit.running.epoch_is_over):
             from lightning_fed.federation.trainer.start_hook_values import current_values
 
             checkpoint[OF_START_HOOKS] = current_values(self.fit.running, self.federation.bank.own.places.values())

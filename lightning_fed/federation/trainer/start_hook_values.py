@@ -29,7 +29,7 @@ from lightning_fed.module_state.shared_values import checksum_of, is_users
 
 Key = tuple[str, Any]  # the path of an object, and an attribute
 Values = dict[Key, Any]  # a plain value and its host mask; for a value that cannot be saved, its id
-MODE, DATASET = "training", "dataset"
+MODE, DATASET, DATA_MODULE = "training", "dataset", "datamodule"
 MAX_STORES = 100  # objects and collections that are searched in one layer, callback or dataset
 TRAINER_SETTINGS = {*inspect.signature(Trainer).parameters}
 
@@ -51,10 +51,14 @@ class StartHookValues:
         """After the user's ``on_train_start``, and before the strategy's, which may end the epoch."""
         saved = dict(self._values) if self._trainer.fit_loop.restarted_mid_epoch else {}
         self._values.clear()
-        set_again = {key for key, _, is_changed in self._compare() if is_changed}  # perhaps by rank
+        set_again = {key: value for key, value, is_changed in self._compare() if is_changed}  # perhaps by rank
         stores = stores_of(self._trainer) if saved else {}
         places = {key: place_in(stores[key[0]], key[1]) for key in saved if key[0] in stores and key not in set_again}
-        if names := [place.name for key, place in places.items() if not self._restore(key, place, saved[key])]:
+        names = [place.name for key, place in places.items() if not self._restore(key, place, saved[key])]
+        for key, value in set_again.items():  # on_train_start may only have given it its initial value
+            if saved.get(key) and not equal(saved[key], encoded(value)):
+                names.append(".".join(map(str, key)))
+        if names:
             rank_zero_warn(
                 "The fit resumes within an epoch, where Lightning does not repeat on_train_epoch_start. So what that "
                 f"hook has set in {names[:5]} may be missing for the rest of the epoch. Also set it in on_train_start, "
@@ -112,8 +116,15 @@ def current_values(running: RunningValues, per_client: Iterable[Place]) -> Value
             is_filled_by_clients = (id(place.stored), None) in of_clients  # who need the collection to exist
             if is_same or is_filled_by_clients or (key == MODE and trainer.validating):
                 is_saved = type(saved) is list and (running.may_publish or type(saved[0]) is bool)
-                current[name, key] = saved if is_saved else 0
+                may_hold_samples = name.startswith((DATASET, DATA_MODULE)) and not is_setting(place)
+                current[name, key] = saved if is_saved and not may_hold_samples else 0
     return current
+
+
+def is_setting(place: Place) -> bool:
+    """Whether it is a scalar, or a few such as an image size. A checkpoint must not hold training data."""
+    values = place.stored if type(place.stored) is tuple else [place.stored]
+    return not isinstance(place.owner, list) and len(values) <= 4 and all(map(is_constant, values))
 
 
 def encoded(value: Any) -> Any:
@@ -130,7 +141,7 @@ def stores_of(trainer: Any) -> dict[str, Place]:
     owners += [(name, callback) for name, callback in named_callbacks(trainer) if is_users(type(callback).__module__)]
     owners += [(f"{DATASET} {number}", data) for number, data in zip(range(MAX_STORES), training_sets(trainer))]
     stores = {"trainer": Place("trainer", vars(trainer), "", trainer, None)}
-    for name, owner in (*owners, ("datamodule", trainer.datamodule)):
+    for name, owner in (*owners, (DATA_MODULE, trainer.datamodule)):
         with suppress(Exception):  # any object may be reached, such as a proxy that raises when it is inspected
             internal = {id(vars(owner)[key]) for key in vars(owner).keys() & NOT_OWN}
             stores |= {store.name: store for store in islice(stores_in(name, owner, internal), MAX_STORES)}
