@@ -24,7 +24,7 @@ SHARDED = "key in the distributed checkpoint"
 METADATA = ".metadata"  # a pickle, which is left to torch's tools
 INDEX = "shards.pt"  # the same as plain values
 # Entries of the files that hold no rows, whatever their width.
-NO_ROWS = {"buffers", "buffers_before", "server_buffers", "counters", "running", "positions"}
+NO_ROWS = {"buffers", "buffers_before", "server_buffers", "counters", "running", "positions", "results"}
 
 
 def replaced(value: Any, replace: Callable[[Any, tuple[Any, ...]], Any], path: tuple[Any, ...]) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+import warnings
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
@@ -20,6 +21,7 @@ from lightning_fed.federation.checkpoints.saving import ALGORITHM, block_name, n
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.clients.placement import moved
+from lightning_fed.federation.clients.places import CONTENTS
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.phases import MAIN
 from lightning_fed.federation.rounds.ends import hold_rows
@@ -93,6 +95,8 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
     for start, stop, content in blocks(saved, federation):
         if saved.weights and start in exchange.clients and content["running"] is not None:
             saved.logged.append(copy.deepcopy(content["running"]))
+        if saved.weights and start in exchange.clients:
+            saved.results += copy.deepcopy(content.get("results", {})).items()
         if range(start, stop) == exchange.clients:  # a rank with other clients times them again
             bank.timed_group_size = content.get("clients_per_step")
         saved.positions |= copy.deepcopy(content.get("positions", {}))
@@ -234,6 +238,14 @@ def restore_training(saved: FederationCheckpoint, bank: ClientBank, keeps_states
         rows, state = saved.states.pop()
         bank.load_states(rows, state if keeps_states else {**state, "optimizers": [], "other optimizers": {}})
     bank.own.load_initial_values(saved.initial, bank.placement.compute)
+    bank.own.load_results(saved.results, bank.placement.compute)
+    if saved.logged and (lost := [path.removesuffix(CONTENTS) for path, entries in saved.results if not entries]):
+        warnings.warn(
+            f"The fit resumes within an epoch, and {lost[0]!r} lacks the outputs that steps had collected, which were "
+            "too large or no plain values. What hooks compute from it covers only a part of this epoch. Use self.log "
+            "or a torchmetrics object, or resume from the end of an epoch.",
+            stacklevel=1,
+        )
     bank.training.detach()  # from what Lightning's file has of the client that was bound
 
 

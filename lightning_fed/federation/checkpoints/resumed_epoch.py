@@ -37,5 +37,21 @@ def correct_resumed_epoch(trainer: Trainer, federation: Federation, header: dict
         if period and loop._last_train_dl_reload_epoch >= 0:
             loop._last_train_dl_reload_epoch -= loop._last_train_dl_reload_epoch % period
 
+    def check_sanity(run: Callable[[], Any]) -> Any:
+        """The uninterrupted fit has no sanity check here, so what it writes into buffers must not reach the clients."""
+        bank = federation.bank
+        if not trainer.sanity_checking or federation.consensus.is_stale or not trainer.global_step:
+            return run()
+        bank.absorb()
+        before = [vector.clone() for vector in bank.consensus[1:]]
+        outputs = run()
+        bank.absorb()
+        for vector, values in zip(bank.consensus[1:], before):
+            if vector.shape == values.shape:
+                vector.copy_(values)
+        bank.sync()
+        return outputs
+
+    patches.wrap(trainer.fit_loop.epoch_loop.val_loop, "run", check_sanity)
     patches.wrap(trainer.fit_loop, "on_run_start", start_fit)
     patches.wrap(trainer.fit_loop, "setup_data", setup_data)

@@ -79,6 +79,7 @@ class FederationCheckpoint:
         logged: what ranks had logged in the epoch, as far as it falls to this one.
         positions: of this rank's data sources, by their first client.
         initial: the per-client values of clients that have not trained.
+        results: the paths and saved entries of the lists in which steps have collected outputs.
         migrated: the files of a checkpoint of an earlier format, by name, in the current format.
         referenced: the stored weights, to which the client files may refer.
         weights_only: False if the user has allowed unpickling arbitrary objects.
@@ -102,6 +103,7 @@ class FederationCheckpoint:
     migrated: dict[str, dict[str, Any]] = field(default_factory=dict)
     positions: dict[int, dict[str, Any]] = field(default_factory=dict)
     initial: dict[str, Any] = field(default_factory=dict)
+    results: list[tuple[str, Any]] = field(default_factory=list)
     referenced: dict[str, Tensor] = field(default_factory=dict)
     unaveraged: dict[str, Tensor] = field(default_factory=dict)
     weights_only: bool = True

@@ -42,6 +42,14 @@ class Results:
     def longest(self) -> int:
         return max(map(len, self._gathered.values()), default=0)
 
+    def entries(self) -> dict[str, list[Any]]:
+        """By path."""
+        return {path: entries for path, entries in self._gathered.items() if entries and path in self}
+
+    def extend(self, path: str, entries: list[Any]) -> None:
+        """Add those of a resumed checkpoint."""
+        self._gathered.setdefault(path, []).extend(entries)
+
     def begin_turn(self, name: str, value: Any, original: Any = None) -> None:
         """Remember the collections in the value of a place; ``original`` is the value itself if this is a copy."""
         for path, collection, _ in self._collections_in(name, value, is_root=original is not None):

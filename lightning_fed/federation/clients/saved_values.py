@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -109,6 +109,30 @@ class SavedValues(CombinedValues):
         if others := {name: value for name, value in values.items() if name.startswith(INITIAL)}:
             self.load_state_of(NOBODY, others, {}, device)
 
+    def saved_results(self) -> dict[str, Any]:
+        """By path, the entries that this rank has gathered, with their host mask; None if they cannot be saved."""
+        self.take_written()
+        saved: dict[str, Any] = dict.fromkeys(gathered := self._results.entries())
+        for path, entries in gathered.items():
+            with suppress(TypeError):
+                saved[path] = [to_plain(entries, {}), host_mask(entries)] if is_short_data(entries) else None
+        return saved
+
+    def load_results(self, saved: Iterable[tuple[str, Any]], device: torch.device) -> None:
+        """Take the items of some ranks' :meth:`saved_results`, after the clients' states."""
+        self._pending_results = [(path, restored(each[0], {}, each[1], device)) for path, each in saved if each]
+        self._place_results()
+
+    def _place_results(self) -> None:
+        pending, self._pending_results = self._pending_results, []
+        for path, entries in pending:
+            if any(f"{path}.".startswith(f"{name}.") for name in self.places):
+                self._results.extend(path, entries)
+            else:
+                self._pending_results.append((path, entries))
+        if pending and self._shown:
+            self.show()
+
     def add_named(self, names: Collection[str]) -> None:
         """Make the places with these names per client, as far as they exist."""
         if not {*names} - self.places.keys():
@@ -135,7 +159,8 @@ class SavedValues(CombinedValues):
                 self._begin[name] = place.get()
         for client, saved in pending.items():
             self.load_state_of(client, *saved)
-        self._pending = {}
+        self._place_results()
+        self._pending, self._pending_results = {}, []
         numbers = self.numbers()  # for epoch hooks, whose writes must reach the clients
         for name in self.places.keys() - self._of_all.keys() if self._client is None else ():
             if not self.places[name].is_in_state_dict:
