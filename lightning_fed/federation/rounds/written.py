@@ -13,6 +13,7 @@ from torch import Tensor
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.reset_numbers import warn_of_reset_counts
+from lightning_fed.federation.clients.values import equal_tensors
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.consensus import has_model_per_round
 
@@ -38,15 +39,18 @@ def take_over_written(federation: Federation, begin: Callable[[], None]) -> None
     if not any(is_written):
         return
     is_first = federation.round == federation.joint_index == 0
-    if not (is_first or any(is_written[: federation.sharding.size])):
-        raise ValueError(
-            f"The module's weights were written between two rounds on rank {is_written.index(True)}, but not on rank "
-            "0. Write the same weights on every rank."
-        )
     if len(is_written) > 1:
-        for vector in federation.consensus.exchanged_part(bank.consensus):  # the weights of rank 0, as under DDP
-            first = exchange.broadcast(vector)
-            if has_written and not torch.allclose(vector, first.to(vector), 1e-4, 1e-6, equal_nan=True):
+        vectors = federation.consensus.exchanged_part(bank.consensus)  # a site may write the rest by itself
+        firsts = [exchange.broadcast(vector).to(vector) for vector in vectors]  # those of rank 0, as under DDP
+        if not (is_first or any(is_written[: federation.sharding.size])):
+            differ = federation.ranks.gather_plain(not all(map(equal_tensors, vectors, firsts)))
+            if any(differ):
+                raise ValueError(
+                    f"The module's weights were written between two rounds on rank {differ.index(True)}, but not on "
+                    "rank 0. Write the same weights on every rank."
+                )
+        for vector, first in zip(vectors, firsts):
+            if has_written and not torch.allclose(vector, first, 1e-4, 1e-6, equal_nan=True):
                 warnings.warn(
                     "A hook or a validation step has written different weights or buffers on different ranks, and all "
                     "clients get those of rank 0. If they depend on data, they cover only that rank's part.",
