@@ -77,9 +77,8 @@ class SharedData(FaultTolerance):
                     self.federation.bank.bind_client(bound)
 
     def end_batch(self) -> None:
-        federation, joint = self.federation, self.federation.position.joint_batch
-        if self._trainer.fit_loop.epoch_loop.batch_idx == 0 and joint.parts:
-            rates = enumerate(rates_of(federation.bank))
+        if self._trainer.fit_loop.epoch_loop.batch_idx == 0 and self._is_current():
+            rates = enumerate(rates_of(self.federation.bank))
             self._common = {f"the learning rate of group {number}": rate for number, (_, rate) in rates}
             self._common["global_step"] = self._trainer.global_step
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
@@ -84,6 +85,12 @@ class ShardedLocalStep(LocalStep):
     def _gathering(self, weight: float, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         output = self.federation.sharding.run(partial(step, *args, **kwargs))
         if self.module.automatic_optimization:
+            if output is None:
+                warnings.warn(
+                    "With shard_client, a client's ranks wait until the timeout unless all of them return None from "
+                    "training_step. To leave out one rank's minibatch, multiply its loss by 0.",
+                    stacklevel=1,
+                )
             weigh_loss(output, weight, sharding_of(self.federation))
         return output
 
