@@ -83,6 +83,7 @@ BY_LARGEST_CLIENT = {
 FINAL_WRITES = {"shrinks", "writes_vector", "swa", "pruning"}  # after the last validation, and not to clients
 # These keep a DTensor in a buffer or a copied layer, or have a parameter that FSDP cannot divide.
 FAIL_IF_SHARDED = {"restores_best", "plateau_by_hand", "snapshot", "empty_parameter"}
+FAIL_IF_SHARDED |= {"skips"}  # on one rank only, for which FSDP waits in vain, after a warning
 PER_RANK = ("limit_val_batches", "sums", "collects_predictions")  # cover one rank's validation batches, as under DDP
 # The keys with which a rewrite changes the result, as it does in plain Lightning.
 CHANGED_BY = {

@@ -26,8 +26,13 @@ def largest_difference(weights, expected):
     )
 
 
+def without_key_bias(weights):
+    """Attention does not depend on it, so its gradient is a rounding error, which Adam can amplify."""
+    return weights | {name: each.view(3, -1)[::2] for name, each in weights.items() if name.endswith("in_proj_bias")}
+
+
 def compare_weights(run, expected, tolerance):
-    size, name = largest_difference(run.weights, expected)
+    size, name = largest_difference(*map(without_key_bias if tolerance else dict, (run.weights, expected)))
     if size > tolerance:
         moved = largest_difference(expected, run.initial_weights)[0]
         raise Wrong("weights differ", f"{name} by {size:.2g}, while training moves weights by {moved:.2g}")

@@ -152,6 +152,10 @@ def fit(p, *, saves=False, resume=None, records=True, validates=True, folder=Non
     record.weights, record.logged = weights_of(module), metrics_of(trainer, "train_")
     record.global_step, record.warnings = trainer.global_step, [str(each.message) for each in caught]
     if "strategy" in p:
+        bank = strategy.bank
+        record.personal = {*bank.rows.names} - {layer.name for layer in bank.shared_layers}
+        record.personal |= {layer.name for layer in bank.buffer_layers if strategy.float_buffers == "local"}
+        record.changed_frozen = {name for name in bank.own.frozen() if name.startswith("net.")}
         record.bytes = strategy.exchange.total_bytes
         record.rounds_ahead = getattr(strategy.fit.joint_step, "rounds_ahead", 0)
     return record

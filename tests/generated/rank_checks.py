@@ -16,6 +16,8 @@ UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
 UNEQUAL_RATES = "Clients take the same step at different learning rates"
 OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assignment to .data"
 UNEQUAL_WEIGHTS = "The ranks' weights differ"
+OF_SIMULATION = "This training data is iterated as given", "An epoch hook has changed weights in which clients differ"
+OF_SITES = "Steps set the learning rate", "Each site computes"
 OF_FAULT_TOLERANCE = (
     *(f"With on_peer_loss='drop', {words}" for words in ("every client", "evaluate=", "the module", "ranks differ")),
     "With on_peer_loss='drop', MoDeST calls",
@@ -96,11 +98,15 @@ class RankChecks:
         except Refused as refusal:
             raise Skipped("two sites refuse it", *refusal.args) from refusal
         self.skip_if_warned_of_ranks(run)
-        with unless_warned(simulated, *of_unequal_steps(p)):
+        if simulated.changed_frozen:
+            raise Skipped("steps change frozen weights of the network, which stay at their site")
+        with unless_warned(simulated, *of_unequal_steps(p), *OF_SIMULATION), unless_warned(run, *OF_SITES):
             shared = {name: value for name, value in simulated.weights.items() if name.startswith("net.")}
-            compare_weights(run, shared, 1e-6)  # a teacher stays at its site
+            if shared := without(shared, *run.personal):  # these and a teacher stay at their site
+                compare_weights(run, shared, 1e-6)
             for own, expected in zip(run.validations, simulated.validations, strict=True):
-                compare_metrics(own.metrics, expected.metrics, 1e-5, own.place)
+                of_teacher = (name for name in own.metrics if name.startswith("val_averaged"))
+                compare_metrics(without(own.metrics, *of_teacher), expected.metrics, 1e-5, own.place)
 
     def tolerant(self):
         """Fault tolerance changes nothing while no rank fails."""

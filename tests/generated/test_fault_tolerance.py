@@ -1,6 +1,11 @@
 """While no rank fails, fault tolerance gives the results of one rank, or warns."""
 
 import pytest
+import torch
+from elastic_ranks import ElasticRanks
+from torch.testing import assert_close
+
+from tests.generated.fits import fit
 
 pytestmark = pytest.mark.integration
 
@@ -40,3 +45,18 @@ def test_a_site_of_modest_waits_for_no_task_before_the_sanity_check(worker):
 def test_a_difference_gets_a_warning(worker, program, words):
     verdict = worker.check({"strategy": "fedavg", **program}, ["tolerant"])["tolerant"]
     assert verdict.outcome == "skipped" and words in verdict.kind, verdict
+
+
+def test_an_idle_site_of_modest_stops_within_a_round_too(worker):
+    verdict = worker.check(MODEST | {"max_steps": 5}, ["tolerant_sites"])["tolerant_sites"]
+    assert verdict.outcome == "skipped" and "ended within round 1" in verdict.kind, verdict
+
+
+def saved_within_a_round(folder, options):
+    saved = fit({"strategy": "gossip", "save": "step", "save_at": 4, **options}, saves=True, folder=folder).saved
+    return saved and torch.load(saved.path)["state_dict"]
+
+
+def test_gossip_saves_the_mean_of_all_ranks_within_a_round(tmp_path):
+    with ElasticRanks(2, saved_within_a_round, tmp_path / "two", {"devices": 2, "on_peer_loss": "drop"}) as ranks:
+        assert_close(ranks.results()[0], saved_within_a_round(tmp_path / "one", {}))

@@ -23,6 +23,10 @@ PROGRAMS = {
         "sharded",
         {"strategy": "fedavg", "max_steps": 4, "assigns_gradient": True},
     ),
+    "a hook resets a counter that only the second site has advanced": (
+        "sites",
+        {"strategy": "fedavg", "seed": 16, "cohort_size": 1, "resets_counter": True},
+    ),
     "two sites equal their simulation": ("sites", {"strategy": "fedavg", "unequal": 41, "batchnorm": True}),
     "SAM weights each minibatch of a sharded client's window by its own share": (
         "sharded",
@@ -764,3 +768,9 @@ def test_a_step_with_masked_weights_cannot_unfreeze_before_its_forward_pass(in_t
 def test_a_step_does_not_unfreeze_what_a_phase_keeps_fixed(options, in_tmp_path):
     program = {"strategy": "fedrep", **options}
     assert_close(fit(program | {"enables_gradients": True}).weights, fit(program).weights, rtol=0, atol=0)
+
+
+@pytest.mark.integration
+def test_unequal_sites_warn_of_a_rate_that_steps_set(worker):
+    verdict = worker.check({"strategy": "fedavg", "unequal": 86, "decays_in_step": True}, ["sites"])["sites"]
+    assert verdict.outcome == "skipped" and "Steps set the learning rate" in verdict.kind
