@@ -105,8 +105,9 @@ class RankChecks:
             if shared := without(shared, *run.personal):  # these and a teacher stay at their site
                 compare_weights(run, shared, 1e-6)
             for own, expected in zip(run.validations, simulated.validations, strict=True):
-                of_teacher = (name for name in own.metrics if name.startswith("val_averaged"))
-                compare_metrics(without(own.metrics, *of_teacher), expected.metrics, 1e-5, own.place)
+                # Each site scores its own teacher, and draws for its own minibatches.
+                of_site = (name for name in own.metrics if name.startswith(("val_averaged", "val_noise")))
+                compare_metrics(without(own.metrics, *of_site), expected.metrics, 1e-5, own.place)
 
     def tolerant(self):
         """Fault tolerance changes nothing while no rank fails."""

@@ -771,6 +771,7 @@ def test_a_step_does_not_unfreeze_what_a_phase_keeps_fixed(options, in_tmp_path)
 
 
 @pytest.mark.integration
-def test_unequal_sites_warn_of_a_rate_that_steps_set(worker):
-    verdict = worker.check({"strategy": "fedavg", "unequal": 86, "decays_in_step": True}, ["sites"])["sites"]
+@pytest.mark.parametrize("p", [{"unequal": 86, "decays_in_step": True}, {"cohort_size": 1, "freezes_in_step": True}])
+def test_unequal_sites_warn_of_what_steps_set(worker, p):
+    verdict = worker.check({"strategy": "fedavg", **p}, ["sites"])["sites"]
     assert verdict.outcome == "skipped" and "Steps set the learning rate" in verdict.kind

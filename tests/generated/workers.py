@@ -137,7 +137,8 @@ class SecondRank:
         while True:
             p, port, folder, resume = pipe.recv()
             os.chdir(folder)
-            pipe.send(fit_as_rank(1, p, port, folder, resume)[1])
+            run, error = fit_as_rank(1, p, port, folder, resume)
+            pipe.send((run.warnings if run and "sites" in p else [], error))  # each site gets its own warnings
 
     def fit(self, p, resume=None):
         with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -145,9 +146,11 @@ class SecondRank:
         folder = Path(tempfile.mkdtemp(dir=".")).resolve()
         self.pipe.send((p, port, folder, resume))
         run, error = fit_as_rank(0, p, port, folder, resume)
-        errors = [each for each in (error, self.pipe.recv()) if each is not None]
+        warnings_of_site, other_error = self.pipe.recv()
+        errors = [each for each in (error, other_error) if each is not None]
         if errors:  # if one rank fails, the other only loses its connection
             raise min(errors, key=lambda each: "gloo" in str(each))
+        run.warnings += warnings_of_site
         return run
 
 

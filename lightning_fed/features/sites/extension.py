@@ -20,7 +20,7 @@ from lightning_fed.features.sites.evaluation_loop import SiteEvaluationLoop
 from lightning_fed.features.sites.groups import SiteStart
 from lightning_fed.features.sites.logs import SiteLogs
 from lightning_fed.features.sites.metrics_file import MetricsFile
-from lightning_fed.features.sites.step_rates import StepRates
+from lightning_fed.features.sites.step_settings import StepSettings
 from lightning_fed.features.sites.subgroups import abort_groups
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.exchange.ranks import metrics_within
@@ -62,14 +62,14 @@ class Sites(Extension):
             patches.wrap(callback, "setup", self._keep_own_folder)
 
     def start_training(self, local: LocalStep, stack: ExitStack) -> None:
-        self._step_logs, self._rates = local.logs, StepRates(local)
+        self._step_logs, self._step_settings = local.logs, StepSettings(local)
 
     def start_round(self) -> None:
-        self._rates.record()
+        self._step_settings.record()
 
     def end_batch(self) -> None:
         self._has_trained |= bool(self.federation.position.joint_batch.parts)
-        self._rates.end_batch()
+        self._step_settings.end_batch()
 
     def end_epoch(self, trainer: Trainer) -> None:
         """Log what the steps of all sites have logged."""
