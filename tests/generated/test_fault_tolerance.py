@@ -54,9 +54,10 @@ def test_an_idle_site_of_modest_stops_within_a_round_too(worker):
 
 def saved_within_a_round(folder, options):
     saved = fit({"strategy": "gossip", "save": "step", "save_at": 4, **options}, saves=True, folder=folder).saved
-    return saved and torch.load(saved.path)["state_dict"]
+    return saved and saved.path
 
 
 def test_gossip_saves_the_mean_of_all_ranks_within_a_round(tmp_path):
     with ElasticRanks(2, saved_within_a_round, tmp_path / "two", {"devices": 2, "on_peer_loss": "drop"}) as ranks:
-        assert_close(ranks.results()[0], saved_within_a_round(tmp_path / "one", {}))
+        paths = ranks.results()[0], saved_within_a_round(tmp_path / "one", {})
+    assert_close(*(torch.load(path)["state_dict"] for path in paths))

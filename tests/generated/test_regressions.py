@@ -771,7 +771,9 @@ def test_a_step_does_not_unfreeze_what_a_phase_keeps_fixed(options, in_tmp_path)
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("p", [{"unequal": 86, "decays_in_step": True}, {"cohort_size": 1, "freezes_in_step": True}])
+@pytest.mark.parametrize(
+    "p", [{"unequal": 86, "decays_in_step": True}, {"strategy": "modest", "freezes_in_step": True}]
+)
 def test_unequal_sites_warn_of_what_steps_set(worker, p):
     verdict = worker.check({"strategy": "fedavg", **p}, ["sites"])["sites"]
     assert verdict.outcome == "skipped" and "Steps set the learning rate" in verdict.kind

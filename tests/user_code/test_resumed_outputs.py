@@ -100,6 +100,17 @@ def test_also_on_two_ranks(tmp_path):
     run_ranks(2, assert_resumed, Collects, tmp_path, 2)
 
 
+def first_seen_on_two_ranks(path):
+    return fit(Collects(), path=path, devices=2)[0][0]
+
+
+@pytest.mark.integration
+def test_more_ranks_repeat_no_output(tmp_path):
+    whole, _ = fit(Collects(), tmp_path)
+    first, second = run_ranks(2, first_seen_on_two_ranks, tmp_path / "step=4.ckpt")
+    assert sorted(first + second) == pytest.approx(sorted(whole[1]))
+
+
 def test_outputs_that_are_not_saved_get_a_warning(tmp_path):
     class Opaque(Collects):
         def output(self, loss):

@@ -19,7 +19,7 @@ class StepSettings:
     def record(self) -> None:
         local = self._local
         counts = [attributes.get("last_epoch") for attributes, _ in local.schedulers.attributes()]
-        self._before = (local.federation.position.joint_batch.phase, counts), (local.rates(), {**local.flags.changes()})
+        self._before = (local.federation.position.joint_batch.phase, counts), (local.rates(), local.flags.state(False))
 
     def end_batch(self) -> None:
         federation, (position, settings) = self._local.federation, self._before

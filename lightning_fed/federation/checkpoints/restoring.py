@@ -20,7 +20,7 @@ from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint, 
 from lightning_fed.federation.checkpoints.saving import ALGORITHM, block_name, norm_layers
 from lightning_fed.federation.clients.applied_rates import AppliedRates
 from lightning_fed.federation.clients.bank import ClientBank
-from lightning_fed.federation.clients.placement import moved
+from lightning_fed.federation.clients.placement import host_mask, moved
 from lightning_fed.federation.clients.places import CONTENTS
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.phases import MAIN
@@ -95,8 +95,9 @@ def restore(saved: FederationCheckpoint, federation: Federation) -> None:
     for start, stop, content in blocks(saved, federation):
         if saved.weights and start in exchange.clients and content["running"] is not None:
             saved.logged.append(copy.deepcopy(content["running"]))
-        if saved.weights and start in exchange.clients:
-            saved.results += copy.deepcopy(content.get("results", {})).items()
+        for path, entries in content.get("results", {}).items() if saved.weights else ():  # one rank takes them all
+            is_mine = entries is None or start in exchange.clients
+            saved.results.append((path, copy.deepcopy(entries) if is_mine else [[], host_mask([])]))
         if range(start, stop) == exchange.clients:  # a rank with other clients times them again
             bank.timed_group_size = content.get("clients_per_step")
         saved.positions |= copy.deepcopy(content.get("positions", {}))
@@ -242,7 +243,7 @@ def restore_training(saved: FederationCheckpoint, bank: ClientBank, keeps_states
     if saved.logged and (lost := [path.removesuffix(CONTENTS) for path, entries in saved.results if not entries]):
         warnings.warn(
             f"The fit resumes within an epoch, and {lost[0]!r} lacks the outputs that steps had collected, which were "
-            "too large or no plain values. What hooks compute from it covers only a part of this epoch. Use self.log "
+            "too large or not plain values. What hooks compute from it covers only a part of this epoch. Use self.log "
             "or a torchmetrics object, or resume from the end of an epoch.",
             stacklevel=1,
         )
