@@ -226,7 +226,7 @@ PRIVATE_ATTRIBUTES = {
     "LightningModule": "_compiler_ctx _current_fx_name _device_mesh _on_before_batch_transfer _trainer",
     "Trainer": (
         "_accelerator_connector _checkpoint_connector _evaluation_loop _logger_connector _results _signal_connector"
-        " _run _val_check_time_interval"
+        " _run"
     ),
     "callbacks.Callback": "_generate_state_key",
     "callbacks.EarlyStopping": "_run_early_stopping_check _should_skip_check",

@@ -53,10 +53,9 @@ class SharedData(FaultTolerance):
 
     def _is_validation_due(self, is_due: Callable[[Any], bool], data_fetcher: Any) -> bool:
         """The leader's mean needs the clients of all ranks, also within a round."""
-        trainer: Any = self._trainer
         if self._validates():
             return is_due(data_fetcher)
-        if trainer._val_check_time_interval is None and is_due(data_fetcher):
+        if hasattr(self._trainer, "val_check_interval") and is_due(data_fetcher):  # which a time interval does not set
             self._contribute()
         return False
 
