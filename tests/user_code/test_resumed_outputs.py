@@ -85,7 +85,7 @@ def fit(module, folder=None, path=None, **options):
 def assert_resumed(kind, folder, devices=1):
     whole, _ = fit(kind(), folder, devices=devices)
     fit(kind(), max_steps=5, devices=devices)[1].save_checkpoint(folder / "stopped.ckpt")
-    for name in ("epoch=0", "step=4", "step=6", "stopped"):
+    for name in ("step=4", "step=6", "stopped", *["epoch=0"] * (kind is not Keeps)):  # whose list then starts empty
         assert fit(kind(), path=folder / f"{name}.ckpt", devices=devices)[0] == whole[len(whole) // 3 :], name
 
 

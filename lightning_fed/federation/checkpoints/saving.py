@@ -354,7 +354,7 @@ def contents_of(
             "own": {name: on_host(matrix) for name, matrix in own_state.items()},
             "clients": stacked({client: bank.state_of(client) for client in kept if bank.has_state(client)}),
             **({"initial": initial} if (initial := bank.own.initial_values()) else {}),
-            **({"results": results} if (results := bank.own.saved_results()) else {}),
+            **({"results": results} if running and (results := bank.own.saved_results()) else {}),
             "running": running,
             **({"steps_taken": taken} if (taken := federation.position.steps_taken) else {}),
             **({"clients_per_step": bank.timed_group_size} if bank.timed_group_size else {}),
