@@ -27,6 +27,10 @@ PROGRAMS = {
         "sites",
         {"strategy": "fedavg", "seed": 16, "cohort_size": 1, "resets_counter": True},
     ),
+    "CCVR's pass leaves no optimizer toggled": (
+        "resume",
+        {"strategy": "ccvr", "two_optimizers": "in_turn", "argument": ["calibrate_every", "validation"]},
+    ),
     "two sites equal their simulation": ("sites", {"strategy": "fedavg", "unequal": 41, "batchnorm": True}),
     "SAM weights each minibatch of a sharded client's window by its own share": (
         "sharded",

@@ -6,6 +6,7 @@ Shapes: C = clients on this rank that have rows, P = numbers in a row that algor
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -41,7 +42,9 @@ def each_client(
     """
     bank, results, key = federation.bank, [], (federation.seed, federation.round)
     models = rows if rows is None or rows.dim() == 2 else rows.expand(len(bank.present), -1)
-    with restored_modes(module), bank.without_traces():
+    with restored_modes(module), bank.without_traces(), ExitStack() as stack:
+        for parameter in module.parameters():  # a step that is ended at the head leaves its optimizer toggled
+            stack.callback(parameter.requires_grad_, parameter.requires_grad)
         module.eval()
         for client in clients:
             bank.bind_client(client)
