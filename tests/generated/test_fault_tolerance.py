@@ -1,10 +1,14 @@
 """While no rank fails, fault tolerance gives the results of one rank, or warns."""
 
+import warnings
+
 import pytest
 import torch
 from elastic_ranks import ElasticRanks
+from federations import FastClassifier, clients, loaders, silent_trainer
 from torch.testing import assert_close
 
+from lightning_fed import FedAvgStrategy
 from tests.generated.fits import fit
 
 pytestmark = pytest.mark.integration
@@ -61,3 +65,15 @@ def test_gossip_saves_the_mean_of_all_ranks_within_a_round(tmp_path):
     with ElasticRanks(2, saved_within_a_round, tmp_path / "two", {"devices": 2, "on_peer_loss": "drop"}) as ranks:
         paths = ranks.results()[0], saved_within_a_round(tmp_path / "one", {})
     assert_close(*(torch.load(path)["state_dict"] for path in paths))
+
+
+def fit_with_a_mask():
+    torch.manual_seed(0)
+    (module := FastClassifier()).register_buffer("mask", torch.tensor(-torch.inf))
+    warnings.filterwarnings("error", ".*infinite entries")
+    silent_trainer(FedAvgStrategy(num_clients=2, on_peer_loss="drop"), 2).fit(module, *loaders(clients(2)))
+
+
+def test_an_infinite_buffer_gets_a_warning():
+    with ElasticRanks(2, fit_with_a_mask) as ranks, pytest.raises(AssertionError, match="has infinite entries"):
+        ranks.results()

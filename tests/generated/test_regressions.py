@@ -776,7 +776,12 @@ def test_a_step_does_not_unfreeze_what_a_phase_keeps_fixed(options, in_tmp_path)
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    "p", [{"unequal": 86, "decays_in_step": True}, {"strategy": "modest", "freezes_in_step": True}]
+    "p",
+    [
+        {"unequal": 86, "decays_in_step": True},
+        {"unequal": 11, "decays_in_update": True},
+        {"strategy": "modest", "freezes_in_step": True},
+    ],
 )
 def test_unequal_sites_warn_of_what_steps_set(worker, p):
     verdict = worker.check({"strategy": "fedavg", **p}, ["sites"])["sites"]

@@ -19,7 +19,9 @@ class StepSettings:
     def record(self) -> None:
         local = self._local
         counts = [attributes.get("last_epoch") for attributes, _ in local.schedulers.attributes()]
-        self._before = (local.federation.position.joint_batch.phase, counts), (local.rates(), local.flags.state(False))
+        groups = local.bank.training.entries.hyperparameters()
+        numbers = [group[key] for group, keys in groups for key in keys if type(group[key]) in (int, float)]
+        self._before = (local.federation.position.joint_batch.phase, counts), (numbers, local.flags.state(False))
 
     def end_batch(self) -> None:
         federation, (position, settings) = self._local.federation, self._before
@@ -31,7 +33,8 @@ class StepSettings:
         if len(lengths) > 1 or len(federation.cohort) < federation.num_clients:
             self._has_warned = True
             rank_zero_warn(
-                "Steps set the learning rate, requires_grad or a layer's mode, but sites take unequal numbers of "
-                "steps. What an earlier step has left follows the site's own steps, not the largest site's as in a "
-                "simulation. Use a scheduler or an epoch hook, or derive it from global_step at the start of each step."
+                "Steps set the learning rate, another optimizer setting, requires_grad or a layer's mode, but sites "
+                "take unequal numbers of steps. What an earlier step has left follows the site's own steps, not the "
+                "largest site's as in a simulation. Use a scheduler or an epoch hook, or derive it from global_step at "
+                "the start of each step."
             )
