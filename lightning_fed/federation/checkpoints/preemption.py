@@ -67,6 +67,8 @@ class Preemption:
                 return
             everybody = [status] if (status := self.federation.status.of_any) else ranks.gather_plain(asked)
             asked = {name: any(of_rank[name] for of_rank in everybody) for name in asked}
+        if asked.get("stop") and round_is_over:
+            self.trainer.should_stop, self._asked["stop"] = True, False
         if asked["requeue"]:
             self._asked["requeue"] = False
             self._requeue(signal.SIGUSR1, None)

@@ -85,14 +85,14 @@ class FitEnd:
 
     def _end_epoch(self, end: Callable[[], None]) -> None:
         end()
-        self._stop_with_leader()
+        self._stop_together()
 
     def _end_validation(self, end: Callable[[], Any]) -> Any:
         results = end()
         if not (self.trainer.sanity_checking or self.trainer.is_last_batch):
-            self._stop_with_leader()
+            self._stop_together()
         return results
 
-    def _stop_with_leader(self) -> None:
-        if any(self.ranks.gather_sites("stop", bool(self.trainer.should_stop) and self.ranks.is_global_zero).values()):
+    def _stop_together(self) -> None:
+        if any(self.ranks.gather_sites("stop", bool(self.trainer.should_stop)).values()):
             self.trainer.should_stop = True
