@@ -17,6 +17,7 @@ from lightning_fed.features.fault_tolerance.network.epoch_reports import EpochRe
 from lightning_fed.federation.checkpoints.folders import saving_callbacks
 from lightning_fed.federation.clients.logs import Logs
 from lightning_fed.federation.steps.client_rates import rates_of
+from lightning_fed.federation.steps.idle_ranks import numbers_in
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.watched_metrics import warn_of_leaders_metrics
 
@@ -79,6 +80,9 @@ class SharedData(FaultTolerance):
         if self._trainer.fit_loop.epoch_loop.batch_idx == 0 and self._is_current():
             rates = enumerate(rates_of(self.federation.bank))
             self._common = {f"the learning rate of group {number}": rate for number, (_, rate) in rates}
+            for number, group in enumerate(numbers_in(self.federation.bank.training.entries.hyperparameters())):
+                settings = {key: value for key, value in group.items() if type(value) in (int, float) and key != "lr"}
+                self._common |= {f"{key!r} of group {number}": value for key, value in settings.items()}
             self._common["global_step"] = self._trainer.global_step
 
     def end_epoch(self, trainer: Trainer) -> None:

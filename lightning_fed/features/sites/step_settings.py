@@ -7,27 +7,43 @@ from typing import Any
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.steps.local_step import LocalStep
 
+SCHEDULED = {"lr", "momentum"}  # the numbers that torch's schedulers set
+
 
 class StepSettings:
     """Compares these, and the schedulers' positions, before and after each step."""
 
     def __init__(self, local: LocalStep) -> None:
         self._local = local
-        self._before: tuple[Any, Any] = None, None
+        self._before: tuple[Any, Any, dict[Any, float], Any] = None, None, {}, None
         self._has_warned = False
 
     def record(self) -> None:
         local = self._local
         counts = [attributes.get("last_epoch") for attributes, _ in local.schedulers.attributes()]
         groups = local.bank.training.entries.hyperparameters()
-        numbers = [group[key] for group, keys in groups for key in keys if type(group[key]) in (int, float)]
-        self._before = (local.federation.position.joint_batch.phase, counts), (numbers, local.flags.state(False))
+        numbers = {
+            (number, key): group[key]
+            for number, (group, keys) in enumerate(groups)
+            for key in keys
+            if type(group[key]) in (int, float)
+        }
+        self._before = local.federation.position.joint_batch.phase, counts, numbers, local.flags.state(False)
+
+    def _has_changed(self) -> bool:
+        """Whether the step has changed anything that no scheduler or new phase explains."""
+        old_phase, old_counts, old_numbers, old_flags = self._before
+        self.record()
+        phase, counts, numbers, flags = self._before
+        changed = {key for (number, key), value in numbers.items() if old_numbers.get((number, key)) != value}
+        if counts != old_counts:
+            changed = changed - SCHEDULED if self._local.schedulers.are_of_torch() else set()
+        return phase == old_phase and (bool(changed) or flags != old_flags)
 
     def end_batch(self) -> None:
-        federation, (position, settings) = self._local.federation, self._before
-        self.record()
-        if self._has_warned or self._before[0] != position or self._before[1] == settings:
+        if self._has_warned or not self._has_changed():
             return
+        federation = self._local.federation
         sampler = federation.sampler
         lengths = {*map(sampler.work.batches_per_phase, sampler.sizes)}
         if len(lengths) > 1 or len(federation.cohort) < federation.num_clients:

@@ -138,8 +138,10 @@ class LocalStep:
 
     def _note_rate_change(self, moment: str) -> None:
         """Under manual optimization only whether there is one: an optimizer may have set its client's own rate."""
-        if self.part is None or self.part.is_last or self.passes.is_second:  # a last step may do what others do later
+        if self.part is None or self.passes.is_second:
             return
+        if self.part.is_last and not self.federation.position.joint_batch.is_last_of_round:
+            return  # it may do what others do later
         now, changes = self.rates(), self._rate_changes.setdefault(moment, set())
         changes.add(now != self._rates_before and (now if self.module.automatic_optimization else True))
         if len(changes) > 1:
