@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed.features.fault_tolerance.network.links import are_alike, are_counts
+from lightning_fed.features.fault_tolerance.network.links import are_counts
 from lightning_fed.features.fault_tolerance.network.network import Received
 from lightning_fed.features.fault_tolerance.network.peers import Peers
 from lightning_fed.features.sites.store.secret import MOST_COUNT, integer
@@ -252,7 +252,7 @@ class LiveFederation(Environment):
         self._hold(int(received.header["round"]), received.tensors[0])
 
     def _require_like_ours(self, model: Tensor) -> None:
-        if not are_alike(model, self.newest[1]):
+        if not self.network.contents.are_alike(model, self.newest[1]):
             raise ValueError("the received model does not match this one, or is not finite")
 
     def _deliver(self, sender: int, receiver: int, message: Message) -> None:

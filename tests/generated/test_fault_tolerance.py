@@ -1,14 +1,10 @@
 """While no rank fails, fault tolerance gives the results of one rank, or warns."""
 
-import warnings
-
 import pytest
 import torch
 from elastic_ranks import ElasticRanks
-from federations import FastClassifier, clients, loaders, silent_trainer
 from torch.testing import assert_close
 
-from lightning_fed import FedAvgStrategy
 from tests.generated.fits import fit
 
 pytestmark = pytest.mark.integration
@@ -22,6 +18,9 @@ PROGRAMS = {
     "hooks after MoDeST's last step": MODEST | {"scheduler": "warm_up", "on_new_step": True, "uses_next_rate": True},
     "gossip validates within a round": {"strategy": "gossip", "val_check_interval": 2, "batchnorm": True},
     "an epoch's mean covers all ranks": {"strategy": "fedavg", "unequal": 80, "log_train": True},
+    "an infinite buffer on a server": {"strategy": "fedavg", "causal_mask": True, "batchnorm": True},
+    "an infinite buffer in gossip": {"strategy": "gossip", "causal_mask": True, "observes_range": True},
+    "an infinite buffer in MoDeST": MODEST | {"causal_mask": True},
 }
 
 
@@ -41,6 +40,7 @@ def test_a_site_of_modest_waits_for_no_task_before_the_sanity_check(worker):
     [
         ({"unequal": 80, "decays_in_step": True}, "ranks differ in the learning rate"),
         ({"strategy": "gossip", "writes_vector": True}, "ranks differ in a hook's change"),
+        ({"unequal": 60, "decays_in_update": True, "skewed": True}, "ranks differ in 'weight_decay'"),
         ({"teacher": True}, "the module shows the mean of 'tea"),
         ({"evaluate": "both", "client_validation": True}, "evaluate='both' scores only"),
         (MODEST | {"factor": "ramp"}, "MoDeST calls RampUp"),
@@ -65,15 +65,3 @@ def test_gossip_saves_the_mean_of_all_ranks_within_a_round(tmp_path):
     with ElasticRanks(2, saved_within_a_round, tmp_path / "two", {"devices": 2, "on_peer_loss": "drop"}) as ranks:
         paths = ranks.results()[0], saved_within_a_round(tmp_path / "one", {})
     assert_close(*(torch.load(path)["state_dict"] for path in paths))
-
-
-def fit_with_a_mask():
-    torch.manual_seed(0)
-    (module := FastClassifier()).register_buffer("mask", torch.tensor(-torch.inf))
-    warnings.filterwarnings("error", ".*infinite entries")
-    silent_trainer(FedAvgStrategy(num_clients=2, on_peer_loss="drop"), 2).fit(module, *loaders(clients(2)))
-
-
-def test_an_infinite_buffer_gets_a_warning():
-    with ElasticRanks(2, fit_with_a_mask) as ranks, pytest.raises(AssertionError, match="has infinite entries"):
-        ranks.results()

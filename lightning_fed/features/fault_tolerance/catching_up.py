@@ -58,6 +58,7 @@ def start_peers(federation: Federation, peers: Peers) -> list[Tensor]:
     # The most that ranks send each other: the rows of all clients of one, and no number has more than 8 bytes.
     vectors = max(len(bank.clients) + 1, STATE_VECTORS * shares_state(federation))
     peers.network.most_bytes = 8 * sum(rows.width for rows in bank.matrices) * vectors + SMALL
+    peers.network.contents.exempt(bank.stored_consensus[1], (0, bank.num_shared))
     if peers.are_sites:
         peers.meetings.advance(federation.round, federation.joint_index)
     elif not peers.has_returned and (first := peers.first_to_publish("round", federation.round)[1]) != federation.round:

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from lightning_fed._lightning import EarlyStopping, ModelCheckpoint, Trainer, rank_zero_warn
+from lightning_fed._lightning import EarlyStopping, ModelCheckpoint, Trainer
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.features.fault_tolerance.catching_up import (
     adopt_model,
@@ -66,12 +66,6 @@ class FaultTolerance(Extension):
             raise ValueError(
                 f"{type(rule).__name__} selects each cohort from the current training state, which can differ between "
                 "ranks under fault tolerance. Use on_peer_loss='raise'."
-            )
-        if self.federation.bank.infinite_entries and self.federation.policy.float_buffers == "mix":
-            rank_zero_warn(
-                "With on_peer_loss='drop', ranks reject each other's buffers and models, because a persistent buffer "
-                "has infinite entries, as an attention mask does. Register it with persistent=False, or use "
-                "on_peer_loss='raise'."
             )
         watching = [config for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
         if watching and not self.federation.algorithm.gathers_gradients:

@@ -81,7 +81,7 @@ def send_trained(strategy: FederatedStrategy, live: LiveFederation, joint: Joint
         strategy.bank.bind_nothing()
     for client in done:
         model = torch.cat(_parts_of(strategy, client)).cpu()
-        is_finite = bool(torch.isfinite(model).all())
+        is_finite = live.network.contents.are_finite(model)
         live.trained(client, joint.round + 1, model if is_finite else None)
         if not is_finite and strategy.on_nonfinite == "raise":
             raise RuntimeError(

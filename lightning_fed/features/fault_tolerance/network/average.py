@@ -19,7 +19,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed.features.fault_tolerance.network.links import are_alike, holds_sum
 from lightning_fed.features.fault_tolerance.network.mail import BEFORE_ALL, PeerMail, Step, step_of
 from lightning_fed.features.fault_tolerance.network.network import Received
 from lightning_fed.features.fault_tolerance.network.transport import Report
@@ -84,7 +83,9 @@ class ElasticServer:
         header = {"kind": "part", "step": step, "weight": weight}
         with self.events.changed:
             self._likes[step[1]] = torch.empty_like(like, device="meta")
-            if (early := self._averages.get(step[1])) is not None and not are_alike(early.vector, like):
+            if (early := self._averages.get(step[1])) is not None and not self.network.contents.are_alike(
+                early.vector, like
+            ):
                 del self._averages[step[1]]
             self.mail.forget_before("part", step)
             self.mail.messages.setdefault(("part", step), {})[self.network.rank] = Received(
@@ -183,7 +184,11 @@ class ElasticServer:
         return True
 
     def _average_of(self, parts: dict[int, Received], step: Step, like: Tensor) -> Average:
-        ranks = [rank for rank in sorted(parts) if holds_sum(parts[rank], like) and parts[rank].header["weight"]]
+        ranks = [
+            rank
+            for rank in sorted(parts)
+            if self.network.contents.holds_sum(parts[rank], like) and parts[rank].header["weight"]
+        ]
         if not ranks:  # nobody of the cohort lives
             return self._as_before(step, like)
         total = torch.zeros_like(like, dtype=torch.float64)
@@ -238,7 +243,7 @@ class ElasticServer:
         self.mail.heard(message)
         step, (vector,), ranks = step_of(message), message.tensors, message.header["ranks"]
         are_ranks = all(type(rank) is int and 0 <= rank < self.network.num_ranks for rank in ranks)
-        if not are_ranks or not are_alike(vector, self._likes.get(step[1], vector)):
+        if not are_ranks or not self.network.contents.are_alike(vector, self._likes.get(step[1], vector)):
             raise ValueError("the received average does not match this model")
         is_obeyed = self._obeyed in (message.sender, self.network.rank)
         if (is_obeyed or message.sender in self._wanted_from) and self.held(step) is None:

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.features.fault_tolerance.network.average import Average, ElasticServer
-from lightning_fed.features.fault_tolerance.network.links import are_counts, holds, holds_sum
+from lightning_fed.features.fault_tolerance.network.links import are_counts
 from lightning_fed.features.fault_tolerance.network.mail import PairRecord, PeerMail, Step
 from lightning_fed.features.fault_tolerance.network.network import Received
 from lightning_fed.features.fault_tolerance.network.peers import Peers
@@ -204,7 +204,9 @@ class ElasticExchange(Exchange):
         if not isinstance(excluded, list) or not all(type(client) is int and client in theirs for client in excluded):
             return False
         shape = len(wanted), rows_CP.shape[1]
-        return message.header.get("clients") == wanted and (not wanted or holds(message, rows_CP.dtype, *shape))
+        return message.header.get("clients") == wanted and (
+            not wanted or self.network.contents.holds(message, rows_CP.dtype, *shape)
+        )
 
     def _send_rows(self, peer: int, step: Step, rows_CP: Tensor, plan: MixingPlan) -> None:
         slots = plan.send.get(peer)
@@ -390,7 +392,7 @@ class ElasticExchange(Exchange):
     def _is_sum(self, message: Received, like: Tensor) -> bool:
         """Whether another rank has sent the sum of its rows, and how much each of its clients has sent so far."""
         theirs = self.layout.clients_of(message.sender)
-        return are_counts(message.header.get("bytes"), len(theirs)) and holds_sum(message, like)
+        return are_counts(message.header.get("bytes"), len(theirs)) and self.network.contents.holds_sum(message, like)
 
     # ------------------------------------------------------------------------------------------------------ helpers
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.features.fault_tolerance.network.events import PeerEvents
-from lightning_fed.features.fault_tolerance.network.links import Received, are_alike
+from lightning_fed.features.fault_tolerance.network.links import Received
 from lightning_fed.features.fault_tolerance.network.survivors import Survivors
 from lightning_fed.features.fault_tolerance.network.transport import Network, Report
 from lightning_fed.features.sites.store.secret import MOST_COUNT, integer
@@ -127,7 +127,7 @@ class Snapshots:
 
     def _on_model(self, message: Received) -> None:
         mine = self.own_model()
-        if len(message.tensors) != len(mine) or not all(map(are_alike, message.tensors, mine)):
+        if len(message.tensors) != len(mine) or not all(map(self.network.contents.are_alike, message.tensors, mine)):
             raise ValueError("the received model does not match this one, or is not finite")
         if (results := message.header["results"]) is not None:
             if not isinstance(results, dict) or not all(isinstance(value, (float, str)) for value in results.values()):

@@ -14,6 +14,7 @@ from typing import Any, Protocol, TypeVar
 
 from torch import Tensor
 
+from lightning_fed.features.fault_tolerance.network.contents import Contents
 from lightning_fed.features.fault_tolerance.network.links import Inbox
 from lightning_fed.features.sites.store.secret import Signatures
 from lightning_fed.features.sites.waiting import WaitReporter
@@ -64,6 +65,7 @@ class Network(ABC):
         incarnation: 1 in the first process of this rank, 2 after it was restarted, and so on.
         signatures: counts and reports what was refused.
         most_bytes: of tensors in one message; a larger one is refused.
+        contents: checks the tensors that were received.
         wire_bytes: of the tensors that this rank has sent.
         has_linked: whether tensors are known to reach another rank.
         needs_link_check: whether ranks that reach the store may still be unable to reach each other.
@@ -82,6 +84,7 @@ class Network(ABC):
         self.send_timeout, self.connect_timeout = send_timeout, connect_timeout
         self.inbox: Inbox = queue.SimpleQueue()
         self.most_bytes = math.inf
+        self.contents = Contents()
         self.has_linked = self.needs_link_check = self.reports_waits = self._closed = False
         self.others = {*range(num_ranks)} - {rank}
         self._lock = threading.RLock()
