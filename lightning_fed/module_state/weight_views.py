@@ -1,8 +1,8 @@
-"""Warns about attributes that are views of a weight. They stay behind when the weight moves to a client's row."""
+"""Attributes that are views of a weight. They stay behind when the weight moves to a client's row."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any
 
@@ -40,6 +40,15 @@ def warn_of_weight_views(module: nn.Module, values: Iterable[tuple[str, Any]] | 
     return bool(names)
 
 
+def separate_views(module: nn.Module, replaced: Sequence[Tensor]) -> None:
+    """Give attributes that keep these parts of a row their own memory, as after ``kept, w.data = w.data, new``."""
+    addresses = {*map(Tensor.data_ptr, replaced)}
+    for _, value in attributes(module):
+        for tensor in detached_tensors(value, ENTRIES + len(replaced)):
+            if storage_of(tensor) and tensor.data_ptr() in addresses:
+                tensor.data = tensor.clone()
+
+
 def attributes(module: nn.Module) -> Iterator[tuple[str, Any]]:
     """Without layers whose hooks recompute their weights, as spectral normalization does."""
     for path, layer in module.named_modules():
@@ -48,9 +57,9 @@ def attributes(module: nn.Module) -> Iterator[tuple[str, Any]]:
                 yield f"{path}.{name}".lstrip("."), value
 
 
-def detached_tensors(value: Any) -> list[Tensor]:
+def detached_tensors(value: Any, limit: int = ENTRIES) -> list[Tensor]:
     entries = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
-    return [each for each in islice(entries, ENTRIES) if type(each) is Tensor and not each.requires_grad]
+    return [each for each in islice(entries, limit) if type(each) is Tensor and not each.requires_grad]
 
 
 def storage_of(tensor: Tensor) -> int:

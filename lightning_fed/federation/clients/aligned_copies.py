@@ -16,7 +16,7 @@ PARAMETER_ALIGNMENT = 16
 
 
 class AlignedCopies:
-    """The copies for one vector, or for the rows that are bound in turn. Their addresses do not change.
+    """The copies for one vector, or for the rows that are bound in turn. Their addresses stay while they are used.
 
     Args:
         are_stacked: the first dimension counts clients, and each client's part is aligned.
@@ -50,6 +50,8 @@ class AlignedCopies:
         for parameter, view, copy in self._in_use:
             if parameter.data_ptr() == copy.data_ptr():
                 parameter.data = view
+            else:  # user code may keep the storage that it has replaced
+                self._copies = {index: each for index, each in self._copies.items() if each is not copy}
         self._in_use = []
 
     @torch.inference_mode(False)

@@ -123,6 +123,7 @@ class ClientBank:
         self.num_shared = sum(layer.size for layer in self.shared_layers)
         num_rows, on_host, device = len(self.present), self._in_host_memory, self.placement.compute
         self.rows = make_rows([parameters[name] for name in names], num_rows, self.one_model, on_host, names=names)
+        self.rows.module = self.module
         self.buffer_layers, self.counter_layers = (
             [Layer(path, buffer.shape) for path, buffer in zip(kind.paths, kind.tensors)] for kind in self._kinds
         )

@@ -15,6 +15,7 @@ from torch._utils import _unflatten_dense_tensors
 from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT, AlignedCopies
 from lightning_fed.federation.clients.host_memory import host_memory
 from lightning_fed.federation.clients.values import HOST
+from lightning_fed.module_state.weight_views import separate_views
 
 
 @dataclass(slots=True)
@@ -59,7 +60,10 @@ class Rows:
 
     Attributes:
         is_released: the tensors have storage of their own, as before the first binding.
+        module: whose attributes may keep a storage that user code has replaced.
     """
+
+    module: torch.nn.Module | None = None
 
     def __init__(
         self,
@@ -218,7 +222,10 @@ class Rows:
         """
         if not self.has_replaced_storage():
             return
-        for number, (tensor, view) in enumerate(zip(self.tensors, self._shown.views)):
+        pairs = [*zip(self.tensors, self._shown.views)]
+        if self.module is not None:
+            separate_views(self.module, [view for tensor, view in pairs if tensor.data_ptr() != view.data_ptr()])
+        for number, (tensor, view) in enumerate(pairs):
             if tensor.data_ptr() != view.data_ptr():
                 if tensor.shape != view.shape:
                     raise ValueError(
