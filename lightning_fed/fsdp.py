@@ -20,6 +20,8 @@ def shard_blocks(module: nn.Module, mesh: DeviceMesh) -> None:
     from torch.distributed.fsdp import fully_shard
 
     uses = parameter_uses(module)
+    # A frozen parameter that is also a buffer, as in CrossEntropyLoss(self.weights), stays whole.
+    constants = {each for each in uses.keys() & {*module.buffers()} if not each.requires_grad}
     # A DiT calls the embedding of its first block from outside of that block.
     opened = [
         network.get_submodule("transformer_blocks.0")
@@ -30,8 +32,8 @@ def shard_blocks(module: nn.Module, mesh: DeviceMesh) -> None:
         is_tied = any(count < uses[parameter] for parameter, count in parameter_uses(block).items())
         if not is_tied and block not in opened:
             block.register_forward_hook(copy_views)
-            fully_shard(block, mesh=mesh, reshard_after_forward=True)
-    fully_shard(module, mesh=mesh, reshard_after_forward=True)
+            fully_shard(block, mesh=mesh, reshard_after_forward=True, ignored_params=constants)
+    fully_shard(module, mesh=mesh, reshard_after_forward=True, ignored_params=constants)
 
 
 def copy_views(block: nn.Module, inputs: Any, output: Any) -> Any:

@@ -16,6 +16,7 @@ from lightning_fed._lightning import (
     BaseFinetuning,
     LearningRateFinder,
     LightningModule,
+    ModelPruning,
     StochasticWeightAveraging,
     WeightAveraging,
 )
@@ -43,6 +44,8 @@ def check_shardable(module: LightningModule, federation: Federation) -> None:
         is_ours = any(kind.__module__.startswith("lightning_fed.callbacks") for kind in type(callback).__mro__)
         if isinstance(callback, NEED_WHOLE_MODULES) or (is_ours and not getattr(callback, "supports_sharding", False)):
             raise ValueError(f"{type(callback).__name__} needs the whole model on one rank: remove it, {OR_WHOLE}.")
+        if isinstance(callback, ModelPruning) and callback._apply_pruning and callback.amount:
+            raise ValueError(f"ModelPruning replaces parameters that FSDP holds: remove it, {OR_WHOLE}.")
     for rule in federation.rules:
         if not rule.supports_sharding:
             raise ValueError(f"{type(rule).__name__} does not declare supports_sharding: remove it, {OR_WHOLE}.")
@@ -106,7 +109,7 @@ def sharded_in_blocks(module: LightningModule, sharding: Sharding) -> Iterator[N
         parameter.data = parameter.data.contiguous()
     root = sharding.root = StepRoot(module)
     shard_blocks(root, sharding.mesh)
-    for parameter in originals.values():
+    for parameter in {*originals.values()} - {*module.parameters()}:
         parameter.data, parameter.grad = parameter.new_empty(0, device=HOST), None
     # For calls outside of steps, as by the model summary.
     gathering = wraps(forward)(lambda *args, **kwargs: sharding.run(partial(forward, *args, **kwargs)))
