@@ -118,6 +118,15 @@ def restored_modes(module: nn.Module) -> Iterator[None]:
             layer.training = mode
 
 
+@contextmanager
+def restored_requires_grad(module: nn.Module) -> Iterator[None]:
+    """For a step that is ended early, and so leaves an optimizer toggled."""
+    with ExitStack() as stack:
+        for parameter in module.parameters():
+            stack.callback(parameter.requires_grad_, parameter.requires_grad)
+        yield
+
+
 @cache
 def uncompiled_ignore_log() -> Callable[..., None]:
     return torch.compiler.disable(ignore_log)

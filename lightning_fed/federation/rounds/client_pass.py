@@ -6,7 +6,6 @@ Shapes: C = clients on this rank that have rows, P = numbers in a row that algor
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -15,7 +14,7 @@ from torch import Tensor
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
-from lightning_fed.second_pass import MissingForward, isolated, restored_modes
+from lightning_fed.second_pass import MissingForward, isolated, restored_modes, restored_requires_grad
 
 Measure = Callable[[LightningModule, Any], Tensor | float | None]
 
@@ -42,9 +41,7 @@ def each_client(
     """
     bank, results, key = federation.bank, [], (federation.seed, federation.round)
     models = rows if rows is None or rows.dim() == 2 else rows.expand(len(bank.present), -1)
-    with restored_modes(module), bank.without_traces(), ExitStack() as stack:
-        for parameter in module.parameters():  # a step that is ended at the head leaves its optimizer toggled
-            stack.callback(parameter.requires_grad_, parameter.requires_grad)
+    with restored_modes(module), bank.without_traces(), restored_requires_grad(module):
         module.eval()
         for client in clients:
             bank.bind_client(client)

@@ -6,7 +6,7 @@ Shapes: B = samples, D = elements of one input, K = classes.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -16,7 +16,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from lightning_fed.checks import check_pairs
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
-from lightning_fed.second_pass import untraced
+from lightning_fed.second_pass import restored_requires_grad, untraced
 from lightning_fed.strategies.personalized.class_aware import ClassAwareStrategy
 from lightning_fed.strategies.personalized.step_changes import substituted
 
@@ -67,9 +67,7 @@ def server_network(strategy: ClassAwareStrategy, input_range: tuple[float, float
     """Inside, gradients are enabled and random numbers are seeded; the module and the clients stay as they are."""
     module = strategy.lightning_module
     assert module is not None
-    with strategy.bank.without_traces(), untraced(module), torch.enable_grad(), ExitStack() as stack:
-        for parameter in module.parameters():  # a step that ends at the head has toggled an optimizer for good
-            stack.callback(parameter.requires_grad_, parameter.requires_grad)
+    with strategy.bank.without_traces(), untraced(module), torch.enable_grad(), restored_requires_grad(module):
         seed_generators(derive_seed(Stream.SERVER, strategy.seed, strategy.round), module.device)
         example, _ = next(strategy._minibatches_of(strategy.exchange.clients[0]))
         yield Network(strategy, example, input_range)

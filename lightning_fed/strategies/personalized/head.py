@@ -201,6 +201,8 @@ class Head:
         """Run ``training_step``, or another step, in evaluation mode as far as the head, without logs."""
 
         def stop(features: Tensor, logits: Tensor) -> Tensor:
+            if with_gradients and not torch.is_grad_enabled():  # an earlier pass, as for pseudo-labels
+                return logits
             raise HeadReached
 
         with restored_modes(module), unlogged(module), suppress(HeadReached), self.tapped(stop) as tap:
