@@ -17,7 +17,7 @@ UNEQUAL_RATES = "Clients take the same step at different learning rates"
 OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assignment to .data"
 UNEQUAL_WEIGHTS = "The ranks' weights differ"
 OF_SIMULATION = "This training data is iterated as given", "An epoch hook has changed weights in which clients differ"
-OF_SITES = "Steps set the learning rate", "Each site computes"
+OF_SITES = "Steps set the learning rate", "Each site computes", "A hook or a validation step has written different"
 OF_FAULT_TOLERANCE = (
     *(f"With on_peer_loss='drop', {words}" for words in ("every client", "evaluate=", "the module", "ranks differ")),
     "With on_peer_loss='drop', MoDeST calls",
@@ -47,6 +47,8 @@ class RankChecks:
             compare_weights(run, self.run.weights, 1e-6)
 
     def skip_if_warned_of_ranks(self, run):
+        if "stops_itself" in self.p and any("while a site is idle" in text for text in run.warnings):
+            raise Skipped("the fit has warned that it stops at the end of the round")
         if "skips" in self.p and any(text.startswith(UNEQUAL_STEPS) for text in run.warnings):
             raise Skipped("the fit has warned that global_step depends on the ranks")
         writes_by_data = {"initializes", "rate_by_loss"} & {*self.p} or {"skips", "quantizes"} <= {*self.p}
@@ -133,8 +135,11 @@ class RankChecks:
             if "while the nodes of MoDeSTStrategy" in str(crash):
                 raise Skipped("MoDeST refuses a hook's first write, which cannot be known in advance") from crash
             raise
+        run.warnings += other.warnings if "sites" in p else []  # each site gets its own
         self.skip_if_warned_of_ranks(run)
         run.bytes, run.logged = usual.bytes, without(run.logged, "train_loss_step", "train_acc")  # the leader's own
+        if any("the training metric" in text for text in run.warnings):
+            run.logged = without(run.logged, "train_raw", "train_MulticlassPrecision", "train_MulticlassRecall")
         if is_modest:
             run.logged = {}  # its leader waits for no rank's logs
             for record in (run, usual):

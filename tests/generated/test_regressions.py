@@ -18,7 +18,11 @@ OWN_SCHEDULER_STEP = {"scheduler": "epochs", "rewritten": "optimizer_step"}
 SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4, "seed": 3}  # client 0 trains late
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 STOPPED = {"strategy": "fedavg", "unequal": 80, "cohort_size": 2, "max_steps": 5, "save": "shorter_fit"}
+SKIPS = {"strategy": "fedavg", "data": "loaders", "shuffle": True, "seed": 19, "skips": True}
 PROGRAMS = {
+    "a replaced storage is kept across a skipped step": ("resume", SKIPS | {"quantizes": True}),
+    "FedFTG passes over a forward pass without gradients": ("runs", {"strategy": "fedftg", "pseudo_labels": True}),
+    "a sharded parameter is also a buffer": ("sharded", {"strategy": "fedavg", "weight_as_buffer": True}),
     "two sharded parameters end the fit with one gradient": (
         "sharded",
         {"strategy": "fedavg", "max_steps": 4, "assigns_gradient": True},
@@ -780,9 +784,23 @@ def test_a_step_does_not_unfreeze_what_a_phase_keeps_fixed(options, in_tmp_path)
     [
         {"unequal": 86, "decays_in_step": True},
         {"unequal": 11, "decays_in_update": True},
+        {"unequal": 11, "decays_in_update": True, "scheduler": "one_cycle"},
         {"strategy": "modest", "freezes_in_step": True},
     ],
 )
 def test_unequal_sites_warn_of_what_steps_set(worker, p):
     verdict = worker.check({"strategy": "fedavg", **p}, ["sites"])["sites"]
     assert verdict.outcome == "skipped" and "Steps set the learning rate" in verdict.kind
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("check", ["sites", "tolerant_sites"])
+def test_a_step_stops_an_idle_site_too(worker, check):
+    verdict = worker.check({"strategy": "modest", "stops_itself": True}, [check])[check]
+    assert verdict.outcome == "skipped" and "stops at the end of the round" in verdict.kind, verdict
+
+
+@pytest.mark.integration
+def test_sharding_refuses_pruning_before_the_first_step(worker):
+    verdict = worker.check({"strategy": "fedavg", "pruning": "masks"}, ["sharded"])["sharded"]
+    assert verdict.kind == "sharding refuses it", verdict
