@@ -161,7 +161,7 @@ def watch_rates(fit: Fit, module: LightningModule) -> None:
         has_turns = not {*used}.isdisjoint(IN_A_STEP) or any(owner is callback for owner, _ in per_client)
         if isinstance(callback, EngineCallback) or not has_turns:
             continue
-        from lightning_fed.federation.checks.gradient_callbacks import watch_gradient_callback
+        from lightning_fed.step_watchers.callback_state import watch_gradient_callback
         from lightning_fed.federation.steps.rate_callbacks import RateCallback
 
         watched = RateCallback(name, callback, fit.joint_step.local, shared_counter(callback, per_client))
