@@ -1,58 +1,115 @@
-"""Notices a callback that changes gradients and keeps statistics of all clients, as adaptive clipping does."""
+"""Notices a callback that affects training and keeps state of all clients, as adaptive clipping does."""
 
 from __future__ import annotations
 
 import warnings
-from collections import deque
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves
+from torchmetrics import Metric
 
 from lightning_fed._lightning import Callback
-from lightning_fed._lightning.patches import Patches
-from lightning_fed.federation.clients.callback_numbers import PREFIX, numbers_in, stores_in
+from lightning_fed.federation.clients.callback_numbers import PREFIX, is_small, stores_in
 from lightning_fed.federation.clients.values import copied, equal
-from lightning_fed.module_state.checksums import Checksum
+from lightning_fed.module_state.checksums import fingerprint, mark
+from lightning_fed.module_state.frozen_parameters import copied_frozen
+from lightning_fed.module_state.snapshot import is_writable
 from lightning_fed.module_state.tensor_subclasses import local_part
 
 GRADIENT_HOOKS = "on_after_backward", "on_before_optimizer_step"
+FIRST_CALLS = 64  # in which all effects are compared; later only at the start of the rounds 1, 2, 4, 8, ...
 
 
-def watch_gradient_callback(name: str, callback: Callback, used: list[str], local: Any, patches: Patches) -> None:
-    """Warn once its hooks have changed both its state and a gradient. It looks at the steps that compare all state."""
-    values, state, has_written = local.bank.own, list[str](), False
+class CallbackState:
+    """Warns once hooks in the clients' turns have changed both the callback's state and something that steps use.
 
-    def read() -> dict[str, Any]:
-        found: dict[str, Any] = {}
-        for pattern in stores_in(name, callback, values.detector.common):
-            lengths = {key: len(each) for key, each in pattern.store.items() if isinstance(each, (list, deque))}
-            found |= {f"{pattern.name}.{key}": each for key, each in (lengths | copied(numbers_in(pattern))).items()}
-        return {path: each for path, each in found.items() if path not in values.places and type(each) is not bool}
+    Args:
+        name: of the callback.
+        callback: the user's.
+        local: the fit's ``LocalStep``.
+        is_handled: whether its numbers are per client, or have had a warning.
+    """
 
-    def gradients() -> list[torch.Tensor]:
-        found = (each.grad for each in local.bank.parameters)
-        return [local_part(each) for each in found if each is not None and each.layout == torch.strided]
+    def __init__(self, name: str, callback: Callback, local: Any, is_handled: Callable[[], bool]) -> None:
+        self._name, self._callback, self._local, self._is_handled = name, callback, local, is_handled
+        self._changes, self._calls = Counter[str](), 0
+        self._state = self._effect = ""
 
-    def watched(hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        nonlocal has_written
-        if local.part is None or not values.compares_all or has_written:
+    def run(self, name: str, hook: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a hook. The fit's first step is not examined, since it may set the callback up."""
+        local = self._local
+        is_due = local.part is not None and local.bank.own.compares_all and local.federation.position.previous_step
+        if self._effect or not is_due:
             return hook(*args, **kwargs)
-        before, checksum = None if state else read(), Checksum(gradients()) if state else None
-        result = hook(*args, **kwargs)
-        if before is not None and local.federation.position.previous_step:  # the first step may set it up
-            state.extend(path for path, now in read().items() if not equal(before.get(path, now), now))
-        if checksum is not None:
-            checksum.vectors = gradients()
-            has_written = bool(checksum.has_changed())
-        if has_written:
-            warnings.warn(
-                f"A callback changes gradients and updates {state[0].removeprefix(PREFIX)}, which all clients of a "
-                "process share. If the change depends on that, as in adaptive clipping, clients affect each other. "
-                "Move the hook and its state into the module, where each client has its own.",
-                stacklevel=1,
-            )
+        read = self._effects_reader(name) if self._state else self._read_state
+        before, result = read(), hook(*args, **kwargs)
+        for key, now in read().items():
+            if not equal(before.get(key, now), now):
+                self._changes[key] += 1
+                if self._state:
+                    self._warn(key)
+                    break
+                if type(now) is not bool or self._changes[key] > 2:  # not a flag that is set once
+                    self._state = key
+                    break
         return result
 
-    for hook in {*used}.intersection(GRADIENT_HOOKS):
-        patches.wrap(callback, hook, watched)
+    def _read_state(self) -> dict[str, Any]:
+        found, values = dict[str, Any](), self._local.bank.own
+        for pattern in stores_in(self._name, self._callback, values.detector.common):
+            for key, value in pattern.store.items():
+                if (path := f"{pattern.name}.{key}") not in values.places and id(value) not in values.detector.common:
+                    found[path] = summary_of(value)
+        return found
+
+    def _effects_reader(self, hook: str) -> Callable[[], dict[str, Any]]:
+        local, bank, joint = self._local, self._local.bank, self._local.federation.position.joint_batch
+        self._calls += 1
+        readers: dict[str, Callable[[], Any]] = {}
+        if hook in GRADIENT_HOOKS:
+            readers["gradients"] = lambda: fingerprints(each.grad for each in bank.parameters)
+        is_due = self._calls <= FIRST_CALLS or not (joint.index or joint.round & (joint.round - 1))
+        if is_due and not self._is_handled():
+            groups = [group for optimizer in bank.training.optimizers for group in optimizer.param_groups]
+            layers = [vars(layer) for layer in bank.module.modules() if not isinstance(layer, Metric)]
+            readers |= {
+                "weights": lambda: fingerprints([*bank.parameters, *teacher_weights(bank)]),
+                "buffers": lambda: fingerprints(bank.buffers.tensors),
+                "the minibatch": lambda: fingerprints(tree_leaves(local.part.batch)),
+                "the optimizer's settings": lambda: numbers_of(groups),
+                "the module": lambda: numbers_of(layers),
+            }
+        return lambda: {effect: read() for effect, read in readers.items()}
+
+    def _warn(self, effect: str) -> None:
+        self._effect = effect
+        warnings.warn(
+            f"A callback changes {effect} and updates {self._state.removeprefix(PREFIX)}, which all clients of a "
+            "process share. If the change depends on that, as in adaptive clipping, clients affect each other. "
+            "Move the hook and its state into the module, where each client has its own.",
+            stacklevel=1,
+        )
+
+
+def teacher_weights(bank: Any) -> list[torch.Tensor]:
+    """The frozen parameters of which clients can have their own copies."""
+    frozen = copied_frozen(bank.module, bank.parameters, bank.rows.width)
+    return [each for each in bank.module.parameters() if each in frozen and not each.requires_grad]
+
+
+def summary_of(value: Any) -> Any:
+    if isinstance(value, list | deque):
+        return len(value)
+    return copied(value) if is_small(value) else mark(value) if type(value) is torch.Tensor else None
+
+
+def fingerprints(values: Iterable[Any]) -> int:
+    tensors = (local_part(each) for each in values if torch.is_tensor(each))
+    return hash(tuple(fingerprint(each) for each in tensors if is_writable(each) and each.numel()))
+
+
+def numbers_of(stores: Iterable[dict[str, Any]]) -> list[float]:
+    return [value for store in stores for value in store.values() if type(value) in (int, float)]

@@ -1,6 +1,6 @@
-"""Makes the numbers of a callback per client if it sets the learning rate, so that its schedule is one client's.
+"""Makes the numbers of a callback per client if it sets the learning rate or updates a teacher.
 
-A callback is watched until the first joint step of a fit ends. One that only observes keeps counting over all clients.
+Its schedule is then one client's. A callback that only observes keeps counting over all clients.
 """
 
 from __future__ import annotations
@@ -18,6 +18,9 @@ from lightning_fed.federation.clients.united_values import is_number
 from lightning_fed.federation.clients.values import ABSENT, copied, equal
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.module_state.checksums import mark
+from lightning_fed.step_watchers.callback_state import fingerprints, teacher_weights
+
+TEACHER_STEPS = 32  # a teacher must be updated within so many steps of a fit, and the rate in the first one
 
 
 class RateCallback:
@@ -30,14 +33,14 @@ class RateCallback:
         counter: an attribute to warn about if the callback stays common to all clients.
 
     Attributes:
-        is_per_client: it has set the rate in time, now or before a checkpoint.
+        is_per_client: it has set the rate or updated a teacher in time, now or before a checkpoint.
     """
 
     def __init__(self, name: str, callback: Callback, local: LocalStep, counter: str | None) -> None:
         self._name, self._callback, self._local, self._own = name, callback, local, local.bank.own
         self.is_per_client = any(known.startswith(f"{name}.") for known in self._own.places)
         self._is_decided = self._has_turn = self._has_warned = False
-        self._counter = counter
+        self._counter, self._steps = counter, 0
         self._first_rates: dict[int, tuple[float, ...]] = {}  # that it has left in each client's first turn
         # What turns have changed before the decision: the place, its earlier value, and what each client would have.
         self._changed: dict[str, tuple[Place, Any, dict[int, Any]]] = {}
@@ -46,9 +49,11 @@ class RateCallback:
         """Call one of its hooks."""
         part = self._local.part
         self._has_turn |= part is not None
-        records = part is not None and (self.is_per_client or not self._is_decided)
+        teacher = self._watched_teacher() if part is not None else []
+        teacher_before = fingerprints(teacher)
+        records = part is not None and (self.is_per_client or not self._is_decided or bool(teacher))
         stores = [(each, len(each.store), copied(numbers_in(each))) for each in self._stores()] if records else []
-        watches = not (self.is_per_client or self._has_warned) and (not self._is_decided or bool(self._changed))
+        watches = not self.is_handled() and (not self._is_decided or bool(self._changed))
         rates = self._renew_rates() if watches else []
         result = hook(*args, **kwargs)
         for pattern, length, before in stores:
@@ -59,14 +64,26 @@ class RateCallback:
             self.is_per_client = not self._is_decided
             if self._is_decided:
                 self._warn(next(iter(self._changed)).removeprefix(f"{self._name}."))
+        self.is_per_client |= fingerprints(teacher) != teacher_before
         while self.is_per_client and self._changed:
             self._own.add_place(*self._changed.popitem()[1])
         if part is not None and self.is_per_client and not self._is_decided:
             self._first_rates[part.client] = tuple(g["lr"] for g in self._groups() if type(g["lr"]) is float)
         return result
 
+    def is_handled(self) -> bool:
+        return self.is_per_client or self._has_warned
+
+    def _watched_teacher(self) -> list[Tensor]:
+        """None once several clients have counted together, since that may have moved the first update."""
+        if self._steps >= TEACHER_STEPS or self.is_handled():
+            return []
+        counted = {client for *_, of_clients in self._changed.values() for client in of_clients}
+        return teacher_weights(self._local.bank) if counted <= {self._local.bank.bound} else []
+
     def decide(self) -> None:
         """A joint step is over: a callback that has not set the rate in its turns stays common to all clients."""
+        self._steps += self._has_turn
         if self._has_turn and not self._is_decided:
             self._is_decided = True
             if self._counter is not None and not self.is_per_client:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -153,7 +153,7 @@ def assign_roles(fit: Fit, module: LightningModule) -> None:
 
 
 def watch_rates(fit: Fit, module: LightningModule) -> None:
-    """Watch the callbacks that have a hook in the clients' turns for whether they set rates or change gradients."""
+    """Watch the callbacks that have a hook in the clients' turns for whether they affect training."""
     hooks = fit.joint_step.hooks.callbacks
     per_client = hooks.per_client[START] + hooks.per_client[END]
     for name, callback in named_callbacks(module.trainer):
@@ -161,8 +161,8 @@ def watch_rates(fit: Fit, module: LightningModule) -> None:
         has_turns = not {*used}.isdisjoint(IN_A_STEP) or any(owner is callback for owner, _ in per_client)
         if isinstance(callback, EngineCallback) or not has_turns:
             continue
-        from lightning_fed.step_watchers.callback_state import watch_gradient_callback
         from lightning_fed.federation.steps.rate_callbacks import RateCallback
+        from lightning_fed.step_watchers.callback_state import CallbackState
 
         watched = RateCallback(name, callback, fit.joint_step.local, shared_counter(callback, per_client))
         hooks.watched[id(callback)] = watched
@@ -170,4 +170,10 @@ def watch_rates(fit: Fit, module: LightningModule) -> None:
         for hook in used:
             fit.patches.wrap(callback, hook, watched.run)
         if len(fit.federation.exchange.clients) > 1:
-            watch_gradient_callback(name, callback, used, fit.joint_step.local, fit.patches)
+            state = CallbackState(name, callback, fit.joint_step.local, watched.is_handled)
+            for hook in {*used}.intersection(IN_A_STEP):
+                fit.patches.wrap(callback, hook, partial(state.run, hook))
+            for hook, calls in hooks.per_client.items():
+                calls[:] = [
+                    (each, partial(state.run, hook, call) if each is callback else call) for each, call in calls
+                ]
