@@ -33,6 +33,12 @@ MAX_VALUES, MAX_ENTRIES, MAX_NUMBERS = 20_000, 200, 1 << 16
 NUMBERS = (int, float, np.number, Tensor, np.ndarray)
 PLAIN = (type(None), bool, int, float, complex, str, bytes, np.generic, itertools.count)
 TORCH_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks")
+OTHER_HOOKS = (
+    "_backward_hooks",
+    "_post_accumulate_grad_hooks",
+    "_optimizer_step_pre_hooks",
+    "_optimizer_step_post_hooks",
+)
 OPAQUE = (Distribution, Transform, Queue, LRScheduler)  # clients share these, although the module holds them
 PRINTED = ("omegaconf", "pandas", "array", "fractions", "decimal")  # likewise; they are compared as text
 HOLDERS = (SimpleNamespace, Namespace, Dataset, Distribution, Transform)
@@ -50,6 +56,7 @@ def outside_values(module: nn.Module, own: Container[int]) -> dict[Name, Any]:
     of_clients = {*map(id, (*module.parameters(), *module.buffers(), *seeded))}
     found = [*reachable([((MODULE_ATTRIBUTE, type(module).__name__), module)], MAX_VALUES // 10)]
     trainer = getattr(module, "_trainer", None)
+    found += hook_values(module, trainer, {id(value) for _, value in found if not isinstance(value, PLAIN)})
     callbacks = {id(each) for each in getattr(trainer, "callbacks", ()) if not isinstance(each, nn.Module)}
     in_callbacks = tuple(f"{path}." for (_, path), value in found if id(value) in callbacks)
 
@@ -62,9 +69,19 @@ def outside_values(module: nn.Module, own: Container[int]) -> dict[Name, Any]:
     return checksums_of(each for each in (*found, *attached_values(module, trainer, held)) if is_outside(*each))
 
 
+def hook_values(module: nn.Module, trainer: Any, known: Container[int]) -> Found:
+    """What only the hooks of parameters and optimizers lead to."""
+    owners = *module.parameters(), *getattr(trainer, "optimizers", ())
+    hooks = (hook for owner in owners for kind in OTHER_HOOKS for hook in (getattr(owner, kind, None) or {}).values())
+    roots = [(("the hook", type(getattr(hook, "__self__", hook)).__name__), hook) for hook in hooks]
+    found = walk(roots, lambda name, value: (each for each in references(name, value) if id(each[1]) not in known))
+    return itertools.islice(found, MAX_VALUES // 10)
+
+
 def attached_values(module: nn.Module, trainer: Any, held: Iterable[tuple[str, Any]]) -> Found:
     """The public attributes of parameters, the data module, the Trainer, hook objects and libraries' objects."""
     owners = {**dict(module.named_parameters()), "trainer": trainer, "datamodule": getattr(trainer, "datamodule", None)}
+    owners["precision_plugin"] = getattr(trainer, "precision_plugin", None)
     hooks = (hook for layer in module.modules() for kind in TORCH_HOOKS for hook in getattr(layer, kind).values())
     of_hooks = {id(getattr(hook, "__self__", hook)) for hook in hooks}
     optimizers = [*map(id, getattr(trainer, "optimizers", ()))]  # whose schedulers are per client

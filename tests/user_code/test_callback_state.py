@@ -119,3 +119,18 @@ def test_the_warning_names_the_effect_of_shared_state(effect, recwarn):
     fit(Decays, 3)
     found = [str(each.message).partition(",")[0] for each in recwarn if "A callback changes" in str(each.message)]
     assert found == [f"A callback changes {effect} and updates Decays.value"] * bool(effect)
+
+
+@pytest.mark.parametrize("of_optimizer", [False, True])
+def test_state_in_a_hook_of_a_parameter_or_an_optimizer_gets_a_warning(of_optimizer):
+    class Hooks(Callback):
+        def on_train_start(self, trainer, module):
+            state = {"scale": 1.0}
+
+            def decay(*_):
+                state["scale"] *= 0.9
+
+            (trainer.optimizers[0].register_step_post_hook if of_optimizer else module.net.bias.register_hook)(decay)
+
+    with pytest.warns(UserWarning, match="Training steps change the closure variable decay.state"):
+        fit(Hooks, 3)
