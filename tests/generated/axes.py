@@ -102,7 +102,7 @@ def draw(seed, number):
     draw_recipes(p)
     draw_privacy(p)
     draw_parameter_groups(p)
-    p.flags(starts_epochs_once=0.5)
+    p.flags(starts_epochs_once=0.5, updates_teacher=0.4 * ("teacher" in p))
     return dict(p)
 
 

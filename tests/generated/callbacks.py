@@ -51,6 +51,23 @@ class MixesSamples(Callback):
         batch[1].copy_(batch[1].flip(0))
 
 
+class UpdatesTeacher(Callback):
+    """Once per step of the optimizer, with a warm-up."""
+
+    runs_per_client, last_step, updates = True, -1, 0
+
+    def on_train_batch_end(self, trainer, module, outputs, batch, batch_idx):
+        if hasattr(module, "teacher") and trainer.global_step != self.last_step:
+            self.last_step, self.updates = trainer.global_step, self.updates + 1
+            next(module.teacher.parameters()).data.mul_(1 - 0.1 / self.updates)
+
+    def state_dict(self):
+        return {"last_step": self.last_step, "updates": self.updates}
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
 class UnfreezesHidden(BaseFinetuning):
     def freeze_before_training(self, module):
         self.freeze(module.net.hidden)

@@ -15,7 +15,7 @@ from lightning_fed.aggregation.robust import CoordinateMedian
 from lightning_fed.attacks import SignFlip
 from lightning_fed.federation.plan.participation import UniformSample
 from lightning_fed.federation.steps.rules import SharpnessAwareRule
-from tests.generated.callbacks import CONSTRAINTS, FACTORS, OWN_CALLBACKS
+from tests.generated.callbacks import CONSTRAINTS, FACTORS, OWN_CALLBACKS, UpdatesTeacher
 from tests.generated.problem import max_epochs, num_clients
 from tests.generated.rewrites import CALLBACKS
 
@@ -143,6 +143,7 @@ def callbacks_of(p, folder):
         "best": lambda: lightning_callbacks.ModelCheckpoint(folder / "best", monitor="val_loss"),
     }
     makers |= OWN_CALLBACKS | {
+        "updates_teacher": UpdatesTeacher,
         "factor": lambda: FACTORS[p["factor"]](),
         "constraint": lambda: CONSTRAINTS[p["constraint"]](),
     }

@@ -29,7 +29,7 @@ def unsupported(p):
         return "another rule for weights, cohorts or gradients, or another argument of the method"
     if {"privacy", "sample_privacy"} & {*p}:
         return "secret samples and noise"
-    of_callbacks = "swa", "pruning", "projects", "constraint", "mixes", "finetuning"
+    of_callbacks = "swa", "pruning", "projects", "constraint", "mixes", "finetuning", "updates_teacher"
     of_module = *IDIOMS, *HOOKS, *METHODS, *MANUAL, *PRACTICES, *RECIPES, *PARAMETER_GROUPS
     if {*of_module, *of_callbacks, "frequency", "param_groups", "augment", "stream", "sampler"} & {*p}:
         return "an idiom of the module, the loaders or the callbacks"
