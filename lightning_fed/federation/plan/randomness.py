@@ -46,6 +46,7 @@ class Stream(IntEnum):
     RELOAD = 46
     CLIENT_PASS = 47
     BATCH_END = 48
+    UPDATE = 49
 
 
 def derive_seed(stream: Stream, *key: int) -> int:

@@ -17,6 +17,7 @@ from lightning_fed.federation.clients.columns import Columns
 from lightning_fed.federation.clients.common_row import CommonRow
 from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.rounds.ends import restore_buffers
 
 STEP_HOOKS = "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"
@@ -121,12 +122,17 @@ class GradientStep:
         self.bank.training.entries.begin_step()
         is_common = self.bank.one_model and len(self.bank.clients) > 1
         has_hooks |= any(getattr(each, name, None) for each in self.bank.training.optimizers for name in STEP_HOOKS)
+        is_torch = all(type(each).__module__.startswith("torch.optim") for each in self.bank.training.optimizers)
+        may_draw = self.federation.num_clients > 1 and (has_hooks or not is_torch)
         with self.row.common_step() if is_common and has_hooks else nullcontext():
             for client in self.bank.clients[:1] if is_common else self.bank.clients:
                 rates.get(client, self.bank.training.entries.begin_turn)()
                 self.bank.bind_client(client)
                 self._put(directions[self.bank.slot(client)], used)
                 self.bank.rows.align()
+                if may_draw:  # as SGLD does; copies of one model need the same noise
+                    key = self.federation.seed, self.federation.round, 0 if self.bank.one_model else client
+                    seed_generators(derive_seed(Stream.UPDATE, *key), self.bank.placement.compute)
                 with torch.enable_grad():
                     lightning(lambda: loss)
                 if shows_gradients:
