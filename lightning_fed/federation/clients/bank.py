@@ -317,7 +317,7 @@ class ClientBank:
         self.bound = client
         self.own.bind(client)
         for buffers in self._module_buffers if self.own.has_turn else ():
-            buffers.protect_first_turn()
+            buffers.protect_first_step()
         self.training.bind(client)
         self.rows.align()
 
@@ -430,6 +430,8 @@ class ClientBank:
         if self.bound is not None:
             self._end_turn(self.bound)
             self.absorb()
+        for buffers in self._module_buffers:
+            buffers.end_step()
         self.own.end_step()
 
     def _end_turn(self, client: int) -> None:
@@ -443,7 +445,8 @@ class ClientBank:
         """Take over what has been put in the place of the module's tensors: new buffers, other ``.data``."""
         for buffers in self._module_buffers:
             may_resize = self.bound is None and self.buffers.bound.dim() == 1
-            for place, old in buffers.absorb(self.own.places, may_resize, self.reshapes_buffers and self.own.has_turn):
+            is_own = self.own.has_turn or (self.bound is not None and len(self.clients) == 1 and self.own.keeps)
+            for place, old in buffers.absorb(self.own.places, may_resize, self.reshapes_buffers and is_own):
                 self.own.add_place(place, old, {self.bound or 0: place.get()})
         if self.bound is None:
             self._absorb_into_consensus()

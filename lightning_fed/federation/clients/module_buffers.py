@@ -64,7 +64,7 @@ class ModuleBuffers:
                     self._slots.append((holder, name, buffer))
         uses = Counter(id(buffer) for owner in module.modules() for buffer in owner._buffers.values())
         self._tied = {number for number, buffer in enumerate(self.tensors) if uses[id(buffer)] > 1}
-        self._sizes = [*map(Tensor.numel, self.tensors)]
+        self._shapes = [each.shape for each in self.tensors]
         self._views: dict[int, Tensor] = {}  # by slot: the part of the row, while a buffer has storage of its own
         self._may_resize_in_place = any(not each.numel() or is_users(at.__module__) for at, _, each in self._slots)
 
@@ -83,17 +83,19 @@ class ModuleBuffers:
             parts.update(() if trained.isdisjoint(layer.parameters()) else layer.modules())
         return [path for path, (owner, _, _) in zip(self.paths, self._slots) if owner not in parts]
 
-    def protect_first_turn(self) -> None:
+    def protect_first_step(self) -> None:
         """Give buffers their own storage if some are empty or the user's, since a first step may call ``resize_``."""
         for number, buffer in enumerate(self.tensors) if self._may_resize_in_place else ():
             self._views[number], buffer.data = buffer.data, buffer.data.clone()
+
+    def end_step(self) -> None:
         self._may_resize_in_place = False
 
     def take_back(self, path: str, shape: Sequence[int], values: Sequence[Tensor]) -> None:
         """Let a buffer that was resized be in the rows again, with the first of some values if there is any."""
         owner, name, buffer = self._slots[number := self.paths.index(path)]
         owner._buffers[name] = buffer = values[0].clone() if values else buffer.new_zeros(shape)
-        self._slots[number], self._sizes[number] = (owner, name, buffer), buffer.numel()
+        self._slots[number], self._shapes[number] = (owner, name, buffer), buffer.shape
         self._resized.pop(number, None)
 
     def absorb(self, per_client: Container[str], may_resize: bool, may_keep: bool) -> list[tuple[Place, Tensor]]:
@@ -118,13 +120,9 @@ class ModuleBuffers:
                 owner._buffers[name] = buffer.detach()
             buffer.data = view.copy_(buffer) if buffer.shape == view.shape else view
         for number, (owner, name, buffer) in enumerate(self._slots):
+            if may_keep and buffer.shape != self._shapes[number]:
+                replace_resized(owner, name, buffer, self._shapes[number])
             current = owner._buffers[name]
-            if may_keep and buffer.numel() > self._sizes[number]:
-                warnings.warn(
-                    f"A training step has enlarged the buffer {name!r} of {type(owner).__name__} in place, which "
-                    "overwrites other buffers. Only the fit's first step can call resize_, so assign a new tensor.",
-                    stacklevel=1,
-                )
             if current is buffer or current is None or self.paths[number] in per_client:
                 continue
             if number not in self._resized and fits(current, buffer, self.paths[number]):
@@ -149,6 +147,18 @@ class ModuleBuffers:
                     "or register it with persistent=False to give each client its own."
                 )
         return kept
+
+
+def replace_resized(owner: nn.Module, name: str, buffer: Tensor, shape: torch.Size) -> None:
+    """Turn a ``resize_`` within a row into an assignment."""
+    if buffer.numel() > shape.numel():
+        warnings.warn(
+            f"A training step has enlarged the buffer {name!r} of {type(owner).__name__} in place, which "
+            "overwrites other buffers. Only the fit's first step can call resize_, so assign a new tensor.",
+            stacklevel=1,
+        )
+    elif owner._buffers[name] is buffer:
+        owner._buffers[name], buffer.data = buffer.clone(), buffer.data.resize_(shape)
 
 
 def fits(value: Tensor, buffer: Tensor, path: str) -> bool:
