@@ -78,6 +78,7 @@ class CombinedValues:
         self._counters: set[str] = set()  # paths of dictionary entries that steps have created and counted in
         self._pending: dict[int, tuple[dict[str, Any], dict[str, Any], torch.device]] = {}  # restored, without a place
         self._pending_results: list[tuple[str, list[Any]]] = []  # likewise, by path
+        self._replaced: set[str] = set()  # restored places whose objects a start hook has replaced
         self._client: int | None = None
         self.is_training = self._is_in_step = self.has_turn = self._is_due = self.compares_all = False
         self.keeps, self.hooks = True, InstalledHooks()
@@ -133,6 +134,7 @@ class CombinedValues:
         begin = {place.id: self._begin[name] for name, place in self.places.items()}
         for name in detached_places(self.places.values(), begin):
             self._note_resets(name, {})
+            self._replaced.update([name] if self._pending else ())
             self.remove(name)
         self._resets.warn()
 

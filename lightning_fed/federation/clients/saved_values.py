@@ -28,6 +28,12 @@ NOBODY = -1  # in place of a client, for a saved state that has only initial val
 class SavedValues(CombinedValues):
     """Converts them to plain values and back."""
 
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        # Kept until training resumes, in case a start hook replaces the objects that they were loaded into.
+        self._loaded: dict[int, dict[str, Any]] = {}
+        self._loaded_results: list[tuple[str, list[Any]]] = []
+
     def state_of(self, client: int) -> dict[str, Any]:
         """A client's values, by name, as plain values. Long lists of results and flags of hooks are left out."""
         self.take_written()
@@ -87,7 +93,7 @@ class SavedValues(CombinedValues):
                     self._begin[name] = saved
         waiting = {name: value for name, value in state.items() if name not in own}
         if not self.is_training:
-            self._pending[client] = waiting, on_host, device
+            self._pending[client], self._loaded[client] = (waiting, on_host, device), state
 
     def initial_values(self) -> dict[str, Any]:
         """Those of a client that has not trained, as plain values. What the module saves itself is that of others."""
@@ -121,6 +127,7 @@ class SavedValues(CombinedValues):
     def load_results(self, saved: Iterable[tuple[str, Any]], device: torch.device) -> None:
         """Take the items of some ranks' :meth:`saved_results`, after the clients' states."""
         self._pending_results = [(path, restored(each[0], {}, each[1], device)) for path, each in saved if each]
+        self._loaded_results = [*self._pending_results]
         self._place_results()
 
     def _place_results(self) -> None:
@@ -153,14 +160,19 @@ class SavedValues(CombinedValues):
         """After resuming, give restored values to the objects that exist by now; epoch hooks create theirs anew."""
         if not self._pending:
             return
+        self._drop_replaced()
         pending, self._pending = self._pending, {}
+        for client, (waiting, _, _) in pending.items():
+            waiting.update({name: value for name, value in self._loaded[client].items() if name in self._replaced})
+        below = tuple(f"{name}." for name in self._replaced)
+        self._pending_results += [each for each in self._loaded_results if f"{each[0]}.".startswith(below)]
         for name, place in self.places.items():  # on_train_start may have set it
             if name not in self._shown and self._client is None and place.key and not place.is_registered:
                 self._begin[name] = place.get()
         for client, saved in pending.items():
             self.load_state_of(client, *saved)
         self._place_results()
-        self._pending, self._pending_results = {}, []
+        self._pending, self._pending_results, self._loaded, self._loaded_results, self._replaced = {}, [], {}, [], set()
         numbers = self.numbers()  # for epoch hooks, whose writes must reach the clients
         for name in self.places.keys() - self._of_all.keys() if self._client is None else ():
             if not self.places[name].is_in_state_dict:
