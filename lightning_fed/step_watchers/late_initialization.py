@@ -10,9 +10,11 @@ import torch
 
 from lightning_fed._lightning.patches import Patches
 
+OF_TORCH = "running_mean", "running_var", "_u", "_v"  # of batch and spectral normalization
+
 
 def watch_late_initialization(local: Any, patches: Patches) -> None:
-    """Warn if the first such client's first ``training_step`` writes weights and sets a flag of its own."""
+    """Warn if the first such client's first ``training_step`` writes shared tensors and sets a flag of its own."""
     own, federation, bank = patches.enter_context(Patches()), local.federation, local.bank
 
     def flags() -> dict[str, object]:
@@ -20,20 +22,28 @@ def watch_late_initialization(local: Any, patches: Patches) -> None:
         values |= dict(zip(bank.counters.names, bank.counters.tensors))
         return {name: as_flag(value) for name, value in values.items() if "num_batches_tracked" not in name}
 
+    def shared() -> list[torch.Tensor]:
+        """Without what every step changes: torch's statistics, and under manual optimization the weights."""
+        mixed = {*bank.buffers.tensors} if federation.policy.float_buffers == "mix" else ()
+        buffers = [each for name, each in bank.module.named_buffers() if each in mixed and not name.endswith(OF_TORCH)]
+        return [*buffers, *(bank.parameters if local.module.automatic_optimization else ())]
+
     def watched(step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         part = local.part
         if part is None or part.index or not federation.round or federation.turns[part.client]:
             return step(*args, **kwargs)
         own.close()
         earlier = flags()
-        before = {weight: weight.detach().clone() for weight in bank.parameters if earlier}
+        before = {each: each.detach().clone() for each in shared() if earlier}
         output = step(*args, **kwargs)
         changed = [name for name, flag in flags().items() if flag not in (None, earlier.get(name))]
-        if changed and not all(map(torch.equal, before, before.values())):
+        present = {*shared()}
+        if changed and not all(each in present and torch.equal(each, old) for each, old in before.items()):
             warnings.warn(
                 "The first step of a client that was not sampled before has set its own "
-                f"{changed[0]!r} and written into the trained weights. If a layer initializes itself from data, each "
-                "new client does so again: run one minibatch before the fit, or keep the flag in a float buffer.",
+                f"{changed[0]!r} and written into the trained weights or an averaged buffer. If a layer initializes "
+                "itself from data or starts a running mean, each new client does so again: run one minibatch before "
+                "the fit, or keep the flag or count in a float buffer.",
                 stacklevel=1,
             )
         return output

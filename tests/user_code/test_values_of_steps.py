@@ -8,7 +8,7 @@ import pytest
 import torch
 from federations import silent_trainer
 from lightning.pytorch import LightningModule
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from torch.optim.lr_scheduler import CosineAnnealingLR, LRScheduler
 from torch.utils.data import DataLoader
 
@@ -119,3 +119,54 @@ def test_an_integer_buffer_keeps_the_fractions_that_a_step_assigns(clients_per_s
     with pytest.warns(UserWarning, match="'queue.labels' was assigned fractions"):
         module = fitted(lambda module, x: setattr(module.queue, "labels", module.queue.labels + 0.125), strategy)
     assert module.queue.labels.tolist() == [0.5, 0.5]
+
+
+@pytest.mark.parametrize("size", [1, 4])
+def test_a_transfer_hook_precedes_the_step_that_resizes_a_buffer(size, monkeypatch):
+    monkeypatch.setattr(Writing, "on_after_batch_transfer", lambda self, batch, index: batch, raising=False)
+    module = fitted(lambda module, x: module.features.resize_(size).copy_(x))
+    assert (module.features.tolist(), module.neighbor.tolist()) == ([2.5] * size, [1, 1])
+
+
+def test_a_callback_of_a_single_client_reshapes_a_buffer_in_place():
+    def reshape(trainer, module, *_):
+        if trainer.global_step == 1:
+            module.features.resize_(2, 1).fill_(3)
+
+    trainer = silent_trainer(FedAvgStrategy(num_clients=1), callbacks=[LambdaCallback(on_train_batch_end=reshape)])
+    trainer.fit(module := Writing(lambda module, x: None), DataLoader(torch.ones(3)))
+    assert module.features.tolist() == [[3], [3]]
+
+
+def test_a_late_client_that_restarts_a_running_mean_gets_a_warning():
+    def update(module, x):
+        module.count = getattr(module, "count", 0) + 1
+        module.features = module.features.lerp(x, 1 / module.count)
+
+    data = ClientLoaders([DataLoader(torch.full((2,), value + 1.0)) for value in range(6)])
+    with pytest.warns(UserWarning, match="its own 'count' and written into .* an averaged buffer"):
+        silent_trainer(FedAvgStrategy(cohort_size=2), max_epochs=3).fit(Writing(update), data)
+
+
+class Meter:
+    def __init__(self):
+        self.seen, self.mean = [], 0.0
+
+    def update(self, x):
+        self.seen.append(x.item())
+        self.mean = (self.mean + x.item()) / 2
+
+
+def test_an_object_that_on_train_start_replaces_is_resumed(tmp_path):
+    class Replacing(Writing):
+        def on_train_start(self):
+            self.meters = {"train": Meter()}
+
+    def fit(path):
+        (module := Replacing(lambda module, x: module.meters["train"].update(x))).on_train_start()
+        saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2, save_top_k=-1)
+        trainer = silent_trainer(FedAvgStrategy(), max_epochs=1, callbacks=[saver], enable_checkpointing=True)
+        trainer.fit(module, ClientLoaders([DataLoader(torch.arange(3.0) + k) for k in (1, 4)]), ckpt_path=path)
+        return vars(module.meters["train"])
+
+    assert fit(None) == fit(tmp_path / "step=2.ckpt")

@@ -72,7 +72,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             watch_first_rank_writes(federation, patches)
             watch_collectives(hooks.local, patches)
             watch_world_size(trainer, "A training step or its hook", lambda: hooks.local.part is not None, patches)
-        if module.automatic_optimization and federation.sharding.size == 1:
+        if federation.sharding.size == 1:
             watch_late_initialization(hooks.local, patches)
         if federation.sources is None:
             watch_sample_order(trainer, partial(training_sets, trainer), patches)
