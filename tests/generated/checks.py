@@ -49,7 +49,7 @@ NOT_ALONE = (
     *("unequal", "client_validation", "per_client", "clock", "participation", "server_optimizer", "server_scheduler"),
     *("robust", "attack", "compressor", "weight_rule", "cohort_rule", "federation_monitor", "isolation", "monitor"),
     *("shuffle", "dropout", "random_hook", "draws", "augment", "sampler", "averaging", "precision", "overfit_batches"),
-    "draws_globally",
+    *("draws_globally", "noisy_update"),
 )
 # An average may cover only the untrained model of their first round.
 DELAYED = AsynchronousStrategy, OverlappedStrategy, FedLExStrategy, FedAMDStrategy
@@ -90,7 +90,7 @@ CHANGED_BY = {
     "validates_first": {"metric_per_loader"},  # whose states become inference tensors
     "workers": {"augment", "stream", "sampler"},
     "second_fit": {"max_steps", "early_stopping", "swa", "averaging", "pruning", "scheduler", "warm_up_by_hand"}
-    | {"decays_in_step", "decays_at_last_batch", "second_scheduler", "follows_loss"}
+    | {"decays_in_step", "decays_at_last_batch", "second_scheduler", "follows_loss", "state_at_start"}
     | {"optimizer", "grokfast"},  # Lightning configures new optimizers
 }
 # How often the search runs each check that needs another fit.

@@ -1,6 +1,7 @@
 """Common idioms of LightningModules, as mixins of ``Classifier``. The reference loop implements none of them."""
 
 import copy
+from types import SimpleNamespace
 
 import torch
 from torch import nn
@@ -169,6 +170,20 @@ class CollectsOutputs:
     def on_train_epoch_end(self):
         super().on_train_epoch_end()
         self.outputs.clear()
+
+
+class ReplacesStateAtStart:
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.trackers = {"train": SimpleNamespace(level=1.0)}
+
+    def on_train_start(self):
+        super().on_train_start()
+        self.trackers = {"train": SimpleNamespace(level=1.0)}
+
+    def regularized(self, loss, y):
+        self.trackers["train"].level = 0.8 * self.trackers["train"].level + 0.1
+        return super().regularized(loss, y) * self.trackers["train"].level
 
 
 IDIOMS = {

@@ -12,7 +12,7 @@ from tests.generated import problem
 from tests.generated.axes import LORA
 from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
-from tests.generated.idioms import IDIOMS
+from tests.generated.idioms import IDIOMS, ReplacesStateAtStart
 from tests.generated.methods import MANUAL, METHODS
 from tests.generated.parameter_groups import PARAMETER_GROUPS
 from tests.generated.practices import PRACTICES
@@ -23,6 +23,7 @@ from tests.generated.rewrites import MIXINS
 # The fit's record. It is kept outside the module, where it would be a client's state.
 RECORD = ContextVar("record")
 DRAWN = PARAMETER_GROUPS | RECIPES | PRACTICES | IDIOMS | HOOKS | EVALUATION | METHODS | MANUAL
+DRAWN |= {"state_at_start": ReplacesStateAtStart}
 Step = namedtuple("Step", "x y generator_state loss")
 
 

@@ -186,6 +186,14 @@ class Lookahead(torch.optim.Optimizer):
         self.param_groups = self.inner.param_groups
 
 
+class Langevin(torch.optim.SGD):
+    def step(self, closure=None):
+        loss = super().step(closure)
+        for weight in (weight for group in self.param_groups for weight in group["params"] if weight.grad is not None):
+            weight.data.add_(torch.randn_like(weight), alpha=1e-3)
+        return loss
+
+
 OPTIMIZERS = {
     None: partial(torch.optim.SGD, lr=0.1),
     "momentum": partial(torch.optim.SGD, lr=0.05, momentum=0.9, weight_decay=5e-4),
@@ -217,7 +225,8 @@ def optimizers(p, net):
     groups = {False: [], True: []}
     for name, weight in optimized_parameters(p, net).items():
         groups["two_optimizers" in p and ("head" in name or "lora_B" in name)].append(weight)
-    return [OPTIMIZERS[p.get("optimizer")](by_rate(p, group)) for group in groups.values() if group]
+    make = partial(Langevin, lr=0.1) if "noisy_update" in p else OPTIMIZERS[p.get("optimizer")]
+    return [make(by_rate(p, group)) for group in groups.values() if group]
 
 
 def by_rate(p, weights):

@@ -27,10 +27,10 @@ def unsupported(p):
         return "another algorithm"
     if {"weight_rule", "cohort_rule", "gradient_callback", "argument"} & {*p}:
         return "another rule for weights, cohorts or gradients, or another argument of the method"
-    if {"privacy", "sample_privacy"} & {*p}:
-        return "secret samples and noise"
+    if {"privacy", "sample_privacy", "noisy_update"} & {*p}:
+        return "secret samples, or noise"
     of_callbacks = "swa", "pruning", "projects", "constraint", "mixes", "finetuning", "updates_teacher"
-    of_module = *IDIOMS, *HOOKS, *METHODS, *MANUAL, *PRACTICES, *RECIPES, *PARAMETER_GROUPS
+    of_module = *IDIOMS, *HOOKS, *METHODS, *MANUAL, *PRACTICES, *RECIPES, *PARAMETER_GROUPS, "state_at_start"
     if {*of_module, *of_callbacks, "frequency", "param_groups", "augment", "stream", "sampler"} & {*p}:
         return "an idiom of the module, the loaders or the callbacks"
     if p.get("layer") in ("spectral_norm", "cumulative_norm"):

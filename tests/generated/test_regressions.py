@@ -20,6 +20,8 @@ THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at"
 STOPPED = {"strategy": "fedavg", "unequal": 80, "cohort_size": 2, "max_steps": 5, "save": "shorter_fit"}
 SKIPS = {"strategy": "fedavg", "data": "loaders", "shuffle": True, "seed": 19, "skips": True}
 PROGRAMS = {
+    "the ranks of one model draw the same noise": ("ranks", {"strategy": "econtrol", "noisy_update": True}),
+    "on_train_start replaces a resumed object": ("resume", SAMPLED | {"state_at_start": True}),
     "a replaced storage is kept across a skipped step": ("resume", SKIPS | {"quantizes": True}),
     "FedFTG passes over a forward pass without gradients": ("runs", {"strategy": "fedftg", "pseudo_labels": True}),
     "a sharded parameter is also a buffer": ("sharded", {"strategy": "fedavg", "weight_as_buffer": True}),
