@@ -149,7 +149,7 @@ def checks_for(p, rng=None):
         and not {"drops_gradients", "initializes", "extra_state", "caches", "rate_by_loss"} & {*p}
         and not {"starts_from_none", "by_parameter", "observes_range", "replaces_loss", "weight_as_buffer"} & {*p}
         and not {"draws_globally", "default_dict", "balances", "replays", "seen_classes", "grows_memory"} & {*p}
-        and "meter" not in p
+        and not {"meter", "noisy_update"} & {*p}
         and not has_statistics(p)
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,

@@ -4,6 +4,7 @@ from unittest import mock
 
 import pytest
 import torch
+from ranks import run_ranks
 from torch.testing import assert_close
 
 from tests.generated.checks import Trial
@@ -806,3 +807,14 @@ def test_a_step_stops_an_idle_site_too(worker, check):
 def test_sharding_refuses_pruning_before_the_first_step(worker):
     verdict = worker.check({"strategy": "fedavg", "pruning": "masks"}, ["sharded"])["sharded"]
     assert verdict.kind == "sharding refuses it", verdict
+
+
+def drifts(key, folder):
+    p = {"strategy": "fedavg", "devices": 2, "ranks_per_client": 2, key: True}
+    return any("differ within a client" in text for text in fit(p, records=False, folder=folder).warnings)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("key", "warns"), [("noisy_update", False), ("initializes", True)])
+def test_replicas_add_the_same_noise_and_report_other_differences(key, warns, tmp_path):
+    assert run_ranks(2, drifts, key, tmp_path)[0] == warns

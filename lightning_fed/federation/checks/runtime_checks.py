@@ -118,6 +118,15 @@ def warn_of_unequal_replicas(federation: Federation) -> None:
                 "and a step has written values that depend on its minibatch, as nn.Embedding(max_norm=...) does. "
                 "Change all weights alike on every rank, or use FedEControlStrategy."
             )
+    elif ranks.replicas is not None and federation.sharding.size == 1:
+        mine = [federation.exchange.host, float(rows.matrix[:1].norm(dtype=torch.float64))]
+        last = dict(norms := ranks.site.gather_plain(mine))
+        if any(abs(norm - last[host]) > 1e-6 * norm for host, norm in norms):
+            rank_zero_warn(
+                "The ranks' weights differ within a client, because they exchange only gradients and a step has "
+                "written values that are random or depend on its minibatch. Write the same values on all ranks of a "
+                "client, or set ranks_per_client=1."
+            )
 
 
 def check_accumulation(federation: Federation, trainer: Trainer) -> None:

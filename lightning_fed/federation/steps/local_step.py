@@ -287,6 +287,9 @@ class LocalStep:
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Let rules and the algorithm correct the gradients that the optimizer is going to use."""
+        if self.passes.has_replicas and self.part is not None and self.module.automatic_optimization:
+            key = self._seed, self.federation.round, self.part.client, self.part.index
+            seed_generators(derive_seed(Stream.UPDATE, *key), self.device)  # so that replicas add the same noise
         if self.hooks_in_use and self.module.automatic_optimization:
             self._note_rate_change("before the update")
         if self.stepped is not None or self.hooks_in_use or self.federation.single_step_required_by:
