@@ -41,8 +41,8 @@ def watch_kept_gradients(module: LightningModule, patches: Patches) -> None:
                 "set_to_none=True. To step one anyway, add 0 * parameter.sum() to the loss."
             )
             own.close()
-        stepped.update(with_gradient)
-        hooks(module, optimizer)
+        hooks(module, optimizer)  # which may assign further gradients
+        stepped.update(with_gradient, (each for each in parameters_of(optimizer) if each.grad is not None))
 
     own.wrap(module, "optimizer_zero_grad", zero_grad)
     own.wrap(module.trainer.precision_plugin, "_after_closure", before_step)

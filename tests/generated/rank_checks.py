@@ -17,7 +17,8 @@ UNEQUAL_RATES = "Clients take the same step at different learning rates"
 OF_SHARDS = "A norm, sum or other reduction", "A write into some rows", "An assignment to .data"
 UNEQUAL_WEIGHTS = "The ranks' weights differ"
 OF_SIMULATION = "This training data is iterated as given", "An epoch hook has changed weights in which clients differ"
-OF_SITES = "Steps set the learning rate", "Each site computes", "A hook or a validation step has written different"
+UNEQUAL_WRITES = "A hook or a validation step has written different"
+OF_SITES = "Steps set the learning rate", "Each site computes", UNEQUAL_WRITES
 OF_FAULT_TOLERANCE = (
     *(f"With on_peer_loss='drop', {words}" for words in ("every client", "evaluate=", "the module", "ranks differ")),
     "With on_peer_loss='drop', MoDeST calls",
@@ -144,7 +145,7 @@ class RankChecks:
             run.logged = {}  # its leader waits for no rank's logs
             for record in (run, usual):
                 record.validations = [each._replace(place=each.place[0]) for each in record.validations]
-        with unless_warned(usual, *of_unequal_steps(p)), unless_warned(run, *OF_FAULT_TOLERANCE):
+        with unless_warned(usual, *of_unequal_steps(p), UNEQUAL_WRITES), unless_warned(run, *OF_FAULT_TOLERANCE):
             self.same_as(usual, run, 1e-6)
             if "sites" not in p:
                 compare_weights(other, run.weights, 1e-6)

@@ -737,6 +737,7 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         (OWN_SCHEDULER_STEP | {"uses_next_rate": True}, "before the scheduler's step", True),
         (OWN_SCHEDULER_STEP | {"clamps": True, "projects": True}, "before the scheduler's step", False),
         ({"scheduler": "epochs", "uses_next_rate": True}, "before the scheduler's step", False),
+        ({"keeps_gradients": True, "assigns_gradient": True}, "keeps gradients of zeros", True),
         ({"shadow": True, "cohort_size": 2}, "keeps its own", False),
         ({"teacher": True, "unequal": 80}, "unweighted mean", True),
         ({"strategy": "econtrol", "optimizer": "adamw", "unused_parameter": True}, "still shrinks it", True),
