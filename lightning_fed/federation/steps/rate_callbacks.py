@@ -16,9 +16,9 @@ from lightning_fed.federation.clients.object_graph import place_in
 from lightning_fed.federation.clients.places import Place
 from lightning_fed.federation.clients.united_values import is_number
 from lightning_fed.federation.clients.values import ABSENT, copied, equal
+from lightning_fed.federation.steps.callback_state import fingerprints, teacher_weights
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.module_state.checksums import mark
-from lightning_fed.step_watchers.callback_state import fingerprints, teacher_weights
 
 TEACHER_STEPS = 32  # a teacher must be updated within so many steps of a fit, and the rate in the first one
 

@@ -161,8 +161,8 @@ def watch_rates(fit: Fit, module: LightningModule) -> None:
         has_turns = not {*used}.isdisjoint(IN_A_STEP) or any(owner is callback for owner, _ in per_client)
         if isinstance(callback, EngineCallback) or not has_turns:
             continue
+        from lightning_fed.federation.steps.callback_state import CallbackState
         from lightning_fed.federation.steps.rate_callbacks import RateCallback
-        from lightning_fed.step_watchers.callback_state import CallbackState
 
         watched = RateCallback(name, callback, fit.joint_step.local, shared_counter(callback, per_client))
         hooks.watched[id(callback)] = watched
