@@ -79,6 +79,8 @@ class CombinedValues:
         self._pending: dict[int, tuple[dict[str, Any], dict[str, Any], torch.device]] = {}  # restored, without a place
         self._pending_results: list[tuple[str, list[Any]]] = []  # likewise, by path
         self._replaced: set[str] = set()  # restored places whose objects a start hook has replaced
+        self._loaded: dict[int, dict[str, Any]] = {}  # all that was restored, kept for those until training resumes
+        self._loaded_results: list[tuple[str, list[Any]]] = []
         self._client: int | None = None
         self.is_training = self._is_in_step = self.has_turn = self._is_due = self.compares_all = False
         self.keeps, self.hooks = True, InstalledHooks()

@@ -28,12 +28,6 @@ NOBODY = -1  # in place of a client, for a saved state that has only initial val
 class SavedValues(CombinedValues):
     """Converts them to plain values and back."""
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        # Kept until training resumes, in case a start hook replaces the objects that they were loaded into.
-        self._loaded: dict[int, dict[str, Any]] = {}
-        self._loaded_results: list[tuple[str, list[Any]]] = []
-
     def state_of(self, client: int) -> dict[str, Any]:
         """A client's values, by name, as plain values. Long lists of results and flags of hooks are left out."""
         self.take_written()
