@@ -90,7 +90,14 @@ CHANGED_BY = {
     "validates_first": {"metric_per_loader"},  # whose states become inference tensors
     "workers": {"augment", "stream", "sampler"},
     "second_fit": {"max_steps", "early_stopping", "swa", "averaging", "pruning", "scheduler", "warm_up_by_hand"}
-    | {"decays_in_step", "decays_at_last_batch", "second_scheduler", "follows_loss", "state_at_start"}
+    | {
+        "decays_in_step",
+        "decays_at_last_batch",
+        "second_scheduler",
+        "foreign_scheduler",
+        "follows_loss",
+        "state_at_start",
+    }
     | {"optimizer", "grokfast"},  # Lightning configures new optimizers
 }
 # How often the search runs each check that needs another fit.
@@ -448,7 +455,7 @@ class Trial(RankChecks):
             for (epoch, index, _), step in plain.steps.items():
                 if (own := run.steps.get(key := (epoch, index, str(client)))) is None:
                     raise Wrong("a step is missing", str(key))
-                with unless_warned(run, *of_unequal_steps(p), *of_late_schedulers(p)):
+                with unless_warned(run, *of_unequal_steps(p), *of_late_schedulers(p), "An epoch hook's write to"):
                     compare_metrics({"loss": own.loss}, {"loss": step.loss}, 1e-8, key)
 
     def rewritten(self):

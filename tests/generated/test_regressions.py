@@ -738,6 +738,8 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         (OWN_SCHEDULER_STEP | {"clamps": True, "projects": True}, "before the scheduler's step", False),
         ({"scheduler": "epochs", "uses_next_rate": True}, "before the scheduler's step", False),
         ({"keeps_gradients": True, "assigns_gradient": True}, "keeps gradients of zeros", True),
+        ({"strategy": "local", "batchnorm": True, "reinitializes": True}, "reaches no client", True),
+        ({"strategy": "local", "batchnorm": True, "shrinks": True}, "reaches no client", False),
         ({"shadow": True, "cohort_size": 2}, "keeps its own", False),
         ({"teacher": True, "unequal": 80}, "unweighted mean", True),
         ({"strategy": "econtrol", "optimizer": "adamw", "unused_parameter": True}, "still shrinks it", True),

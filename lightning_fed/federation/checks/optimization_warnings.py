@@ -63,6 +63,10 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             from lightning_fed.step_watchers.missing_updates import watch_missing_updates
 
             watch_missing_updates(federation, patches)
+        if not federation.algorithm.has_consensus:
+            from lightning_fed.step_watchers.unseen_writes import watch_unseen_writes
+
+            watch_unseen_writes(trainer, federation, patches)
         if federation.layout.num_hosts > 1:
             from lightning_fed.federation.checks.collectives import watch_collectives
             from lightning_fed.step_watchers.first_rank_writes import watch_first_rank_writes
