@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 from lightning_fed._lightning import Trainer
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.extension import Extension
 from lightning_fed.federation.federation import Federation
+from lightning_fed.federation.steps.idle_ranks import ENDS_ALONE
 
 
 class StepStops(Extension):
@@ -19,9 +21,18 @@ class StepStops(Extension):
         self.federation = federation
 
     def setup(self, trainer: Trainer, patches: Patches) -> None:
-        self._trainer, loop = trainer, trainer.fit_loop.epoch_loop
+        self._trainer, self._patches, loop = trainer, patches, trainer.fit_loop.epoch_loop
         for optimization in (loop.automatic_optimization, loop.manual_optimization):
             patches.wrap(optimization, "run", self._step)
+
+    def start_training(self, local: Any, stack: ExitStack) -> None:
+        if not self.federation.ranks.is_elastic:  # else the others may go on without this site
+            self._patches.wrap(local.module, "on_train_batch_start", self._start_step)
+
+    def _start_step(self, start: Callable[..., int | None], *args: Any) -> int | None:
+        if (answer := start(*args)) == -1 and self._is_any_idle():
+            raise ValueError(ENDS_ALONE)
+        return answer
 
     def _step(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         requests, was_stopping = self.federation.status.requests, self._trainer.should_stop

@@ -18,6 +18,10 @@ from lightning_fed.federation.steps.client_rates import rates_of
 from lightning_fed.federation.steps.local_step import LocalStep
 
 Entries = tuple[dict[str, Any], Sequence[str]]  # a dictionary, and some of its keys
+ENDS_ALONE = (
+    "on_train_batch_start returns -1, but another rank has no minibatch left in this round. Set "
+    "local_steps or limit_train_batches, or return None from training_step to leave out a minibatch."
+)
 
 
 class NoOutputs(dict[str, Any]):
@@ -135,10 +139,7 @@ class IdleRanks:
         if self._phase != (joint.round, joint.phase):
             self._plan(joint)
         if (answer := start(*args)) == -1 and joint.index >= min(self._stops):
-            raise ValueError(
-                "on_train_batch_start returns -1, but another rank has no minibatch left in this round. Set "
-                "local_steps or limit_train_batches, or return None from training_step to leave out a minibatch."
-            )
+            raise ValueError(ENDS_ALONE)
         return answer
 
     def _plan(self, joint: JointBatch) -> None:
