@@ -20,7 +20,10 @@ SAMPLED = {"strategy": "fedavg", "clients": 5, "cohort_size": 2, "max_epochs": 4
 THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at": 2}
 STOPPED = {"strategy": "fedavg", "unequal": 80, "cohort_size": 2, "max_steps": 5, "save": "shorter_fit"}
 SKIPS = {"strategy": "fedavg", "data": "loaders", "shuffle": True, "seed": 19, "skips": True}
+FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "callback", "finetuning": True}
 PROGRAMS = {
+    "SAM rewinds a teacher beside a fine-tuning callback": ("alone", FINE_TUNED_SAM | {"teacher": True}),
+    "SAM rewinds a target that a later step writes": ("alone", FINE_TUNED_SAM | {"copies_to_target": True}),
     "the ranks of one model draw the same noise": ("ranks", {"strategy": "econtrol", "noisy_update": True}),
     "on_train_start replaces a resumed object": ("resume", SAMPLED | {"state_at_start": True}),
     "a replaced storage is kept across a skipped step": ("resume", SKIPS | {"quantizes": True}),
@@ -821,3 +824,9 @@ def drifts(key, folder):
 @pytest.mark.parametrize(("key", "warns"), [("noisy_update", False), ("initializes", True)])
 def test_replicas_add_the_same_noise_and_report_other_differences(key, warns, tmp_path):
     assert run_ranks(2, drifts, key, tmp_path)[0] == warns
+
+
+@pytest.mark.integration
+def test_an_epoch_that_ends_while_a_site_is_idle_is_explained(worker):
+    verdict = worker.check({"strategy": "modest", "ends_epoch": True}, ["sites"])["sites"]
+    assert "another rank has no minibatch left" in verdict.detail, verdict

@@ -56,6 +56,7 @@ class Backward:
         self.is_plain, self.was_called = True, module.automatic_optimization
         self.part, self.seed = ClientBatch(0, 0, True, True, 1.0), 0
         self._replay: Replay | None = None
+        self._frozen: set[nn.Parameter] = set()  # which the replay restores like other state
         self._first: FirstPass | None = None
         self._windows: dict[int, list[FirstPass]] = {}  # by client, the minibatches that await their second pass
         self.manual: ManualReplay | None = None
@@ -66,6 +67,8 @@ class Backward:
         federation = self._federation
         if begins_window:
             self._windows.clear()
+            if self._frozen and self._frozen != self._frozen_in_rows():
+                self._replay, self._frozen = None, set()
         self.rule = next((rule for rule in federation.rules if rule.takes_second_pass), None)
         is_local = federation.ranks.replicas is None and not federation.algorithm.gathers_gradients
         self.is_plain = is_local and self.rule is None
@@ -81,10 +84,18 @@ class Backward:
         """Whether a step with manual optimization is running for the second time."""
         return self.manual is not None and self.manual.is_repeating
 
+    def _frozen_in_rows(self) -> set[nn.Parameter]:
+        """Beside a fine-tuning callback, rows also hold frozen parameters, such as a teacher's."""
+        return {parameter for parameter in self.untrained() if not parameter.requires_grad}
+
+    def _new_replay(self) -> Replay:
+        self._frozen = self._frozen_in_rows()
+        return Replay(self._module, [each for each in self._bank.parameters if each not in self._frozen])
+
     def record(self, step: Callable[[], Any], batch: Any) -> Any:
         """Run a ``training_step`` so that the rule can repeat it."""
         is_manual = not self._module.automatic_optimization
-        replay = self._replay = self._replay or Replay(self._module, self._bank.parameters)
+        replay = self._replay = self._replay or self._new_replay()
         is_first = not (self.part.index or self._federation.turns[self.part.client])
         recording = replay.record(batch, with_random=is_manual or self.uses_hooks, is_first=is_first)
         self._first = FirstPass(step, recording, self.seed, self.part.weight)
@@ -94,7 +105,7 @@ class Backward:
         finally:
             self.manual = None
         if self._replay is not replay:  # the step has unfrozen parameters
-            self._replay = Replay(self._module, self._bank.parameters)
+            self._replay = self._new_replay()
             self._replay.adopt(recording, replay)
         if is_manual or self.has_replicas or output is not None:
             return output
