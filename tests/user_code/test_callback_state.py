@@ -134,3 +134,13 @@ def test_state_in_a_hook_of_a_parameter_or_an_optimizer_gets_a_warning(of_optimi
 
     with pytest.warns(UserWarning, match="Training steps change the closure variable decay.state"):
         fit(Hooks, 3)
+
+
+def test_an_epoch_hook_can_still_index_by_the_count_of_unequal_clients():
+    class Indexes(WarmsUp):
+        def on_train_epoch_end(self, trainer, module):
+            seen.append(range(100)[self.updates])
+
+    seen, data = [], ClientLoaders([SAMPLES, SAMPLES, SAMPLES[:8]], batch_size=4)
+    silent_trainer(FedAvgStrategy(), max_epochs=2, callbacks=[Indexes()]).fit(Student(), data)
+    assert seen == [3, 7]

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from lightning_fed._lightning import rank_zero_warn
-from lightning_fed.federation.clients.callback_numbers import OUTSIDE
+from lightning_fed.federation.clients.callback_numbers import OUTSIDE, PREFIX
 from lightning_fed.federation.clients.change_detector import ChangeDetector
 from lightning_fed.federation.clients.hook_values import HookValues
 from lightning_fed.federation.clients.placement import moved
@@ -236,6 +236,8 @@ class CombinedValues:
             flags: likewise the :meth:`flags`, so that a rank whose clients were idle shows them too.
         """
         self._shown, self._overwritten, self._numbers = {}, {}, numbers
+        counts = (path for path, each in numbers.items() if path.startswith(PREFIX) and {*map(type, each)} == {int})
+        numbers = numbers | {path: [round(fmean(numbers[path]))] for path in counts}  # a callback may index by one
         combined, copies = {*self._combined()}, WeightCopies(self._module, self.detector.common)
         for name, place in self.places.items():
             values = [flags[name]] if name in flags else self._changed_first(name)
