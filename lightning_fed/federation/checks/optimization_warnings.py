@@ -64,7 +64,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
 
             watch_missing_updates(federation, patches)
         if not federation.algorithm.has_consensus:
-            from lightning_fed.step_watchers.unseen_writes import watch_unseen_writes
+            from lightning_fed.federation.checks.unseen_writes import watch_unseen_writes
 
             watch_unseen_writes(trainer, federation, patches)
         if federation.layout.num_hosts > 1:
