@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -20,7 +20,9 @@ from lightning_fed.federation.steps.direct_calls import backpropagate, call_clos
 from lightning_fed.federation.steps.replicas import average_over_replicas
 from lightning_fed.federation.steps.rules import LocalGradient, LocalRule
 from lightning_fed.second_pass import random_state, restore_random_state
-from lightning_fed.sharpness.replay import Recording, Replay, backward_with_hooks
+
+if TYPE_CHECKING:  # only a second pass needs it
+    from lightning_fed.sharpness.replay import Recording, Replay
 
 
 class Reached(BaseException):
@@ -89,6 +91,8 @@ class Backward:
         return {parameter for parameter in self.untrained() if not parameter.requires_grad}
 
     def _new_replay(self) -> Replay:
+        from lightning_fed.sharpness.replay import Replay
+
         self._frozen = self._frozen_in_rows()
         return Replay(self._module, [each for each in self._bank.parameters if each not in self._frozen])
 
@@ -190,6 +194,8 @@ class Backward:
             if not self.has_replicas:
                 return
         elif self.uses_hooks or self._bank.training.scaler is not None:
+            from lightning_fed.sharpness.replay import backward_with_hooks
+
             backward_with_hooks(self._module, loss)
         else:
             backpropagate(loss)
