@@ -150,16 +150,23 @@ class SavedValues(CombinedValues):
         if was_shown:
             self.show()
 
+    def after_start_hooks(self) -> None:
+        """After resuming, give restored values to the objects that the fit's start hooks have replaced."""
+        if self._pending:
+            self._drop_replaced()
+        if not self._replaced:
+            return
+        for client, (waiting, _, _) in self._pending.items():
+            waiting.update({name: value for name, value in self._loaded[client].items() if name in self._replaced})
+        below = tuple(f"{name}." for name in self._replaced)
+        self._pending_results += [each for each in self._loaded_results if f"{each[0]}.".startswith(below)]
+        self.begin_epoch()
+
     def begin_epoch(self) -> None:
         """After resuming, give restored values to the objects that exist by now; epoch hooks create theirs anew."""
         if not self._pending:
             return
-        self._drop_replaced()
         pending, self._pending = self._pending, {}
-        for client, (waiting, _, _) in pending.items():
-            waiting.update({name: value for name, value in self._loaded[client].items() if name in self._replaced})
-        below = tuple(f"{name}." for name in self._replaced)
-        self._pending_results += [each for each in self._loaded_results if f"{each[0]}.".startswith(below)]
         for name, place in self.places.items():  # on_train_start may have set it
             if name not in self._shown and self._client is None and place.key and not place.is_registered:
                 self._begin[name] = place.get()

@@ -60,6 +60,7 @@ class StrategyHooks(FederationFacts):
         assign_roles(self.fit, module)
         self.fit.evaluation_data.announce_test_clients()
         self._checkpointing.end_resuming(module.trainer)
+        self.federation.bank.own.after_start_hooks()
         finish_epoch(self.fit.running)
         warn_of_summed_buffers(self.federation, module)
         if self._is_optimizer_state_auto:
