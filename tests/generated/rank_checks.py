@@ -148,4 +148,5 @@ class RankChecks:
         with unless_warned(usual, *of_unequal_steps(p), UNEQUAL_WRITES), unless_warned(run, *OF_FAULT_TOLERANCE):
             self.same_as(usual, run, 1e-6)
             if "sites" not in p:
-                compare_weights(other, run.weights, 1e-6)
+                own = [name for name in run.weights if name.startswith("statistics.") and "early_stopping" in p]
+                compare_weights(other, without(run.weights, *own), 1e-6)  # not averaged, and ranks stop a round apart
