@@ -356,8 +356,7 @@ class Trial(RankChecks):
         validates |= "accumulates" in p  # Lightning drops a module's accumulated gradients before it validates
         if not validates:
             p = without(p, *VALIDATION, *["evaluate"] * (p.get("evaluate") != "personal"))
-        with unless_warned(expected, "Fine-tuning also changes"):  # the mean of the heads includes theirs
-            compare_weights(fit(p, records=False, validates=validates), expected.weights, 0)
+        compare_weights(fit(p, records=False, validates=validates), expected.weights, 0)
 
     @staticmethod
     def same_as(other, run, tolerance):

@@ -84,7 +84,7 @@ class Consensus:
         return function(rows, self.federation.exchange)
 
     def _personal_mean(self, rows: Tensor) -> Tensor:
-        return self.federation.exchange.mean(rows)
+        return mean_of_trained(self.federation, rows)
 
     def _buffers(self, rows: Tensor) -> Tensor:
         mean, ranks = self._reduce(self.federation.algorithm.consensus_buffers, rows), self.federation.ranks
@@ -182,6 +182,12 @@ class Consensus:
         sums = federation.exchange.sum(sums)
         of_sum, of_each = federation.over_shards(torch.stack([sums[:-1].square().sum(), sums[-1]]))
         return float(of_sum / of_each)
+
+
+def mean_of_trained(federation: Federation, rows: Tensor) -> Tensor:
+    """Without the new clients, whose data must not reach the saved model; a collective call."""
+    is_trained = np.arange(federation.num_clients) < federation.num_trained
+    return federation.exchange.mean(rows, None if is_trained.all() else is_trained / is_trained.sum())
 
 
 def squared_distances_to(center: Tensor, rows: Tensor) -> np.ndarray:

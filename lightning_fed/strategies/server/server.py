@@ -34,6 +34,7 @@ from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.inner_products import inner_products
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
+from lightning_fed.federation.rounds.consensus import mean_of_trained
 from lightning_fed.privacy import UserLevelPrivacy
 from lightning_fed.strategies.server import checks
 from lightning_fed.strategies.server.aggregation import Aggregation, EarlierFits, PrivateMean, RobustMean, WeightedMean
@@ -425,7 +426,7 @@ class ServerStrategy(LocalWorkMixin):
 
     def consensus_buffers(self, buffers: Tensor, exchange: Exchange) -> Tensor:
         if self.float_buffers == "local" and self.privacy is None:
-            return super().consensus_buffers(buffers, exchange)
+            return mean_of_trained(self.federation, buffers)
         return self.server_buffers
 
     def global_model_for(self, client: int) -> Model:
