@@ -32,7 +32,7 @@ class Recording:
     Attributes:
         batch: the step's input.
         state: of the module and the batch, without the trainable weights.
-        weights: a copy of these, if steps write them.
+        weights: a copy of these, kept only if the step has written them.
         random: of the global generators, unless the caller seeds them.
         updates: the update count of each non-differentiable metric.
         trainable: each weight's ``requires_grad``.
@@ -72,16 +72,18 @@ class Replay:
         self._max_frozen, self._copied = MAX_FROZEN_RATIO * size, copied_frozen(module, weights, size)
         self._writes_weights: bool | None = None if module.automatic_optimization else True  # None: not known yet
         self._unsettled: tuple[Recording, list[tuple[int, ...]]] | None = None
+        self._compares_values = True
         self._unperturbed: list[Tensor] = []
         self._found: Snapshot | None = None  # the module's objects, while steps replace none of them
 
     def record(self, batch: Any, *, with_random: bool = True, is_first: bool = False) -> Recording:
         """Save what a step is about to see. A client's first one may initialize weights, although others write none."""
         self.learn()
+        self._compares_values = is_first or self._writes_weights is not False
         recording = Recording(
             batch,
             self._snapshot(batch),
-            None if self._writes_weights is False and not is_first else self.copy_weights(),
+            self.copy_weights(),
             random_state(self.module) if with_random else None,
             [metric._update_count for metric in self._scores],
             {weight: weight.requires_grad for weight in self.weights},
@@ -173,9 +175,9 @@ class Replay:
                 f"A training step has written a tensor of shape {list(missed[0].shape)} that was assumed constant, so "
                 "SAM's second pass repeats the write in this one step. Register the tensor as a buffer to avoid this."
             )
-        # Writes through `.data` show only in the values, which are copied again only if the first step writes.
         has_written = not self.module.automatic_optimization or marks != [*map(mark, self._dense)]
-        has_written = has_written or not all(map(torch.equal, self._dense, recording.weights or ()))
+        if self._compares_values and not has_written:  # only values show writes through `.data`, but this syncs a GPU
+            has_written = not all(map(torch.equal, self._dense, recording.weights or ()))
         self._writes_weights = self._writes_weights or has_written
         if not has_written:
             recording.weights = None
