@@ -83,6 +83,6 @@ def of_unequal_steps(p):
 
 
 def of_late_schedulers(p):
-    """The warning that a hook has read the rate before the program's own scheduler, or one of a tensor, has set it."""
-    is_late = "uses_next_rate" in p and not {"foreign_scheduler", "tensor_rate"}.isdisjoint(p)
+    """The warning that a hook has read the rate before the program's own scheduler has set it."""
+    is_late = {"uses_next_rate", "foreign_scheduler"} <= {*p}
     return ["on_train_batch_end runs before the scheduler's"] * is_late

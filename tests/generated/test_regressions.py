@@ -21,7 +21,18 @@ THAWING = {"encoder": "unfrozen_later", "unequal": 15, "save": "step", "save_at"
 STOPPED = {"strategy": "fedavg", "unequal": 80, "cohort_size": 2, "max_steps": 5, "save": "shorter_fit"}
 SKIPS = {"strategy": "fedavg", "data": "loaders", "shuffle": True, "seed": 19, "skips": True}
 FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "callback", "finetuning": True}
+NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 PROGRAMS = {
+    "the saved head leaves out new clients": ("observers", NEW_CLIENT),
+    "saved local buffers leave them out": ("observers", NEW_CLIENT | {"batchnorm": True, "float_buffers": "local"}),
+    "SAM rewinds a late first write to weights": (
+        "resume",
+        {"strategy": "dfedsam", "overfit_batches": 2, "skips": True, "changes_minibatch": True, "quantizes": True},
+    ),
+    "a hook sees the next tensor rate": (
+        "alone",
+        {"strategy": "fedavg", "scheduler": "epochs", "tensor_rate": True, "uses_next_rate": True},
+    ),
     "SAM rewinds a teacher beside a fine-tuning callback": ("alone", FINE_TUNED_SAM | {"teacher": True}),
     "SAM rewinds a target that a later step writes": ("alone", FINE_TUNED_SAM | {"copies_to_target": True}),
     "the ranks of one model draw the same noise": ("ranks", {"strategy": "econtrol", "noisy_update": True}),

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from lightning_fed._lightning import rank_zero_warn
+from lightning_fed.federation.steps.idle_ranks import numbers_in
 from lightning_fed.federation.steps.local_step import LocalStep
 
-SCHEDULED = {"lr", "momentum"}  # the numbers that torch's schedulers set
+SCHEDULED = {"lr", "momentum", "betas"}  # the numbers that torch's schedulers set
 
 
 class StepSettings:
@@ -21,13 +22,8 @@ class StepSettings:
     def record(self) -> None:
         local = self._local
         counts = [attributes.get("last_epoch") for attributes, _ in local.schedulers.attributes()]
-        groups = local.bank.training.entries.hyperparameters()
-        numbers = {
-            (number, key): group[key]
-            for number, (group, keys) in enumerate(groups)
-            for key in keys
-            if type(group[key]) in (int, float)
-        }
+        groups = numbers_in(local.bank.training.entries.hyperparameters())
+        numbers = {(number, key): value for number, group in enumerate(groups) for key, value in group.items()}
         self._before = local.federation.position.joint_batch.phase, counts, numbers, local.flags.state(False)
 
     def _has_changed(self) -> bool:

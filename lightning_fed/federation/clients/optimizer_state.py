@@ -129,8 +129,7 @@ class GroupEntries:
         self.optimizers, self._are_shared = optimizers, are_shared
         # What clients begin with, of each entry that an optimizer was seen to write.
         self.initial: list[Entries] = [{} for _ in optimizers]
-        self._of_step: Groups = []  # when the joint step began
-        self._mutable: list[tuple[Any, Any]] = []  # likewise its tensors and lists, each with a copy
+        self._restore_step: Callable[[], None] = partial(restore_groups, [], [])
         self._watched: tuple[Optimizer, Entries] | None = None  # the one that is stepping, and what it had before
 
     def _groups(self) -> Groups:
@@ -147,19 +146,17 @@ class GroupEntries:
 
     def restorer(self) -> Callable[[], None]:
         """A function that restores the present hyperparameters."""
-        return partial(restore_groups, self._groups())
+        groups = self._groups()
+        common = (old.get(key) for _, old, n, begin in groups for key in MUTABLE if key not in begin.get(n, ()))
+        return partial(restore_groups, groups, [(x, copied(x)) for x in common if isinstance(x, (Tensor, list))])
 
     def begin_step(self) -> None:
         """A joint step begins, in which modules may change rates by hand (``group["lr"] *= 0.9``)."""
-        self._of_step = self._groups()
-        common = (old.get(key) for _, old, n, begin in self._of_step for key in MUTABLE if key not in begin.get(n, ()))
-        self._mutable = [(each, copied(each)) for each in common if isinstance(each, (Tensor, list))]
+        self._restore_step = self.restorer()
 
     def begin_turn(self) -> None:
         """Give the next client the hyperparameters that the first one had: all change them in the same way."""
-        restore_groups(self._of_step)
-        for value, old in self._mutable:
-            value.data.copy_(old) if isinstance(value, Tensor) else refill(value, old)
+        self._restore_step()
 
     @contextmanager
     def watch(self, optimizer: Optimizer) -> Iterator[None]:
@@ -245,7 +242,10 @@ class GroupEntries:
                 places_of(optimizer)[index].update(entries)
 
 
-def restore_groups(groups: Groups) -> None:
+def restore_groups(groups: Groups, mutable: list[tuple[Any, Any]]) -> None:
+    """``mutable`` has the groups' tensors and lists, each with a copy."""
+    for value, earlier in mutable:
+        value.data.copy_(earlier) if isinstance(value, Tensor) else refill(value, earlier)
     for group, old, number, begin in groups:
         if not is_unchanged(group, old):
             group.update({key: value for key, value in old.items() if key not in begin.get(number, ())})

@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 
-import torch
-
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.federation.steps.local_step import LocalStep
@@ -48,10 +46,7 @@ class SchedulerUpdate:
 
     def _must_wait(self) -> bool:
         """User code that steps a scheduler may change more than numbers in it and in the optimizer."""
-        module = self._local.module
-        groups = (group for optimizer in module.trainer.optimizers for group in optimizer.param_groups)
-        has_tensors = any(torch.is_tensor(group.get("lr")) for group in groups)
-        return has_tensors or is_in_use("lr_scheduler_step", module) or not self._local.schedulers.are_of_torch()
+        return is_in_use("lr_scheduler_step", self._local.module) or not self._local.schedulers.are_of_torch()
 
     def shown(self) -> AbstractContextManager[None]:
         """A context for a client's hooks."""
