@@ -126,7 +126,8 @@ class LiveFederation(Environment):
         """
 
         def is_decided() -> bool:
-            return bool(self._tasks.get(round)) or self.progress > round or self._peers.is_stopped
+            is_over = self.progress > round or self._peers.is_stopped
+            return bool(self._tasks.get(round) or is_over or self._peers.stops.before_round(round - 1))
 
         self.give_sign()
         deadline = self.network.clock() + patience
@@ -138,7 +139,8 @@ class LiveFederation(Environment):
         with self.events.changed:
             for old in [number for number in self._tasks if number < min(round, self.progress)]:
                 del self._tasks[old]
-            return dict(self._tasks[round]) if self.progress <= round and not self._peers.is_stopped else None
+            tasks = self._tasks.get(round)
+            return dict(tasks) if tasks and self.progress <= round and not self._peers.is_stopped else None
 
     def _working_on(self, round: int) -> set[int]:
         """The other ranks that train or aggregate in a round, as far as this one can tell."""

@@ -9,6 +9,8 @@ from torch import Tensor
 
 from lightning_fed.features.fault_tolerance.network.links import MOST_WEIGHT, Received
 
+LARGEST = 1e290  # the sum of larger entries, such as a float64 mask of `finfo.min`, can overflow
+
 
 class Contents:
     """Numbers must be finite, except for entries of buffers that were not at the start, as in an attention mask."""
@@ -18,7 +20,7 @@ class Contents:
 
     def exempt(self, buffers: Tensor, starts: Iterable[int]) -> None:
         """Take note of the initial buffers ``[B]``, which follow one of these numbers of parameters in a vector."""
-        columns = buffers.isfinite().logical_not().nonzero().flatten().cpu()
+        columns = (buffers.cpu().double().abs() < LARGEST).logical_not().nonzero().flatten()
         self._exempt = {start + len(buffers): start + columns for start in starts if len(columns)}
 
     def are_finite(self, vectors: Tensor) -> bool:

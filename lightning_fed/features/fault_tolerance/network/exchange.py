@@ -84,6 +84,7 @@ class ElasticExchange(Exchange):
             excluded: clients of this rank whose rows nobody should see; gossip gives them their neighbours' mean.
         """
         self._step = self._evaluation = (round, 0)
+        self.mail.round = round
         self._excluded, self.has_missed_rounds = frozenset(excluded), False
 
     def takes_part(self, round: int) -> bool:

@@ -34,6 +34,7 @@ class PeerMail:
         cut_off: ranks to or from which a link has broken, and from which no tensor has come since. Nobody waits for
             them again, but what they should get is still sent, as soon as a link can be made.
         messages: what has come, by sender.
+        round: whose communication this rank has begun last.
     """
 
     def __init__(self, peers: Peers) -> None:
@@ -43,6 +44,7 @@ class PeerMail:
         self.cut_off: set[int] = set()
         self.messages: dict[tuple[str, Step], dict[int, Received]] = {}
         self._news: set[int] = set()
+        self.round, self._stops = -1, peers.stops
         self.events.on_loss = self._on_loss
 
     @property
@@ -87,11 +89,11 @@ class PeerMail:
         return news
 
     def look_after(self, ranks: Iterable[int]) -> None:
-        """Ask ranks whether they live, and suspect those that do not answer."""
+        """Ask ranks whether they live, and suspect those that do not answer or have stopped before this round."""
         asked = set(ranks)
         silent = asked - self.network.ping(asked, self.survivors.ping_timeout)
         with self.events.changed:
-            self.suspects |= silent
+            self.suspects |= silent | self._stops.before_round(self.round)
 
     def _on_loss(self, rank: int) -> None:
         if rank == self.network.rank:

@@ -14,6 +14,7 @@ from lightning_fed.features.fault_tolerance.network.epoch_reports import EpochRe
 from lightning_fed.features.fault_tolerance.network.evaluations import Evaluations, close_evaluations, open_evaluations
 from lightning_fed.features.fault_tolerance.network.events import PeerEvents
 from lightning_fed.features.fault_tolerance.network.meetings import Meetings
+from lightning_fed.features.fault_tolerance.network.rank_stops import RankStops
 from lightning_fed.features.fault_tolerance.network.snapshots import Snapshots
 from lightning_fed.features.fault_tolerance.network.survivors import Survivors
 from lightning_fed.features.sites.ranks import SiteRanks
@@ -67,6 +68,7 @@ class Peers:
         self._running: set[int] = set()  # as far as known; empty before the start
         self.has_started = self._was_stopped = False
         self.events.on("stop", lambda message: self._stop())
+        self.stops = RankStops(self.events)
         self.reports = EpochReports(self.events, self.survivors)
 
     @property
