@@ -39,7 +39,6 @@ NOT_DRAWN = {
     "is another way to pass the Trainer's precision": "precision_plugin",
     "starts processes, which the search reuses instead": "start_method",
     "needs failing ranks (tests/fault_tolerance)": "ping_timeout min_sites start_timeout",
-    "needs three sites and a hub (tests/sites)": "secure_aggregation",
 }
 # What privacy refuses. It is left out, so that most private programs train.
 NOT_PRIVATE = {

@@ -118,6 +118,7 @@ SAMPLED = {
     "sites": 0.05,
     "tolerant": 0.06,
     "tolerant_sites": 0.06,
+    "masked": 0.04,
 }
 
 
@@ -181,6 +182,7 @@ def checks_for(p, rng=None):
     applies["tolerant_sites"] = applies["ranks"] and strategy_class(p).supports_fault_tolerance
     applies["tolerant_sites"] &= p.get("scheduler") != "plateau"  # refused, as is the following
     applies["tolerant"] = applies["tolerant_sites"] and not issubclass(strategy_class(p), PersonalizedStrategy)
+    applies["masked"] = applies["ranks"] and vars(strategy_class(p)).get("supports_secure_aggregation")
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
 

@@ -9,7 +9,8 @@ from torchmetrics import MeanMetric
 
 class StopsItself:
     def training_step(self, batch, batch_idx):
-        if self.current_epoch == 1 and batch_idx == 0 and self.training:
+        is_mine = self.p["stops_itself"] != "on_rank_1" or self.global_rank == 1
+        if self.current_epoch == 1 and batch_idx == 0 and self.training and is_mine:
             self.trainer.should_stop = True
         return super().training_step(batch, batch_idx)
 

@@ -19,14 +19,14 @@ from tests.generated.callbacks import CONSTRAINTS, FACTORS, OWN_CALLBACKS, Updat
 from tests.generated.problem import max_epochs, num_clients
 from tests.generated.rewrites import CALLBACKS
 
-# Keys whose values are passed unchanged. The checks set the last five of the strategy, and `devices`.
+# Keys whose values are passed unchanged. The checks set the last six of the strategy, and `devices`.
 OF_STRATEGY = (
     *("local_steps", "local_epochs", "rounds_per_epoch", "optimizer_state", "float_buffers", "own_parameters", "seed"),
     *("evaluate", "cross_evaluate", "log_clients", "rows_device", "save_client_models", "schedule_by", "on_nonfinite"),
     *("on_missing_state", "cohort_size", "cohort_fraction", "weighting", "max_update_norm", "mu", "error_feedback"),
     *("new_clients", "personalize_every"),
     *("topology", "gossip_steps", "message_dtype", "clients_per_step", "compile_clients", "ranks_per_client"),
-    *("shard_client", "on_peer_loss"),
+    *("shard_client", "on_peer_loss", "secure_aggregation"),
 )
 OF_TRAINER = (
     *("precision", "max_steps", "min_steps", "min_epochs", "accumulate_grad_batches", "overfit_batches", "profiler"),

@@ -9,7 +9,7 @@ from tests.generated.comparisons import (
     without,
 )
 from tests.generated.fits import fit
-from tests.generated.tolerant_fits import fit_with_fault_tolerance
+from tests.generated.tolerant_fits import fit_in_new_processes, fit_with_fault_tolerance
 from tests.generated.verdicts import Crashed, Refused, Skipped, Wrong
 
 UNEQUAL_STEPS = "Clients take different numbers of optimizer steps"
@@ -111,6 +111,18 @@ class RankChecks:
                 # Each site scores its own teacher, and draws for its own minibatches.
                 of_site = (name for name in own.metrics if name.startswith(("val_averaged", "val_noise")))
                 compare_metrics(without(own.metrics, *of_site), expected.metrics, 1e-5, own.place)
+
+    def masked(self):
+        """Secure aggregation changes only the rounding of three sites' result."""
+        p = without(self.without_side_effects, "cohort_size", "cohort_fraction", "participation", "cohort_rule")
+        p |= {"clients": 3, "devices": 3, "data": "loaders", "sites": True}
+        try:
+            runs, usual = fit_in_new_processes(p | {"secure_aggregation": True}), fit_in_new_processes(p)
+        except Refused as refusal:
+            raise Skipped("it is refused", *refusal.args) from refusal
+        for run, expected in zip(runs, usual):
+            run.bytes = expected.bytes
+            self.same_as(expected, run, 1e-5)
 
     def tolerant(self):
         """Fault tolerance changes nothing while no rank fails."""

@@ -5,6 +5,7 @@ import torch
 from elastic_ranks import ElasticRanks
 from torch.testing import assert_close
 
+from lightning_fed.features.fault_tolerance.network.contents import Contents
 from tests.generated.fits import fit
 
 pytestmark = pytest.mark.integration
@@ -54,6 +55,30 @@ def test_a_difference_gets_a_warning(worker, program, words):
 def test_an_idle_site_of_modest_stops_within_a_round_too(worker):
     verdict = worker.check(MODEST | {"max_steps": 5}, ["tolerant_sites"])["tolerant_sites"]
     assert verdict.outcome == "skipped" and "ended within round 1" in verdict.kind, verdict
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", "gossip", "modest"])
+def test_a_rank_that_stops_alone_ends_the_fit(strategy, tmp_path):
+    program = {"strategy": strategy, "stops_itself": "on_rank_1", "max_epochs": 50, "on_peer_loss": "drop"}
+    with ElasticRanks(2, stopped_fit, program | {"devices": 2}, tmp_path) as ranks:
+        (epochs, weights, said), (_, of_other, _) = map(ranks.results().__getitem__, range(2))
+    assert epochs == 2 and weights == of_other and any("set only on rank 1" in text for text in said)
+
+
+def stopped_fit(program, folder):
+    run = fit(program, records=False, folder=folder)
+    return len(run.lengths), run.weights["net.head.weight"].tolist(), run.warnings
+
+
+def test_a_mask_of_the_smallest_float64_is_accepted_but_no_such_weights():
+    contents, mask = Contents(), torch.full([2], torch.finfo(torch.float64).min, dtype=torch.float64)
+    contents.exempt(mask, [2])
+    assert contents.are_finite(torch.cat([torch.ones(2), mask])) and not contents.are_finite(mask.repeat(2))
+
+
+def test_secure_aggregation_changes_only_the_rounding(worker):
+    verdict = worker.check({"strategy": "fedavg", "batchnorm": True, "unequal": 80}, ["masked"])["masked"]
+    assert verdict.outcome == "right", verdict
 
 
 def saved_within_a_round(folder, options):

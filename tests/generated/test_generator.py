@@ -27,7 +27,7 @@ ARGUMENTS = {
     for base in (Trainer, fed.FederatedStrategy, fed.ServerStrategy, fed.GossipStrategy)
 }
 SET_BY_CHECKS = {"devices": 2, "clients_per_step": 4, "compile_clients": "trace", "ranks_per_client": 2}
-SET_BY_CHECKS |= {"shard_client": True, "sites": True, "on_peer_loss": "drop"}
+SET_BY_CHECKS |= {"shard_client": True, "sites": True, "on_peer_loss": "drop", "secure_aggregation": True}
 
 
 def test_every_argument_is_drawn_or_excluded_with_a_reason(tmp_path):

@@ -1,4 +1,4 @@
-"""Runs a program on two fault-tolerant ranks. They are new processes, since such a fit leaves threads behind."""
+"""Runs a program in new processes: fault tolerance leaves threads behind, and secure aggregation needs three."""
 
 import multiprocessing
 import os
@@ -23,7 +23,11 @@ DEADLINE = 60  # seconds
 
 
 def fit_with_fault_tolerance(p):
-    """The records of both ranks, none of which fails."""
+    return fit_in_new_processes(p | {"devices": 2, "on_peer_loss": "drop"})
+
+
+def fit_in_new_processes(p):
+    """The records of all ranks, none of which fails."""
     folder, records, pipes = Path(tempfile.mkdtemp(dir=".")).resolve(), {}, {}
     with listen("127.0.0.1") as listener, ExitStack() as processes:
 
@@ -33,18 +37,18 @@ def fit_with_fault_tolerance(p):
             processes.callback(process.kill)
 
         start(serve_store, listener)
-        for rank in range(2):
+        for rank in range(p["devices"]):
             ours, theirs = context.Pipe()
             start(fit_as_peer, rank, p, listener.getsockname()[1], folder, theirs)
             theirs.close()
             pipes[processes.enter_context(ours)] = rank
         while pipes:
             if not (ready := wait(pipes, DEADLINE)):
-                raise Crashed("hangs with fault tolerance", f"ranks {[*pipes.values()]}")
+                raise Crashed("ranks hang", f"ranks {[*pipes.values()]}")
             result = records[pipes.pop(ready[0])] = pickle.loads(ready[0].recv_bytes())
             if isinstance(result, Outcome):
                 raise result
-    return records[0], records[1]
+    return [records[rank] for rank in sorted(records)]
 
 
 def serve_store(listener):
@@ -54,10 +58,10 @@ def serve_store(listener):
 
 
 def fit_as_peer(rank, p, port, folder, pipe):
-    os.environ.update({"WORLD_SIZE": "2", "LOCAL_RANK": str(rank), STORE_VARIABLE: f"127.0.0.1:{port}"})
+    os.environ.update({"WORLD_SIZE": str(p["devices"]), "LOCAL_RANK": str(rank), STORE_VARIABLE: f"127.0.0.1:{port}"})
     rank_zero_only.rank = rank
     try:
-        result = fit(p | {"devices": 2, "on_peer_loss": "drop"}, records=False, folder=folder)
+        result = fit(p, records=False, folder=folder)
         del result.callbacks
     except Outcome as outcome:
         traceback.print_exception(outcome)
