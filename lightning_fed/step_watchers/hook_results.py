@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 from typing import Any
 
 from torch import Tensor, strided
+from torchmetrics import Metric
 
 from lightning_fed._lightning import LightningModule, is_overridden, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 
 NORM, MAX_ENTRIES = "the norm of ", 2**16
+MAX_SETTINGS = 64  # entries of a dictionary that is searched
 
 
 def watch_hook_results(module: LightningModule, gather: Callable[[Any], list[Any]], patches: Patches) -> None:
@@ -43,11 +45,32 @@ def watch_hook_results(module: LightningModule, gather: Callable[[Any], list[Any
 def numbers_of(module: LightningModule) -> dict[str, float]:
     """The finite learning rates and float attributes on the host; of a small tensor, its norm."""
     values = {repr(name): value for name, value in vars(module).items()}
+    values |= {repr(name): value for name, value in attribute_numbers(module).items()}
     for number, group in enumerate(group for each in module.trainer.optimizers for group in each.param_groups):
         values[f"the learning rate of group {number}"] = group.get("lr")
     values |= {name: x.item() for name, x in values.items() if isinstance(x, Tensor) and x.is_cpu and not x.dim()}
     values |= {NORM + name: float(x.detach().double().norm()) for name, x in values.items() if is_small_array(x)}
     return {name: value for name, value in values.items() if isinstance(value, float) and math.isfinite(value)}
+
+
+def attribute_numbers(module: LightningModule, skipped: Container[tuple[int, Any]] = ()) -> dict[str, float]:
+    """By path, the scalars on the host in the attributes of layers and in their short dictionaries.
+
+    ``skipped`` has pairs of a dictionary's id and a key, or None for all its keys.
+    """
+    stores = {
+        f"{path}.".lstrip("."): vars(each) for path, each in module.named_modules() if not isinstance(each, Metric)
+    }
+    found: dict[str, float] = {}
+    for path, store in stores.items():
+        for key, value in store.items():
+            is_short = isinstance(value, dict) and len(value) <= MAX_SETTINGS and (key[:1] != "_" or key == "_hparams")
+            is_searched = is_short and (id(value), None) not in skipped
+            entries = {f"{key}.{inner}": each for inner, each in dict.items(value)} if is_searched else {key: value}
+            for name, each in () if (id(store), key) in skipped else entries.items():
+                if type(each) is int or isinstance(each, float) or (is_small_array(each) and not each.dim()):
+                    found[path + name] = each.item() if hasattr(each, "item") else each
+    return found
 
 
 def is_small_array(value: Any) -> bool:

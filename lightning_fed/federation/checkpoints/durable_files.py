@@ -58,7 +58,7 @@ class DurableCheckpointIO(TorchCheckpointIO):
                 "the Trainer a CheckpointIO plugin that supports it."
             )
 
-    def load_checkpoint(self, path: str | Path, map_location: Any = "cpu", weights_only: bool | None = True) -> Any:
+    def load_checkpoint(self, path: str | Path, map_location: Any = "cpu", weights_only: bool | None = None) -> Any:
         """Read a file of plain values; other objects are unpickled only if the user has opted in.
 
         Raises:

@@ -51,6 +51,7 @@ class RunningValues:
         self._of_interrupted_run: list[dict[str, Any]] = []
         self.published: dict[str, Tensor] = {}
         self.of_start_hooks: dict[Any, Any] = {}
+        self.of_end_hooks: dict[str, float] = {}  # see `trainer/end_hook_values.py`
         self.may_publish = False
 
     def next_batch(self) -> None:

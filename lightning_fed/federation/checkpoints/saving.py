@@ -66,6 +66,7 @@ ALGORITHM = "algorithm.pt"
 LAST_STEP = "last_step"  # in the header, and in the names of files; see ``stopped_fits.py``
 UNFROZEN = "unfrozen_parameters"  # of a checkpoint: those that were added to the rows during the run
 FLAGS = "layer_flags"  # likewise: the modes and requires_grad that steps have set
+OF_END_HOOKS = "unsaved_numbers"  # likewise; see ``trainer/end_hook_values.py``
 OF_START_HOOKS = "epoch_start_values"  # likewise; see ``trainer/start_hook_values.py``
 Files = dict[str, dict[str, Any]]
 

@@ -28,7 +28,6 @@ class OwnValues(SavedValues):
 
     def begin_step(self, compares_all: bool) -> None:
         """A joint step begins; see :attr:`compares_all`."""
-        self.begin_epoch()  # Lightning skips that hook when it resumes within an epoch
         self.compares_all, self.is_training, self._is_in_step, self._is_due = compares_all, True, True, True
 
     def begin_turn(self, client: int) -> None:

@@ -151,33 +151,27 @@ class SavedValues(CombinedValues):
             self.show()
 
     def after_start_hooks(self) -> None:
-        """After resuming, give restored values to the objects that the fit's start hooks have replaced."""
-        if self._pending:
-            self._drop_replaced()
-        if not self._replaced:
-            return
-        for client, (waiting, _, _) in self._pending.items():
-            waiting.update({name: value for name, value in self._loaded[client].items() if name in self._replaced})
-        below = tuple(f"{name}." for name in self._replaced)
-        self._pending_results += [each for each in self._loaded_results if f"{each[0]}.".startswith(below)]
-        self.begin_epoch()
-
-    def begin_epoch(self) -> None:
-        """After resuming, give restored values to the objects that exist by now; epoch hooks create theirs anew."""
+        """After resuming, give restored values to the objects that the fit's start hooks have created or replaced."""
         if not self._pending:
             return
+        self._drop_replaced()
         pending, self._pending = self._pending, {}
         for name, place in self.places.items():  # on_train_start may have set it
             if name not in self._shown and self._client is None and place.key and not place.is_registered:
                 self._begin[name] = place.get()
-        for client, saved in pending.items():
-            self.load_state_of(client, *saved)
+        for client, (waiting, on_host, device) in pending.items():
+            replaced = {name: value for name, value in self._loaded[client].items() if name in self._replaced}
+            self.load_state_of(client, waiting | replaced, on_host, device)
+        below = tuple(f"{name}." for name in self._replaced)
+        self._pending_results += [each for each in self._loaded_results if f"{each[0]}.".startswith(below)]
         self._place_results()
         self._pending, self._pending_results, self._loaded, self._loaded_results, self._replaced = {}, [], {}, [], set()
-        numbers = self.numbers()  # for epoch hooks, whose writes must reach the clients
-        for name in self.places.keys() - self._of_all.keys() if self._client is None else ():
-            if not self.places[name].is_in_state_dict:
-                self._of_all[name] = self._union.of(name, self._changed_first(name), numbers)
-                self._shown.pop(name, None)
+
+    def show_restored(self, *of_all_ranks: Any) -> None:
+        """:meth:`unite` for the hooks before a resumed fit's first step. What the module has loaded itself stays."""
         if self._client is None:
+            self.take_written()
+            loaded = dict(self._of_all)
+            self.unite(*of_all_ranks)
+            self._of_all |= loaded
             self.show()

@@ -72,6 +72,10 @@ class Consensus:
             settle_norms(federation, ends_epoch, iterates=not is_settled)
             bank.rows.align()
 
+    def show_restored_values(self) -> None:
+        """Combine the clients' values outside the rows, which a resumed fit restores after the model."""
+        self.federation.bank.own.show_restored(self.means_of_frozen(), *values_of_all(self.federation))
+
     def of_rows(self) -> tuple[Tensor, Tensor]:
         """The algorithm's model, with the mean of the personalized parameters, and its float buffers."""
         bank, model = self.federation.bank, self._reduce(self.federation.algorithm.consensus, self.federation.rows)

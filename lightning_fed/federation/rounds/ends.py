@@ -80,15 +80,9 @@ def finish_joint_step(federation: Federation, joint: JointBatch, is_last_round: 
     if joint.is_last_of_round:
         finish_round(federation, is_last_round)
         if federation.round == federation.epoch_start + federation.sampler.rounds_per_epoch:
-            begin_epoch(federation)
+            federation.position.begin_epoch(federation.round)
             federation.consensus.refresh(ends_epoch=True)
     federation.bank.end_step()
-
-
-def begin_epoch(federation: Federation) -> None:
-    """The next round is the first of an epoch, however many this one has had."""
-    federation.position.begin_epoch(federation.round)
-    federation.bank.own.begin_epoch()  # a resumed fit may begin with the end of an epoch
 
 
 def cut_round(federation: Federation, is_last: bool) -> None:

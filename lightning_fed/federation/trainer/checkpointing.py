@@ -21,6 +21,7 @@ from lightning_fed.federation.checkpoints.protection import protect
 from lightning_fed.federation.checkpoints.requeue import agree_with_requeues
 from lightning_fed.federation.checkpoints.saving import (
     FLAGS,
+    OF_END_HOOKS,
     OF_START_HOOKS,
     UNFROZEN,
     CheckpointWriter,
@@ -292,6 +293,7 @@ class Checkpointing:
             restore_training(self.resume, self.federation.bank, keeps_states)
             self.fit.running.published = checkpoint[METRICS_KEY]
             self.fit.running.of_start_hooks = checkpoint.get(OF_START_HOOKS, {})
+            self.fit.running.of_end_hooks = checkpoint.get(OF_END_HOOKS, {})
             for logged in self.resume.logged:
                 self.fit.running.resume(logged)
             trainer = self.fit.joint_step.module.trainer

@@ -27,7 +27,7 @@ from lightning_fed.federation.data.training_data import set_up_whole
 from lightning_fed.federation.data.visible_loader import show_minibatches
 from lightning_fed.federation.fit import Fit
 from lightning_fed.federation.rounds.consensus import warn_of_last_model
-from lightning_fed.federation.rounds.ends import begin_epoch, cut_round
+from lightning_fed.federation.rounds.ends import cut_round
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.own_metrics import OwnMetrics
 from lightning_fed.federation.trainer.checkpoint_folders import claim_folders, look_on_all_disks
@@ -145,12 +145,20 @@ class Companion(EngineCallback):
             patches.set(pl_module, "client_context", getattr(pl_module, "client_context", {}))
         # Lightning would look at the signature of `training_step` again for every batch.
         patches.set(trainer.fit_loop.epoch_loop, "_build_kwargs", self._arguments_of_step)
-        self._follow_start_hooks(trainer)
+        self._follow_epoch_hooks(trainer)
 
-    def _follow_start_hooks(self, trainer: Trainer) -> None:
+    def _follow_epoch_hooks(self, trainer: Trainer) -> None:
         owners: list[Any] = [trainer.lightning_module, *callbacks_of_user(trainer)]
         owners += [*map(type, owners)]  # the engine may have wrapped an object's hook
-        if any(is_users(getattr(each.on_train_epoch_start, "__module__", None)) for each in owners):
+
+        def has_own(*hooks: str) -> bool:
+            return any(is_users(getattr(getattr(each, hook), "__module__", None)) for each in owners for hook in hooks)
+
+        if has_own("on_train_epoch_end", "on_validation_epoch_end", "on_validation_end"):
+            from lightning_fed.federation.trainer.end_hook_values import EndHookValues
+
+            EndHookValues(self.fit, trainer)
+        if has_own("on_train_epoch_start"):
             from lightning_fed.federation.trainer.start_hook_values import StartHookValues
 
             values = StartHookValues(trainer, self.fit.running.of_start_hooks)
@@ -170,7 +178,6 @@ class Companion(EngineCallback):
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.federation.align_parameters()
-        self.federation.bank.own.begin_epoch()
         if self._before_start_hooks is not None:
             self._before_start_hooks()
 
@@ -209,7 +216,7 @@ class Companion(EngineCallback):
         warn_of_late_buffers(federation)
         warn_of_stale_averages(federation)
         warn_of_unequal_replicas(federation)
-        begin_epoch(federation)
+        federation.position.begin_epoch(federation.round)
         federation.align_parameters()
         # Else Lightning leaves out the schedulers that look at a metric, if the run was resumed in this epoch.
         trainer.fit_loop._restarting = False

@@ -61,6 +61,8 @@ class StrategyHooks(FederationFacts):
         self.fit.evaluation_data.announce_test_clients()
         self._checkpointing.end_resuming(module.trainer)
         self.federation.bank.own.after_start_hooks()
+        if module.trainer.ckpt_path is not None:
+            self.federation.consensus.show_restored_values()
         finish_epoch(self.fit.running)
         warn_of_summed_buffers(self.federation, module)
         if self._is_optimizer_state_auto:

@@ -1,0 +1,72 @@
+"""Warns if resuming loses a number that hooks have set at the end of an epoch, such as an annealed loss weight.
+
+It is not restored: a stage or a best score may stand for other changes, which no checkpoint holds either.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.checkpoints.saving import OF_END_HOOKS
+from lightning_fed.federation.fit import Fit
+from lightning_fed.step_watchers.hook_results import attribute_numbers
+
+
+class EndHookValues:
+    """A checkpoint holds the initial value of each such number, which a resumed fit must no longer have."""
+
+    def __init__(self, fit: Fit, trainer: Trainer) -> None:
+        self._fit, self._module, loop = fit, trainer.lightning_module, trainer.fit_loop
+        self._resumed, fit.running.of_end_hooks = fit.running.of_end_hooks, {}
+        self._at_start = self._numbers()
+        self._initial, self._written = self._at_start | self._resumed, {*self._resumed}
+        self._before: dict[str, float] = {}  # the hooks that are running
+        fit.patches.wrap(loop, "on_advance_end", self._run_hooks)
+        fit.patches.wrap(loop.epoch_loop.val_loop, "on_run_end", self._run_hooks)
+        if fit.running.may_publish:
+            fit.patches.wrap(trainer._checkpoint_connector, "dump_checkpoint", self._dump)
+        self._first_step = fit.patches.enter_context(Patches())
+        if self._resumed:
+            self._first_step.wrap(fit.joint_step, "end_batch", self._end_first_step)
+
+    def _numbers(self) -> dict[str, float]:
+        return attribute_numbers(self._module, {place.id for place in self._fit.federation.bank.own.places.values()})
+
+    def _run_hooks(self, run: Callable[[], Any]) -> Any:
+        self._warn()
+        with Patch(self, "_before", self._numbers()):
+            result = run()
+            self._compare()
+        return result
+
+    def _compare(self) -> dict[str, float]:
+        now = self._numbers()
+        self._written |= {name for name, old in self._before.items() if now.get(name, old) != old}
+        return now
+
+    def _dump(self, dump: Callable[..., dict[str, Any]], *args: Any, **kwargs: Any) -> dict[str, Any]:
+        checkpoint, now = dump(*args, **kwargs), self._compare()
+        changed = {
+            name: old for name, old in self._initial.items() if name in self._written and now.get(name, old) != old
+        }
+        if changed and "optimizer_states" in checkpoint:
+            checkpoint[OF_END_HOOKS] = changed
+        return checkpoint
+
+    def _end_first_step(self, end_batch: Callable[[], None]) -> None:
+        self._first_step.close()
+        self._warn()
+        end_batch()
+
+    def _warn(self) -> None:
+        """Before the first such hooks or after the first step, so that start hooks can have set the numbers again."""
+        resumed, self._resumed = self._resumed, {}
+        now = self._numbers() if resumed else {}
+        if names := [name for name, initial in resumed.items() if now.get(name) == initial == self._at_start.get(name)]:
+            rank_zero_warn(
+                f"Hooks at the end of an epoch or a validation had changed {names[:5]}. As in plain Lightning, each "
+                "starts from its initial value after resuming. If training or a metric depends on it, use a buffer."
+            )

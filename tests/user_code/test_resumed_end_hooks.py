@@ -1,0 +1,90 @@
+"""Hooks that end an epoch or a validation, in a fit that has resumed."""
+
+import warnings
+
+import pytest
+import torch
+from federations import silent_trainer
+from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
+from ranks import run_ranks
+
+from lightning_fed import FedAvgStrategy
+from lightning_fed.data import ClientLoaders
+
+
+class Counting(LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight, self.count, self.factors = torch.nn.Parameter(torch.zeros(())), 0.0, {"loss": 1.0}
+
+    def training_step(self, x, batch_idx):
+        self.count += 1
+        return self.count * self.factors["loss"] * (self.weight - x).square().mean()
+
+    def validation_step(self, x, batch_idx):
+        pass
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01)
+
+
+def halve(trainer, module):
+    module.count /= 2
+
+
+def reset(trainer, module):
+    module.count = 0.0
+
+
+def weights(folder, hook, change, devices=1, steps=(2, 4)):
+    """Of a fit with four steps per epoch, and of those that resume it."""
+    found = []
+    for path in (None, *(folder / f"step={step}.ckpt" for step in steps)):
+        callbacks = [LambdaCallback(**{hook: change})]
+        callbacks.append(ModelCheckpoint(folder, "{step}", every_n_train_steps=2, save_top_k=0 if path else -1))
+        options = {"max_epochs": 3, "val_check_interval": 2, "enable_checkpointing": True, "num_sanity_val_steps": 0}
+        data = ClientLoaders([torch.ones(1), torch.ones(4)], batch_size=1), torch.utils.data.DataLoader(torch.ones(2))
+        trainer = silent_trainer(FedAvgStrategy(), devices=devices, callbacks=callbacks, **options)
+        trainer.fit(module := Counting(), *data, ckpt_path=path)
+        found.append(module.weight.item())
+    return found
+
+
+@pytest.mark.parametrize("hook", ["on_validation_start", "on_train_epoch_end"])
+@pytest.mark.parametrize("change", [halve, reset])
+def test_a_hook_before_the_first_step_sees_and_changes_the_clients_values(hook, change, tmp_path):
+    whole, *resumed = weights(tmp_path, hook, change)
+    assert resumed == [whole] * 2
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("hook", ["on_validation_start", "on_train_epoch_start"])
+def test_it_sees_the_mean_over_all_ranks(hook, tmp_path):
+    whole, *resumed = run_ranks(2, weights, tmp_path, hook, halve, 2)[0]
+    assert resumed == [whole] * 2
+
+
+def anneal(trainer, module):
+    module.factors["loss"] /= 2
+
+
+def schedule(trainer, module, *_):
+    module.factors["loss"] = 0.5**trainer.current_epoch
+
+
+@pytest.mark.parametrize(
+    ("hook", "change", "is_lost"),
+    [
+        ("on_train_epoch_end", anneal, True),
+        ("on_validation_epoch_end", anneal, True),
+        ("on_train_epoch_start", schedule, False),
+        ("on_train_epoch_end", halve, False),
+    ],
+)
+def test_a_number_that_no_checkpoint_holds_gets_a_warning(hook, change, is_lost, tmp_path):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        whole, *resumed = weights(tmp_path, hook, change, steps=[6, 8])
+    assert [weight != whole for weight in resumed] == [is_lost] * 2
+    assert sum("starts from its initial value" in str(each.message) for each in caught) == 2 * is_lost
