@@ -44,7 +44,7 @@ def check_shardable(module: LightningModule, federation: Federation) -> None:
         is_ours = any(kind.__module__.startswith("lightning_fed.callbacks") for kind in type(callback).__mro__)
         if isinstance(callback, NEED_WHOLE_MODULES) or (is_ours and not getattr(callback, "supports_sharding", False)):
             raise ValueError(f"{type(callback).__name__} needs the whole model on one rank: remove it, {OR_WHOLE}.")
-        if isinstance(callback, ModelPruning) and callback._apply_pruning and callback.amount:
+        if isinstance(callback, ModelPruning) and will_prune(callback, trainer.max_epochs or 1):
             raise ValueError(f"ModelPruning replaces parameters that FSDP holds: remove it, {OR_WHOLE}.")
     for rule in federation.rules:
         if not rule.supports_sharding:
@@ -171,3 +171,8 @@ def sharded_state(state: Mapping[str, Any], module: nn.Module, sharding: Shardin
         name: sharding.distributed(sharding.part_of(value).contiguous(), value.shape) if name in wanted else value
         for name, value in state.items()
     }
+
+
+def will_prune(callback: ModelPruning, max_epochs: int) -> bool:
+    settings, epochs = (callback._apply_pruning, callback.amount), range(max(max_epochs, 1))
+    return any(all(each(epoch) if callable(each) else each for each in settings) for epoch in epochs)
