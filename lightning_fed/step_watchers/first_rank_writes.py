@@ -1,13 +1,15 @@
-"""Notices a buffer that only the first rank's steps write, which DDP would broadcast to the others."""
+"""Notices state that only the first rank's steps write, such as a buffer, which DDP would broadcast to the others."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from types import FunctionType
 from typing import Any
 
 import torch
 
-from lightning_fed._lightning import rank_zero_warn
+from lightning_fed._lightning import LightningModule, rank_zero_only, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 
 
@@ -47,3 +49,23 @@ def watch_first_rank_writes(federation: Any, patches: Patches) -> None:
             )
 
     own.wrap(federation, "agree_on_rows", compare)
+
+
+def watch_first_rank_methods(local: Any, patches: Patches) -> None:
+    """Warn if a ``rank_zero_only`` method of the module assigns a tensor attribute in a client's turn."""
+    module, skipping = local.module, rank_zero_only(id).__code__
+
+    def run(name: str, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        before, result = dict(vars(module)), method(*args, **kwargs)
+        for key, value in vars(module).items() if local.part is not None else ():
+            if torch.is_tensor(value) and value is not before.get(key, value):
+                rank_zero_warn(
+                    f"{name} changes {key!r} in a training step, but rank_zero_only skips it for the clients of other "
+                    "ranks. If training reads that value, remove the decorator."
+                )
+        return result
+
+    members = {name: each for kind in reversed(type(module).__mro__) for name, each in vars(kind).items()}
+    for name, member in members.items():
+        if type(member) is FunctionType and member.__code__ is skipping and not hasattr(LightningModule, name):
+            patches.wrap(module, name, partial(run, name))

@@ -8,6 +8,7 @@ from federations import silent_trainer
 from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch.callbacks import EarlyStopping
 from lightning.pytorch.loggers.logger import DummyLogger
+from lightning.pytorch.utilities import rank_zero_only
 from ranks import run_ranks
 from torch.utils.data import DataLoader
 from torchmetrics.classification import BinaryAUROC
@@ -287,3 +288,55 @@ def losses_at_validation(devices):
 @pytest.mark.integration
 def test_a_value_of_steps_and_epochs_has_its_own_name_in_validation():
     assert run_ranks(2, losses_at_validation, 2) == [pytest.approx(losses_at_validation(1))] * 2
+
+
+class DependsOnRanks(FollowsStepValue):
+    def on_fit_start(self):
+        self.target, self.penalty = torch.zeros(()), {"alpha": 1.0}
+
+    @rank_zero_only
+    def find_target(self, x):
+        self.target = x.mean()
+
+    @rank_zero_only
+    def report(self, x):
+        self.shape = x.shape
+
+    def on_train_batch_start(self, x, batch_idx):
+        self.report(x)
+        self.find_target(x)
+
+    def validation_step(self, x, batch_idx):
+        self.last = x.mean()
+        self.log("quiet", self.last, sync_dist=True)
+        self.log("score", self.last, on_step=True, sync_dist=True)
+
+    def on_train_epoch_end(self):
+        self.penalty["alpha"] += 1 + self.last
+
+
+def warnings_of_ranks(devices):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer, data = silent_trainer(FedAvgStrategy(num_clients=2), devices=devices, max_epochs=1), torch.arange(4.0)
+        trainer.fit(DependsOnRanks("epoch"), DataLoader(data), DataLoader(data))
+    return " ".join(str(each.message) for each in caught)
+
+
+@pytest.mark.integration
+def test_values_that_cover_one_rank_are_named():
+    of_one, of_two = warnings_of_ranks(1), run_ranks(2, warnings_of_ranks, 2)[0]
+    for words in ("find_target changes 'target'", "logs 'score' with on_step", "has set 'penalty.alpha' to different"):
+        assert words in of_two and words not in of_one
+    assert "report changes" not in of_two
+
+
+@pytest.mark.parametrize(("limit", "warns"), [(0, False), (1, True), (2, False)])
+def test_a_rate_that_only_one_client_sets(limit, warns, recwarn):
+    class Cutting(FollowsStepValue):
+        def on_train_batch_end(self, outputs, x, batch_idx):
+            self.optimizers().param_groups[0]["lr"] *= 0.5 if x > limit else 1
+
+    data = ClientLoaders([DataLoader(torch.full((2,), value)) for value in (2.0, 1.0)])
+    silent_trainer(FedAvgStrategy(), max_epochs=1).fit(Cutting("epoch"), data)
+    assert any("sets different learning rates" in str(each.message) for each in recwarn) == warns

@@ -69,11 +69,12 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
             watch_unseen_writes(trainer, federation, patches)
         if federation.layout.num_hosts > 1:
             from lightning_fed.federation.checks.collectives import watch_collectives
-            from lightning_fed.step_watchers.first_rank_writes import watch_first_rank_writes
+            from lightning_fed.step_watchers.first_rank_writes import watch_first_rank_methods, watch_first_rank_writes
             from lightning_fed.step_watchers.hook_results import watch_hook_results
 
             watch_hook_results(module, federation.ranks.site.gather_plain, patches)
             watch_first_rank_writes(federation, patches)
+            watch_first_rank_methods(hooks.local, patches)
             watch_collectives(hooks.local, patches)
             watch_world_size(trainer, "A training step or its hook", lambda: hooks.local.part is not None, patches)
         if federation.sharding.size == 1:

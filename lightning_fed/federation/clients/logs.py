@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 from torchmetrics import Metric
 
-from lightning_fed._lightning import LightningModule, extract_batch_size
+from lightning_fed._lightning import LightningModule, extract_batch_size, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.module_state.tensor_subclasses import whole_of
 from lightning_fed.second_pass import ignore_log
@@ -157,6 +157,7 @@ class ClientLogs:
     batch_size: int | None = field(default=None, init=False)
     also_into: Logs | None = field(default=None, init=False)
     loaders_of: dict[str, set[str]] = field(default_factory=dict, kw_only=True)
+    warns_of_synced_steps: bool = field(default=False, init=False)
     read_from_others: set[str] = field(default_factory=set, init=False)
 
     def __post_init__(self) -> None:
@@ -232,6 +233,12 @@ class ClientLogs:
         if add_dataloader_idx and "/dataloader_idx_" in name:
             raise ValueError(
                 f"self.log({name!r}): the dataloader index is appended automatically. Remove it from the name."
+            )
+        if on_step and sync_dist and self.warns_of_synced_steps:
+            self.warns_of_synced_steps = False
+            rank_zero_warn(
+                f"An evaluation step logs {name!r} with on_step=True and sync_dist=True, but step values cover only "
+                "the first rank, since ranks may have unequal numbers of minibatches. Epoch values cover all ranks."
             )
         self.batch_size = batch_size or self.batch_size
         value = whole_of(value)  # such as the norm of a sharded gradient

@@ -59,6 +59,7 @@ class Evaluation:
         self._steps = ClientSteps(federation, module)
         self._metrics = self._steps.metrics
         self.logs = ClientLogs(module, on_step=False, on_epoch=True, loaders_of=self._steps.loaders_of)
+        self.logs.warns_of_synced_steps = federation.ranks.site.world_size > 1
         self._global_values = GlobalModelValues(module, self.logs)
         self._splits_global_values = (
             federation.policy.evaluate == "consensus" and not federation.algorithm.hides_clients

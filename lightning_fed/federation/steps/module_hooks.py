@@ -44,7 +44,7 @@ class ModuleHooks:
         self.schedulers = SchedulerUpdate(local)
         self._pending: set[int] = set()  # clients whose `on_train_batch_start` runs just before their step
         self._arguments: tuple[Any, ...] = ()
-        self._rates_of_hooks: dict[str, set[tuple[float, ...]]] = {}  # set after clients' updates in this joint step
+        self._rates_of_hooks: dict[str, set[tuple[float, ...]]] = {}  # set after this step's updates; () for none
         self._waiting: list[tuple[Any, ClientBatch]] = []  # the outputs of steps whose gradients are being exchanged
         self.is_stepping = False
 
@@ -158,8 +158,8 @@ class ModuleHooks:
             self._note_rates(END, before)
 
     def _note_rates(self, hook: str, before: tuple[float, ...]) -> None:
-        if (after := self.local.rates()) != before:
-            self._rates_of_hooks.setdefault(hook, set()).add(after)
+        if (after := self.local.rates()) != before or not self.schedulers.ends_early():
+            self._rates_of_hooks.setdefault(hook, set()).add(after if after != before else ())
 
     def end_after_exchange(self) -> None:
         """The joint step is over. If clients share one model, each hook finds it as that step has left it."""

@@ -82,7 +82,7 @@ def is_elementwise(optimizer: Optimizer) -> bool:
 def stacking_problem(optimizer: Optimizer) -> str | None:
     """Why stepping two clients' stacked parameters differs from stepping each client, as with LAMB; else None."""
     templates = [
-        [*{each.shape: each.detach().expand(2, *each.shape) for each in group["params"]}.values()]
+        [*{x.shape: x.detach().expand(2, *x.shape) for x in group["params"] if x.is_floating_point()}.values()]
         for group in optimizer.param_groups
     ]
     try:

@@ -97,7 +97,7 @@ class RateCallback:
 
     def _stores(self) -> list[Place]:
         """Not the objects of the module, the optimizers and the Trainer's schedulers, which have their own rules."""
-        schedulers = [config.scheduler for config in self._local.module.trainer.lr_scheduler_configs]
+        schedulers = [config.scheduler for config in self._local.module.trainer.strategy.lr_scheduler_configs]
         skipped = {*map(id, (*self._groups(), *schedulers)), *self._own.detector.common}
         return [*stores_in(self._name, self._callback, skipped)]
 
