@@ -176,6 +176,8 @@ def checks_for(p, rng=None):
     applies["moved"] = applies["resume"] and applies["ranks"] and p.get("save") not in SHORTER
     applies["moved"] &= "sample_privacy" not in p  # which excludes vectorized clients
     applies["rewritten"] = "rewrite" in p and not {*p} & CHANGED_BY.get(p["rewrite"], set())
+    if (p.get("rewrite"), p.get("sampler"), p.get("data")) == ("second_fit", "generator", "loaders"):
+        applies["rewritten"] = False  # a new pass draws from the program's generator, which a data module seeds again
     applies["sharded"] = applies["ranks"] and p["strategy"] in ("fedavg", "diloco", "gossip", "dfedsam")
     applies["sharded"] &= not FAIL_IF_SHARDED & {*p}
     applies["sites"] = applies["ranks"]

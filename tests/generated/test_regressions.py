@@ -23,6 +23,10 @@ SKIPS = {"strategy": "fedavg", "data": "loaders", "shuffle": True, "seed": 19, "
 FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "callback", "finetuning": True}
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 PROGRAMS = {
+    "a second fit continues a stream's pass": (
+        "rewritten",
+        {"strategy": "econtrol", "stream": True, "data": "loaders", "unequal": 80, "rewrite": "second_fit"},
+    ),
     "the saved head leaves out new clients": ("observers", NEW_CLIENT),
     "saved local buffers leave them out": ("observers", NEW_CLIENT | {"batchnorm": True, "float_buffers": "local"}),
     "SAM rewinds a late first write to weights": (

@@ -144,6 +144,8 @@ class SourceSetup:
             )
         reloads = trainer.reload_dataloaders_every_n_epochs  # type: ignore[attr-defined]
         self._may_have_grown = self._may_grow and not reloads
+        has_open_passes = self.horizon.needs_length and work.local_steps is not None
+        self._continues_passes = has_open_passes and resumed is None and not reloads  # in a further fit
         self.saved: dict[str, Any] | None = None  # kind and sizes, if the same loaders continue
         self.positions: dict[int, dict[str, Any]] = {}
         if resumed is not None:
@@ -267,6 +269,8 @@ class SourceSetup:
             if size and not (self._may_have_grown and size["per_pass"] and is_stateless):
                 return size
         size = measure(feed, self.horizon, READ_AHEAD_BYTES // num_feeds)
+        if self._continues_passes and (earlier := self.positions.get(feed.clients.start)):
+            feed.source.return_to(earlier)
         feed.source.pause()
         return size
 

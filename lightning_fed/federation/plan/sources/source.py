@@ -259,6 +259,12 @@ class Source:
         elif state["index"] and self.first_digest() == state["digests"].get(0):
             self._skip(state["index"])
 
+    def return_to(self, state: dict[str, Any]) -> None:
+        """After counting a new pass, go on in the one that ``state`` has left open, if the loader can repeat it."""
+        if state["index"] and not (self.has_memory or state["has_memory"] or isinstance(self.loader, Iterator)):
+            self.restart()
+            self.follow(state, continues=True)
+
     def _seek(self) -> None:
         state = self._saved
         if state is None:
