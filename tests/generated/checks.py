@@ -92,6 +92,7 @@ CHANGED_BY = {
     "second_fit": {"max_steps", "early_stopping", "swa", "averaging", "pruning", "scheduler", "warm_up_by_hand"}
     | {
         "decays_in_step",
+        "decays_in_update",
         "decays_at_last_batch",
         "second_scheduler",
         "foreign_scheduler",
@@ -136,6 +137,13 @@ def without_observed_steps(p):
     return without(p, *OF_STRATEGY, "argument", "compressor") | {"strategy": "fedavg"}
 
 
+def reorders_in_second_fit(p):
+    """It loads the data again, as in Lightning, and the new pass draws another order."""
+    is_counted_again = {"stream", "shuffle"} <= {*p} and {"overfit_batches", "limit_train_batches"} & {*p}
+    reloads_sooner = {"stream", "sampler"} & {*p} and p.get("reload_dataloaders_every_n_epochs") == 2
+    return is_counted_again or reloads_sooner or (p.get("sampler"), p.get("data")) == ("generator", "loaders")
+
+
 def checks_for(p, rng=None):
     """The checks that apply to a program; with a generator, a sample of the costly ones."""
     applies = {
@@ -176,8 +184,7 @@ def checks_for(p, rng=None):
     applies["moved"] = applies["resume"] and applies["ranks"] and p.get("save") not in SHORTER
     applies["moved"] &= "sample_privacy" not in p  # which excludes vectorized clients
     applies["rewritten"] = "rewrite" in p and not {*p} & CHANGED_BY.get(p["rewrite"], set())
-    if (p.get("rewrite"), p.get("sampler"), p.get("data")) == ("second_fit", "generator", "loaders"):
-        applies["rewritten"] = False  # a new pass draws from the program's generator, which a data module seeds again
+    applies["rewritten"] &= not (p.get("rewrite") == "second_fit" and reorders_in_second_fit(p))
     applies["sharded"] = applies["ranks"] and p["strategy"] in ("fedavg", "diloco", "gossip", "dfedsam")
     applies["sharded"] &= not FAIL_IF_SHARDED & {*p}
     applies["sites"] = applies["ranks"]
@@ -476,7 +483,8 @@ class Trial(RankChecks):
             raise Skipped("the rewritten program has warned that its hook gives all clients a rounded mean")
         if "uses_next_rate" in self.p and any("before the scheduler's step" in text for text in run.warnings):
             raise Skipped("the rewritten program has warned that its hook sees the earlier rate")
-        compare_weights(run, expected.weights, 1e-8 if "precision" not in self.p else 0.01)
+        with unless_warned(run, *["Fine-tuning also"] * (self.p.get("rewrite") == "second_fit")):  # after the first
+            compare_weights(run, expected.weights, 1e-8 if "precision" not in self.p else 0.01)
 
     def traced(self):
         return self.vectorized(compile_clients="trace")

@@ -23,6 +23,10 @@ SKIPS = {"strategy": "fedavg", "data": "loaders", "shuffle": True, "seed": 19, "
 FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "callback", "finetuning": True}
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 PROGRAMS = {
+    "a progress bar after the only full cohort": (
+        "observers",
+        {"strategy": "fedamd", "unequal": 6, "cohort_size": 2, "enable_progress_bar": True},
+    ),
     "a second fit continues a stream's pass": (
         "rewritten",
         {"strategy": "econtrol", "stream": True, "data": "loaders", "unequal": 80, "rewrite": "second_fit"},
@@ -746,6 +750,8 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"strategy": "gossip", "observes_range": True, "participation": True}, "is infinite, as at", True),
         ({"strategy": "gossip", "observes_range": True, "causal_mask": True}, "is infinite, as at", False),
         ({"strategy": "hyperfl", "teacher": True, "new_clients": 1}, "Fine-tuning also changes", True),
+        ({"strategy": "fedavg-ft", "clips_by_history": True}, "Fine-tuning also changes", True),
+        ({"strategy": "fedavg-ft", "collects": True}, "Fine-tuning also changes", False),
         ({"teacher": True}, "keeps its own", False),
         *(({"strategy": name, "rate_by_loss": True}, "at different learning rates", True) for name in DIVIDES_BY_RATE),
         *(({"strategy": name, "rate_by_step": True}, "at different learning rates", False) for name in DIVIDES_BY_RATE),

@@ -10,10 +10,13 @@ from typing import Any
 
 from torch.compiler import is_compiling
 
+from lightning_fed._lightning import PACKAGE
 from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.sources.sizes import ENDLESS
 from lightning_fed.module_state.shared_values import is_users
+
+PROGRESS_BAR = f"{PACKAGE}.callbacks.progress.progress_bar"
 
 
 class EpochLength:
@@ -21,15 +24,19 @@ class EpochLength:
 
     def __init__(self, federation: Federation, trainer: Any, patches: Patches) -> None:
         self._federation, self._trainer = federation, trainer
-        self._has_epoch = self._is_starting = False
+        self._has_total = self._has_epoch = self._is_starting = False
         self._known: dict[int, int] = {}  # of the current epoch, by its number
         base = type(trainer)
 
         def num_training_batches(trainer: Any) -> Any:
             steps = base.num_training_batches.fget(trainer)
             may_differ = (steps == inf or not is_compiling()) and "sampler" in vars(federation)
-            is_asked = may_differ and is_users(sys._getframe(1).f_globals.get("__name__", ""))
-            return self.shown(steps) if is_asked else steps
+            if not may_differ:
+                return steps
+            if (reader := sys._getframe(1).f_globals.get("__name__", "")) == PROGRESS_BAR:
+                self._has_total |= steps != inf  # Lightning's rich bar fails if a later epoch has none
+                return self.steps() if self._has_total and steps == inf else steps
+            return self.shown(steps) if is_users(reader) else steps
 
         patches.override(trainer, num_training_batches=property(num_training_batches))
         patches.wrap(trainer.fit_loop, "on_advance_start", self._start_epoch)

@@ -15,6 +15,7 @@ from lightning_fed.checks import check_counts, check_counts_or, check_numbers, g
 from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.checks.settings import check_undecided
 from lightning_fed.federation.clients.models import Model
+from lightning_fed.federation.clients.places import CONTENTS
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.phases import MAIN, Phase
 from lightning_fed.strategies.server.server import ServerStrategy
@@ -128,6 +129,9 @@ class PersonalizedStrategy(ServerStrategy):
         return np.arange(first if is_due(self, self.personalize_every, round) else num_clients, num_clients)
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
+        if self.fine_tunes_all and self.adapted_in >= 0 and self.round == self.federation.epoch_start:
+            self.bank.own.take_written()  # a collection that no epoch hook has emptied may be a history that steps read
+            self._warn_of_changes([name.removesuffix(CONTENTS) for name in self.bank.own.results()])
         if self.adapted_in >= 0 and self.is_adapted and not is_due(self, self.personalize_every, self.round - 1):
             self.adapted_in = -1  # that round was the last one of a shorter fit
         super().start_round(rows, buffers, exchange)
@@ -153,7 +157,10 @@ class PersonalizedStrategy(ServerStrategy):
                 "Fine-tuning also consumes minibatches of a stream, so later rounds read other ones, depending on how "
                 "often clients are fine-tuned. Use map-style datasets, or personalize_every='end'."
             )
-        if self.adapts and (names := self.bank.own.running_state()):
+        self._warn_of_changes(self.bank.own.running_state())
+
+    def _warn_of_changes(self, names: list[str]) -> None:
+        if self.adapts and names:
             rank_zero_warn(
                 f"Fine-tuning also changes {names[:3]}, which a client keeps, so later results depend on how "
                 "often clients are fine-tuned. Keep such state in buffers, or fine-tune only after the last round "
