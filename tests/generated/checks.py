@@ -483,7 +483,7 @@ class Trial(RankChecks):
             raise Skipped("the rewritten program has warned that its hook gives all clients a rounded mean")
         if "uses_next_rate" in self.p and any("before the scheduler's step" in text for text in run.warnings):
             raise Skipped("the rewritten program has warned that its hook sees the earlier rate")
-        with unless_warned(run, *["Fine-tuning also"] * (self.p.get("rewrite") == "second_fit")):  # after the first
+        with unless_warned(run, *["Fine-tuning"] * (self.p.get("rewrite") == "second_fit")):  # after the first
             compare_weights(run, expected.weights, 1e-8 if "precision" not in self.p else 0.01)
 
     def traced(self):

@@ -752,6 +752,13 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"strategy": "hyperfl", "teacher": True, "new_clients": 1}, "Fine-tuning also changes", True),
         ({"strategy": "fedavg-ft", "clips_by_history": True}, "Fine-tuning also changes", True),
         ({"strategy": "fedavg-ft", "collects": True}, "Fine-tuning also changes", False),
+        *(
+            ({"strategy": "fedavg-ft", key: True}, "Fine-tuning counts", True)
+            for key in ("rate_by_step", "reads_logs", "decays_in_step", "decays_in_update", "ramps")
+        ),
+        ({"strategy": "fedper", "new_clients": 1, "factor": "ramp"}, "Fine-tuning counts", True),
+        ({"strategy": "fedper", "rate_by_step": True}, "Fine-tuning counts", False),
+        ({"strategy": "fedavg-ft", "scheduler": "epochs", "log_train": True}, "Fine-tuning counts", False),
         ({"teacher": True}, "keeps its own", False),
         *(({"strategy": name, "rate_by_loss": True}, "at different learning rates", True) for name in DIVIDES_BY_RATE),
         *(({"strategy": name, "rate_by_step": True}, "at different learning rates", False) for name in DIVIDES_BY_RATE),

@@ -33,8 +33,17 @@ def watch_schedules(federation: Federation, trainer: Trainer, is_sized: Callable
     least, most = pooled_steps(federation, epochs)
     if trainer.max_steps >= 0 or least <= 1.3 * steps:
         return
+
+    def report(reader: str) -> None:
+        if not is_sized():
+            rank_zero_warn(
+                f"{reader} reads global_step. Clients step together, so this fit has about {steps} Trainer "
+                f"steps, while epochs * len(loader) is about {most}. If a schedule or a threshold depends on it, "
+                "scale that with trainer.estimated_stepping_batches, or limit the fit by max_steps."
+            )
+
     if not trainer.lightning_module._compiler_ctx:
-        watch_step_reads(trainer, steps, most, is_sized, patches)
+        watch_step_reads(trainer, report, patches)
     if federation.policy.schedule_by != "client_steps" and not has_warned:
         warn_of_stored_length(federation, trainer.lightning_module, epochs, steps)
 

@@ -9,43 +9,31 @@ from typing import Any
 
 import torch
 
-from lightning_fed._lightning import LightningModule, Trainer, rank_zero_warn
+from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.module_state.shared_values import is_users
 
-OF_MODULE: Any = vars(LightningModule)["global_step"].fget.__code__
 
-
-def watch_step_reads(trainer: Trainer, steps: int, pooled: int, is_sized: Callable[[], bool], patches: Patches) -> None:
-    """Warn after the first training batch in which user code reads ``global_step``.
-
-    Args:
-        trainer: whose fit.
-        steps: the fit's Trainer steps, at most.
-        pooled: the steps of all clients together.
-        is_sized: tells whether the program has asked for the fit's length.
-        patches: that last until the fit ends.
-    """
+def watch_step_reads(trainer: Trainer, report: Callable[[str], None], patches: Patches) -> None:
+    """After the first training batch in which user code reads ``global_step``, report the name of its function."""
     base: Any = type(trainer)
     own, readers, loop = patches.enter_context(Patches()), list[str](), trainer.fit_loop.epoch_loop
 
     def global_step(self: Trainer) -> Any:
         if torch.compiler.is_compiling():
             return base.global_step.fget(self)
-        frame = sys._getframe(2 if sys._getframe(1).f_code is OF_MODULE else 1)
+        frame = sys._getframe(1)
+        while frame.f_code.co_name == "global_step" and frame.f_back:  # the module's property, or another watcher's
+            frame = frame.f_back
         is_in_batch = self.training and loop.batch_progress.total.ready > loop.batch_progress.total.completed
         if is_in_batch and not readers and is_users(frame.f_globals.get("__name__", "")):
             readers.append(frame.f_code.co_name)
         return base.global_step.fget(self)
 
     def after_batch(on_advance_end: Callable[..., None], *args: Any) -> None:
-        if readers and not is_sized():
-            rank_zero_warn(
-                f"{readers[0]} reads global_step. Clients step together, so this fit has about {steps} Trainer "
-                f"steps, while epochs * len(loader) is about {pooled}. If a schedule or a threshold depends on it, "
-                "scale that with trainer.estimated_stepping_batches, or limit the fit by max_steps."
-            )
-        if readers:
+        if readers and readers[0]:
+            report(readers[0])
+            readers[0] = ""  # a later wrapper may go on calling this one
             own.close()
         on_advance_end(*args)
 

@@ -63,6 +63,12 @@ class EpochLength:
                     "number. Use trainer.is_last_batch for a client's end, or set local_steps.",
                     stacklevel=1,
                 )
+        elif not is_compiling() and fit.is_within_joint_step and self._federation.phases[-1].after_mix:
+            warnings.warn(
+                "Fine-tuning counts in the number of minibatches in an epoch, which a step or its hook reads. So a "
+                "schedule that divides by that number depends on how often clients are fine-tuned.",
+                stacklevel=1,
+            )
         return self.steps() if steps == inf else steps
 
     def steps(self) -> float:

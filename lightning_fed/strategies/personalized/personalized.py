@@ -18,6 +18,7 @@ from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.clients.places import CONTENTS
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.phases import MAIN, Phase
+from lightning_fed.strategies.personalized.fine_tuning_effects import FineTuningEffects
 from lightning_fed.strategies.server.server import ServerStrategy
 
 
@@ -185,6 +186,8 @@ class PersonalizedStrategy(ServerStrategy):
                 "Fine-tuning counts as steps for max_steps and per-step schedulers, so the global model depends on how "
                 "often clients are fine-tuned for evaluation. Limit and schedule by epoch, or set personalize_every."
             )
+        elif self.adapts and (self.personalize_every != "end" or self.adapted_in >= 0):
+            FineTuningEffects(self.fit, trainer)
         if self.adapted_in >= 0:
             self._warn_of_running_state()
         has_state = self.bank.num_shared < self.bank.rows.width or self.extra_models or not self.sends_model

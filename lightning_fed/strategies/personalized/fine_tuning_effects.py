@@ -1,0 +1,74 @@
+"""Notices hand-written schedules that fine-tuning advances, so that evaluation changes the global model."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed._lightning.patches import Patches
+from lightning_fed.federation.checks.step_reads import watch_step_reads
+from lightning_fed.federation.fit import Fit
+from lightning_fed.federation.rounds.ends import first_phase_after_mix
+from lightning_fed.federation.steps.idle_ranks import numbers_in
+from lightning_fed.federation.steps.own_metrics import ClientMetrics
+from lightning_fed.module_state.shared_values import is_users
+from lightning_fed.step_watchers.hook_results import attribute_numbers
+
+MAX_COMPARISONS = 8
+
+
+class FineTuningEffects:
+    """Warns once: of a read of ``global_step`` or of an epoch's training metric, or of a setting that steps change."""
+
+    def __init__(self, fit: Fit, trainer: Trainer) -> None:
+        self._fit, self._federation, self._trainer = fit, fit.federation, trainer
+        self._has_warned, self._comparisons = False, 0
+        if not trainer.lightning_module._compiler_ctx:
+            watch_step_reads(trainer, lambda reader: self._warn(f"global_step, which {reader} reads"), fit.patches)
+        fit.patches.wrap(trainer.fit_loop.epoch_loop, "advance", self._step)
+        fit.patches.wrap(trainer.fit_loop, "on_advance_end", self._end_epoch)
+
+    def _step(self, advance: Callable[..., None], *args: Any) -> None:
+        federation = self._federation
+        is_due = self._comparisons < MAX_COMPARISONS and federation.joint_index and not self._has_warned
+        if not (is_due and first_phase_after_mix(federation)):
+            return advance(*args)
+        index, before = federation.joint_index, self._settings()
+        advance(*args)
+        # Not after the round's last step, with which epoch schedules advance.
+        if federation.joint_index > index and federation.phases[federation.position.joint_batch.phase].after_mix:
+            self._comparisons += 1
+            for name in (name for name, now in self._settings().items() if abs(before.get(name, now) - now) > 0):
+                self._warn(f"{name}, which each step changes")
+
+    def _settings(self) -> dict[str, float]:
+        """The numbers of the module and the optimizers that are common to all clients."""
+        bank = self._federation.bank
+        found = attribute_numbers(self._trainer.lightning_module, {place.id for place in bank.own.places.values()})
+        for number, group in enumerate(numbers_in(bank.training.entries.hyperparameters())):
+            found |= {f"{key} of group {number}": value for key, value in group.items() if isinstance(value, float)}
+        return found
+
+    def _end_epoch(self, run_hooks: Callable[[], None]) -> None:
+        read, logged = set[str](), {name + end for name in self._fit.running.logs.entries for end in ("", "_epoch")}
+
+        def callback_metrics(trainer: Trainer) -> dict[str, Any]:
+            metrics = trainer._logger_connector.callback_metrics
+            return ClientMetrics(metrics, {}, read) if is_users(sys._getframe(1).f_globals.get("__name__")) else metrics
+
+        with Patches() as patches:
+            if logged and not self._has_warned:
+                patches.override(self._trainer, callback_metrics=property(callback_metrics))
+            run_hooks()
+        for name in sorted(logged & {*read, *(config.monitor for config in self._trainer.lr_scheduler_configs)}):
+            self._warn(f"the training metric {name!r}, which a hook or a scheduler reads")
+
+    def _warn(self, what: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            rank_zero_warn(
+                f"Fine-tuning counts as steps for {what}. If training depends on that, the global model depends on "
+                "how often clients are fine-tuned. Schedule by epoch, or set personalize_every='end'."
+            )
