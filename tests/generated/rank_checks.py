@@ -22,6 +22,7 @@ OF_SITES = "Steps set the learning rate", "Each site computes", UNEQUAL_WRITES
 OF_FAULT_TOLERANCE = (
     *(f"With on_peer_loss='drop', {words}" for words in ("every client", "evaluate=", "the module", "ranks differ")),
     "With on_peer_loss='drop', MoDeST calls",
+    "should_stop was set only",
     "epoch ",  # that has ended within a round
 )
 

@@ -4,9 +4,11 @@ from unittest import mock
 
 import pytest
 import torch
+from lightning.pytorch.callbacks import ModelPruning
 from ranks import run_ranks
 from torch.testing import assert_close
 
+from lightning_fed.features.sharding.module import will_prune
 from tests.generated.checks import Trial
 from tests.generated.fits import fit
 from tests.generated.module import Classifier
@@ -841,6 +843,11 @@ def test_a_step_stops_an_idle_site_too(worker, check):
 def test_sharding_refuses_pruning_before_the_first_step(worker):
     verdict = worker.check({"strategy": "fedavg", "pruning": "masks"}, ["sharded"])["sharded"]
     assert verdict.kind == "sharding refuses it", verdict
+
+
+def test_sharding_accepts_a_pruning_schedule_that_starts_after_the_fit():
+    callback = ModelPruning("l1_unstructured", amount=lambda epoch: 0.5 if epoch == 3 else None)
+    assert will_prune(callback, 4) and not will_prune(callback, 3)
 
 
 def drifts(key, folder):

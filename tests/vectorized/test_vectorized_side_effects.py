@@ -567,3 +567,13 @@ def test_a_warning_in_lightnings_format_is_no_output(vectorized):
 
     fit(warns, 4)
     assert sum(vectorized) == 20
+
+
+def test_a_frozen_integer_parameter_stays_vectorized(vectorized):
+    class Indexed(Program):
+        def __init__(self, body):
+            super().__init__(body)
+            self.species = torch.nn.Parameter(torch.arange(3), requires_grad=False)
+
+    assert_as_sequential(lambda self, loss, *_: loss * self.species[2], module=Indexed)
+    assert max(vectorized) > 1

@@ -270,7 +270,9 @@ class SourceSetup:
                 return size
         size = measure(feed, self.horizon, READ_AHEAD_BYTES // num_feeds)
         if self._continues_passes and (earlier := self.positions.get(feed.clients.start)):
-            feed.source.return_to(earlier)
+            is_same = self.federation.sources is not None and size in self.federation.sources.sizes[number : number + 1]
+            if is_same and earlier["index"] != size["per_pass"]:
+                feed.source.return_to(earlier)
         feed.source.pause()
         return size
 

@@ -219,6 +219,8 @@ class Checkpointing:
             from lightning_fed.federation.trainer.start_hook_values import current_values
 
             checkpoint[OF_START_HOOKS] = current_values(self.fit.running, self.federation.bank.own.places.values())
+        if self.fit.running.of_end_hooks and self.fit.running.may_publish:
+            checkpoint[OF_END_HOOKS] = self.fit.running.of_end_hooks
         if self._is_cut:
             checkpoint[WAS_CUT] = True
         if self.fit.is_within_joint_step:

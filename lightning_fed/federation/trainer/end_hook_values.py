@@ -10,7 +10,6 @@ from typing import Any
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed._lightning.patches import Patch, Patches
-from lightning_fed.federation.checkpoints.saving import OF_END_HOOKS
 from lightning_fed.federation.fit import Fit
 from lightning_fed.step_watchers.hook_results import attribute_numbers
 
@@ -23,11 +22,10 @@ class EndHookValues:
         self._resumed, fit.running.of_end_hooks = fit.running.of_end_hooks, {}
         self._at_start = self._numbers()
         self._initial, self._written = self._at_start | self._resumed, {*self._resumed}
-        self._before: dict[str, float] = {}  # the hooks that are running
+        self._before: dict[str, float] = {}  # while such hooks run
         fit.patches.wrap(loop, "on_advance_end", self._run_hooks)
         fit.patches.wrap(loop.epoch_loop.val_loop, "on_run_end", self._run_hooks)
-        if fit.running.may_publish:
-            fit.patches.wrap(trainer._checkpoint_connector, "dump_checkpoint", self._dump)
+        fit.patches.wrap(trainer._checkpoint_connector, "dump_checkpoint", self._dump)
         self._first_step = fit.patches.enter_context(Patches())
         if self._resumed:
             self._first_step.wrap(fit.joint_step, "end_batch", self._end_first_step)
@@ -42,19 +40,15 @@ class EndHookValues:
             self._compare()
         return result
 
-    def _compare(self) -> dict[str, float]:
+    def _compare(self) -> None:
         now = self._numbers()
         self._written |= {name for name, old in self._before.items() if now.get(name, old) != old}
-        return now
+        initial = {name: old for name, old in self._initial.items() if name in self._written}
+        self._fit.running.of_end_hooks = {name: old for name, old in initial.items() if now.get(name, old) != old}
 
-    def _dump(self, dump: Callable[..., dict[str, Any]], *args: Any, **kwargs: Any) -> dict[str, Any]:
-        checkpoint, now = dump(*args, **kwargs), self._compare()
-        changed = {
-            name: old for name, old in self._initial.items() if name in self._written and now.get(name, old) != old
-        }
-        if changed and "optimizer_states" in checkpoint:
-            checkpoint[OF_END_HOOKS] = changed
-        return checkpoint
+    def _dump(self, dump: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._compare()  # one of the hooks may be saving
+        return dump(*args, **kwargs)
 
     def _end_first_step(self, end_batch: Callable[[], None]) -> None:
         self._first_step.close()
