@@ -186,7 +186,7 @@ def test_ggeur_draws_only_the_means_of_other_holders():
 FIXED = torch.tensor([[0.6, 0, 0.8, 0], [0, 1, 0, 0], [-0.8, 0, 0, 0.6]], dtype=torch.float64)
 
 
-def fedloge(problem, mask_absent=True):
+def fedloge(problem, mask_absent=True, new_clients=0):
     def loss(w, inputs, labels):
         h, _, V, c = network(w, problem.normalized(inputs))
         L, bias = w[P:-CLASSES].view(CLASSES, HIDDEN), w[-CLASSES:]
@@ -210,7 +210,8 @@ def fedloge(problem, mask_absent=True):
             y[i] = train(problem.initial.receive(x, shared), i, round, 1, trains=~shared)
         trained |= {*problem.cohort(round)}
         W, b = head_of(x.weights)
-        mean = problem.average(y, np.full(len(y), 1 / len(y))).receive(x, shared)
+        n = len(y) - new_clients
+        mean = problem.average(y[:n], np.full(n, 1 / n)).receive(x, shared)
         seen["global"].append(with_head(mean, 1.7 * W / np.linalg.norm(W, axis=1)[:, None], b))
         seen["evaluated"].append([local(model.receive(x, shared), i) for i, model in enumerate(y)])
     return seen
@@ -219,7 +220,8 @@ def fedloge(problem, mask_absent=True):
 def test_fedloge(monkeypatch, check_algorithm):
     monkeypatch.setattr("lightning_fed.strategies.collapse.fedloge.sparse_etf", lambda *_: FIXED)
     make = partial(FedLoGeStrategy, norm=0.5, new_clients=1, personalize_every=2)
-    check_algorithm(make, fedloge, lambda problem, round: 2 * len(problem.cohort(round, 0)) * model_bytes(problem))
+    equations = partial(fedloge, new_clients=1)
+    check_algorithm(make, equations, lambda problem, round: 2 * len(problem.cohort(round, 0)) * model_bytes(problem))
 
 
 def test_fedloge_may_predict_absent_classes(monkeypatch):
