@@ -24,7 +24,9 @@ STOPPED = {"strategy": "fedavg", "unequal": 80, "cohort_size": 2, "max_steps": 5
 SKIPS = {"strategy": "fedavg", "data": "loaders", "shuffle": True, "seed": 19, "skips": True}
 FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "callback", "finetuning": True}
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
+FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 PROGRAMS = {
+    "each fine-tuning starts from the client's counters": ("resume", {"strategy": "fedavg-ft", **FINE_TUNED_TWICE}),
     "a progress bar after the only full cohort": (
         "observers",
         {"strategy": "fedamd", "unequal": 6, "cohort_size": 2, "enable_progress_bar": True},
@@ -761,6 +763,8 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"strategy": "fedper", "new_clients": 1, "factor": "ramp"}, "Fine-tuning counts", True),
         ({"strategy": "fedper", "rate_by_step": True}, "Fine-tuning counts", False),
         ({"strategy": "fedavg-ft", "scheduler": "epochs", "log_train": True}, "Fine-tuning counts", False),
+        (NEW_CLIENT, "Fine-tuning also continues", True),
+        (NEW_CLIENT | {"personalize_every": "end"}, "Fine-tuning also continues", False),
         ({"teacher": True}, "keeps its own", False),
         *(({"strategy": name, "rate_by_loss": True}, "at different learning rates", True) for name in DIVIDES_BY_RATE),
         *(({"strategy": name, "rate_by_step": True}, "at different learning rates", False) for name in DIVIDES_BY_RATE),

@@ -229,7 +229,7 @@ def test_fedloge_may_predict_absent_classes(monkeypatch):
         "lightning_fed.strategies.collapse.fedloge.sparse_etf", lambda K, d, zeros, _: {0.3: FIXED}[zeros]
     )
     options = {"norm": 0.5, "sparsity": 0.3, "mask_absent": False, "new_clients": 1}
-    check_fit(partial(FedLoGeStrategy, **options), partial(fedloge, mask_absent=False))
+    check_fit(partial(FedLoGeStrategy, **options), partial(fedloge, mask_absent=False, new_clients=1))
 
 
 @pytest.mark.parametrize(("K", "d", "sparsity"), [(10, 64, 0.6), (10, 64, 0.0), (2, 8, 0.6)])

@@ -69,6 +69,11 @@ class ModelStore:
                     two.copy_(kept)
         self._bank.training.switch_to(name)
 
+    def copy_main_counters(self, slot: int) -> None:
+        """Give a client's active model the integer buffers of its main model."""
+        if self.active != MAIN:
+            self._bank.counters.matrix[slot] = self._stored[self.active][2][slot]
+
     def inactive_rows(self) -> list[Tensor]:
         """The parameters of each model that is not in the bank, ``[C, P]``."""
         return [rows for rows, *_ in self._stored.values()]

@@ -151,12 +151,20 @@ class PersonalizedStrategy(ServerStrategy):
                 start.parameters[len(self.x) :] = self.initial_own
             for matrix, vector in zip(models, start):
                 matrix[self.bank.slot(client)] = vector
+            self.federation.state.models.copy_main_counters(self.bank.slot(client))
 
     def _warn_of_running_state(self) -> None:
         if self.federation.sources is not None and self.federation.sources.has_consumed and self.adapted_in >= 0:
             rank_zero_warn(
                 "Fine-tuning also consumes minibatches of a stream, so later rounds read other ones, depending on how "
                 "often clients are fine-tuned. Use map-style datasets, or personalize_every='end'."
+            )
+        kept = [name for name in self.bank.counters.names if not name.endswith("num_batches_tracked")]
+        kept += self.bank.buffers.names if self.float_buffers == "local" else ()
+        if kept and self.new_clients and self.evaluated == MAIN and self.adapted_in >= 0:
+            rank_zero_warn(
+                f"Fine-tuning also continues a new client's {kept[:3]} from its previous adaptation. If steps change "
+                "these buffers, its scores depend on how often it adapts: set personalize_every='end'."
             )
         self._warn_of_changes(self.bank.own.running_state())
 
