@@ -765,6 +765,7 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"strategy": "fedavg-ft", "scheduler": "epochs", "log_train": True}, "Fine-tuning counts", False),
         (NEW_CLIENT, "Fine-tuning also continues", True),
         (NEW_CLIENT | {"personalize_every": "end"}, "Fine-tuning also continues", False),
+        (UNEQUAL | {"decays_at_last_batch": True}, "sets different learning rates", False),
         ({"teacher": True}, "keeps its own", False),
         *(({"strategy": name, "rate_by_loss": True}, "at different learning rates", True) for name in DIVIDES_BY_RATE),
         *(({"strategy": name, "rate_by_step": True}, "at different learning rates", False) for name in DIVIDES_BY_RATE),

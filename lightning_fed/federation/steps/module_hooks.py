@@ -158,7 +158,8 @@ class ModuleHooks:
             self._note_rates(END, before)
 
     def _note_rates(self, hook: str, before: tuple[float, ...]) -> None:
-        if (after := self.local.rates()) != before or not self.schedulers.ends_early():
+        if not self.schedulers.ends_early():  # else the client's changes are undone
+            after = self.local.rates()
             self._rates_of_hooks.setdefault(hook, set()).add(after if after != before else ())
 
     def end_after_exchange(self) -> None:
