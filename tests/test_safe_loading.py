@@ -335,4 +335,6 @@ def test_torchs_variable_allows_objects_unless_the_argument_forbids_them(tmp_pat
     assert not mark.exists()
     trainer.test(module, data[1], path, verbose=False)
     assert mark.exists()
-    assert "state_dict" in trainer.strategy.checkpoint_io.load_checkpoint(path)  # as the parent of forked ranks does
+    mark.rmdir()
+    trainer.strategy.checkpoint_io.load_checkpoint(path)  # as the parent of forked ranks does
+    assert mark.exists()
