@@ -50,6 +50,10 @@ class FedLExStrategy(ServerStrategy):
         L = self.exchange.sum(p @ self.updates(rows)[here].square())
         self.G = guidance(L, [layer.size for layer in self.federation.layers])
 
+    def on_train_end(self) -> None:
+        super().on_train_end()
+        self._step_check.warn_if_untrained(self.server)
+
 
 def guidance(L: Tensor, sizes: Sequence[int]) -> Tensor:
     """``(L - min L) / (max L - min L)``, tensor by tensor; 1 where all L are equal.
