@@ -201,6 +201,12 @@ def training_loss(module: LightningModule, batch: Any, index: int = 0) -> Tensor
     return None if loss is None else loss.squeeze()
 
 
+def transferred(module: LightningModule, batch: Any, dataloader_idx: int = 0) -> Any:
+    """A loader's batch as Lightning passes it to a step: converted, and through all three transfer hooks."""
+    batch = module._on_before_batch_transfer(module.trainer.precision_plugin.convert_input(batch), dataloader_idx)
+    return module.trainer.strategy.batch_to_device(batch, dataloader_idx=dataloader_idx)
+
+
 def on_gpu(module: LightningModule) -> bool:
     """Whether the module draws random numbers on a CUDA device."""
     return module.device.type == "cuda"

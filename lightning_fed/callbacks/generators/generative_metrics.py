@@ -25,7 +25,7 @@ from lightning_fed.callbacks.generators.drawn_samples import (
     speaks,
 )
 from lightning_fed.callbacks.generators.fronts import check_guidable, draw_fronts, guided
-from lightning_fed.callbacks.geometry.feature_pass import is_elastic, on_device, samples_of, undisturbed
+from lightning_fed.callbacks.geometry.feature_pass import is_elastic, samples_of, undisturbed
 from lightning_fed.callbacks.geometry.neural_collapse import sums_over_ranks
 from lightning_fed.callbacks.geometry.neural_collapse_plots import Curves, plot_measures
 from lightning_fed.checks import (
@@ -52,6 +52,7 @@ from lightning_fed.metrics import (
     SlicedWasserstein,
     VendiScore,
 )
+from lightning_fed.second_pass import transferred
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -248,7 +249,7 @@ class GenerativeMetrics(Callback):
             if self._comparison is None:
                 self._comparison = self._new_comparison(trainer, partial(bool, in_common))
                 for batch in islice(samples.batches, samples.limit):
-                    batch = on_device(trainer, pl_module, batch)
+                    batch = transferred(pl_module, batch)
                     self._comparison.add(batch if isinstance(batch, Tensor) else batch[0], None, real=True)
                 if not self._comparison.measured:
                     raise ValueError(f"data={self.data!r}: there is no batch to compare samples with.")

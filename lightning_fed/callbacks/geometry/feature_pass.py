@@ -23,7 +23,7 @@ from lightning_fed.federation.plan.loader import JointDataset, loading_of
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.layer_trace import LayerTrace
-from lightning_fed.second_pass import isolated, restored_modes
+from lightning_fed.second_pass import isolated, restored_modes, transferred
 
 DEFAULT_BATCH_SIZE = 128
 Pool = Callable[[Any], Tensor]
@@ -245,7 +245,7 @@ class FeatureTap:
             if self.head is not None:
                 stack.enter_context(hooked(self.head, seen, output="logits of the head", input="input of the head"))
             for batch in islice(samples.batches, samples.limit):
-                inputs, labels = self.split_batch(on_device(trainer, self.module, batch))
+                inputs, labels = self.split_batch(transferred(self.module, batch))
                 seen.clear()
                 with trainer.precision_plugin.forward_context():
                     if self.head is None:
@@ -285,7 +285,7 @@ class FeatureTap:
             for name, layer in self.layers.items():
                 stack.enter_context(hooked(layer, seen, output=name))
             for batch in islice(samples.batches, samples.limit):
-                inputs, _ = self.split_batch(on_device(trainer, self.module, batch))
+                inputs, _ = self.split_batch(transferred(self.module, batch))
                 seen.clear()
                 with trainer.precision_plugin.forward_context():
                     self.module(inputs)
@@ -351,12 +351,6 @@ def hooked(layer: nn.Module, into: dict[str, Any], output: str, input: str | Non
     finally:
         for hook in hooks:
             hook.remove()
-
-
-def on_device(trainer: Trainer, module: LightningModule, batch: Any) -> Any:
-    """The batch as Lightning passes it to a step."""
-    batch = module._on_before_batch_transfer(trainer.precision_plugin.convert_input(batch))
-    return trainer.strategy.batch_to_device(batch)
 
 
 def first_two(batch: Any) -> tuple[Any, Tensor]:

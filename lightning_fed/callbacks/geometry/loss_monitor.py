@@ -26,14 +26,13 @@ from lightning_fed.callbacks.geometry.feature_pass import (
     described,
     is_due,
     is_elastic,
-    on_device,
     samples_of,
 )
 from lightning_fed.checks import check_callables, check_choice, check_counts, check_names, given
 from lightning_fed.curvature import Loss
 from lightning_fed.federation.plan.randomness import seed_generators
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.second_pass import isolated, restored_modes, training_loss
+from lightning_fed.second_pass import isolated, restored_modes, training_loss, transferred
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -212,7 +211,7 @@ class LossMonitor(Callback, ABC):
             number = 1 if trainer.fast_dev_run else self.num_batches  # type: ignore[attr-defined]
             self.batches = fixed_batches(trainer, self.data, number + len(self._skipped), self.batch_size)
         seed_generators(SEED, module.device)
-        kept = {i: on_device(trainer, module, batch) for i, batch in enumerate(self.batches) if i not in self._skipped}
+        kept = {i: transferred(module, batch) for i, batch in enumerate(self.batches) if i not in self._skipped}
         if error and (not kept or len(self._skipped) > MAX_SKIPPED):
             raise error
         try:

@@ -55,7 +55,7 @@ from lightning_fed.federation.steps.hooks_in_use import END, IN_A_STEP, START, h
 from lightning_fed.federation.steps.local_step import LocalStep
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.module_state.snapshot import Usage, tensors_in
-from lightning_fed.second_pass import unlogged, untraced
+from lightning_fed.second_pass import transferred, unlogged, untraced
 
 CHECKPOINT = "budget-exhausted.ckpt"
 TRIED_CLIENTS = 3  # of a rank, on whose samples the step is tried; one alone may have a single class
@@ -242,10 +242,6 @@ class DPSGD(Extension):
         local, module, data = self._local, self._local.module, self._data[part.client]
         seed, round = local.seed_of(replace(part, index=part.index // data.accumulate)), self.federation.round
 
-        def transfer(batch: Any) -> Any:
-            batch = module._on_before_batch_transfer(local.precision.convert_input(batch))
-            return module.trainer.strategy.batch_to_device(batch)
-
         def collate(indices: list[int]) -> Any:
             own_seed = derive_seed(Stream.DATA, seed, *indices)
             return data.dataset.collated_with_seed(torch.tensor(indices), own_seed, round)
@@ -253,7 +249,7 @@ class DPSGD(Extension):
         state = StepState(module, self._usage, self._transfer_generators.current(round))
         # Without accumulation, most Poisson samples then take one pass.
         slack = 3 * math.isqrt(data.batch_size) if data.accumulate == 1 else 0
-        return Step(transfer, run, collate, state, seed, data.batch_size + slack)
+        return Step(partial(transferred, module), run, collate, state, seed, data.batch_size + slack)
 
     def _private_gradient(self, part: PoissonBatch, step: Step) -> list[Tensor]:
         """The gradient of a whole optimizer step in its last minibatch, and zero in the others."""

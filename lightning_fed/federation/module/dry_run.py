@@ -16,7 +16,7 @@ from lightning_fed.federation.data.training_data import WholeData, request_whole
 from lightning_fed.federation.plan.sources.loaders import is_map_style, members_of
 from lightning_fed.federation.steps.direct_calls import call_closure
 from lightning_fed.module_state.snapshot import Snapshot, is_writable, restore_tensor, untracked
-from lightning_fed.second_pass import unlogged
+from lightning_fed.second_pass import transferred, unlogged
 
 
 @contextmanager
@@ -44,8 +44,7 @@ def dry_run(
         trainer.loggers = [DummyLogger() for _ in trainer.loggers]
         if not plans_rounds:
             stack.set(trainer.fit_loop, "setup_data", reject_planning)
-        batch = module._on_before_batch_transfer(trainer.precision_plugin.convert_input(batch))
-        batch = trainer.strategy.batch_to_device(batch)
+        batch = transferred(module, batch)
         silenced = [unlogged(part) for part in module.modules() if isinstance(part, LightningModule)]
         for context in (*silenced, torch.enable_grad(), trainer.precision_plugin.train_step_context()):
             stack.enter_context(context)

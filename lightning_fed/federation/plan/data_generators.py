@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
+from itertools import chain, count, islice
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -52,6 +53,16 @@ class DataGenerators:
         if self._searches < 2 or (self._found and period != self._period):
             self._found, self._searches, self._period = self.search(), self._searches + 1, period
         return self._found
+
+    def while_reading(self, batches: Iterable[Any], *key: int) -> Iterator[Any]:
+        """Seed them for each minibatch of a pass that does not train."""
+        iterator = chain(batches)  # starts at the first read
+        for index in count():
+            with seeded(self.current(0), derive_seed(Stream.CLIENT_PASS, *key, index)):
+                taken = [*islice(iterator, 1)]
+            if not taken:
+                return
+            yield from taken
 
     def search(self, children: Mapping[int, Sequence[Any]] | None = None) -> list[Any]:
         """Find them in a fixed order; ``children`` limits the search inside some objects, given by id."""

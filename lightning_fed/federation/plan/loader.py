@@ -127,6 +127,10 @@ class JointDataset(Dataset[JointBatch]):
     def collated_with_seed(self, numbers: torch.Tensor, seed: int, round: int) -> Any:
         """A training minibatch, for which the global generators and the dataset's own are seeded."""
         seed_generators(seed, torch.device("cpu"))
+        return self.collated_with_own_seed(numbers, seed, round)
+
+    def collated_with_own_seed(self, numbers: torch.Tensor, seed: int, round: int) -> Any:
+        """A minibatch for which only the dataset's own generators are seeded."""
         generators, whole = self.__generators.current(round), self.__concatenated
         if len(generators) > 1 and whole is not None:  # there may be one for each of thousands of clients
             places = sorted({bisect_right(whole.cumulative_sizes, number) for number in numbers.tolist()})

@@ -24,7 +24,7 @@ from lightning_fed.federation.rounds.client_steps import ClientSteps
 from lightning_fed.federation.rounds.collected_outputs import CollectedOutputs
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders, is_unpaired
 from lightning_fed.federation.rounds.global_model_values import GlobalModelValues
-from lightning_fed.second_pass import on_unchanged_batch, unlogged
+from lightning_fed.second_pass import on_unchanged_batch, transferred, unlogged
 
 
 class Evaluation:
@@ -39,7 +39,6 @@ class Evaluation:
     Args:
         federation: whose models.
         module: the user's module.
-        to_device: transfers a batch, as Lightning does.
         ids: of the clients in the evaluation data, by number.
         results: receives each client's values, by name and id.
 
@@ -51,11 +50,10 @@ class Evaluation:
         self,
         federation: Federation,
         module: LightningModule,
-        to_device: Callable[..., Any],
         ids: Mapping[int, str],
         results: dict[str, dict[str, Any]],
     ) -> None:
-        self.federation, self.module, self._to_device = federation, module, to_device
+        self.federation, self.module = federation, module
         self._steps = ClientSteps(federation, module)
         self._metrics = self._steps.metrics
         self.logs = ClientLogs(module, on_step=False, on_epoch=True, loaders_of=self._steps.loaders_of)
@@ -261,7 +259,7 @@ class Evaluation:
         for client in self.federation.exchange.clients:
             samples = torch.as_tensor(np.asarray(indices[client]), dtype=torch.int64)
             for number, chunk in enumerate(samples.split(batch_size) if len(samples) else ()):
-                batch = self._to_device(joint.collated(chunk))
+                batch = transferred(self.module, joint.collated(chunk))
                 self._steps.client = client
                 self._steps.run(client, partial(self._user_step, batch, number))
 
@@ -273,8 +271,7 @@ class Evaluation:
             for owner in sorted(loader.lengths):
                 self._steps.client = owner
                 for number, batch in enumerate(loader.minibatches_of(owner)):
-                    batch = module.trainer.precision_plugin.convert_input(batch)
-                    batch = self._to_device(module._on_before_batch_transfer(batch, *index), None, *index)
+                    batch = transferred(module, batch, *index)
                     step = partial(on_unchanged_batch(self._user_step, batch), batch, number, *index)
                     for client in self.federation.exchange.clients:
                         self._steps.run(client, step, suffix)

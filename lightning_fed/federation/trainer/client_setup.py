@@ -89,7 +89,7 @@ class ClientSetup:
         data = self.fit.evaluation_data = ClientEvaluationData(federation, trainer)
         results = self.fit.client_metrics = {} if fitting else self.fit.client_metrics
         kind = federation.class_for(Evaluation)
-        self.fit.evaluation = kind(federation, module, strategy.batch_to_device, data.ids, results)
+        self.fit.evaluation = kind(federation, module, data.ids, results)
         if federation.has_bank:  # also in evaluation, where a client that has not trained may install them
             federation.bank.own.hooks.follow(self.fit.patches)
         federation.align_parameters()

@@ -28,6 +28,7 @@ from lightning_fed.federation.launch.agreement import require_agreement
 from lightning_fed.federation.plan.loader import batching_of, check_shards, client_shards, federated_loader, order_of
 from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.numbering import apply_numbering, check_files, client_ids_of
+from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
 from lightning_fed.federation.plan.sources.loaders import batch_size_of, is_partitioned, nominal_size
@@ -226,4 +227,6 @@ class DataLoading:
         if self.dataset is None and (sources := self.federation.sources) is not None:
             return ((batch, batch_size_of(batch)) for batch in sources.preview(client))
         chunks = torch.as_tensor(self.federation.shards[client], dtype=torch.int64).split(batch_size)
-        return ((self.dataset.collated(chunk), len(chunk)) for chunk in chunks)
+        round, load = self.federation.round, self.dataset.collated_with_own_seed
+        key = Stream.CLIENT_PASS, self.federation.seed, round, client
+        return ((load(chunk, derive_seed(*key, index), round), len(chunk)) for index, chunk in enumerate(chunks))

@@ -35,6 +35,7 @@ from lightning_fed.federation.steps.rules import LocalRule
 from lightning_fed.federation.steps.vectorizable import CannotVectorize
 from lightning_fed.federation.trainer.data_loading import DataLoading
 from lightning_fed.federation.trainer.processes import FederationProcesses
+from lightning_fed.second_pass import transferred
 
 
 def of_federation(path: str, says: str = "") -> Any:
@@ -192,7 +193,7 @@ class FederationFacts(FederationProcesses):
     def _minibatches_of(self, client: int) -> Iterator[tuple[Any, int]]:
         """One pass over a client's training data, on the device, with the size of each minibatch."""
         for batch, size in self._data_loading.minibatches_of(client, self.sampler.work.batch_size):
-            yield self.batch_to_device(self.precision_plugin.convert_input(batch)), size
+            yield transferred(self._connected_module, batch), size
 
     def ask_clients(self, clients: np.ndarray, function: Measure, model: Tensor) -> np.ndarray:
         """A number of each of some clients, float64 ``[clients]``, equal on every rank; a collective call.
@@ -229,8 +230,7 @@ class FederationFacts(FederationProcesses):
             seed_generators(derive_seed(Stream.DATA, self.seed, self.round, client, -1), module.device)
             batches = self._data_loading.minibatches_of(client, batch_size)
             for (batch, size), out in zip(batches, of_client[client].split(batch_size)):
-                batch = module._on_before_batch_transfer(self.precision_plugin.convert_input(batch))
-                yield (self.batch_to_device(batch), out), size
+                yield (transferred(module, batch), out), size
 
         def record(module: LightningModule, loaded: tuple[Any, Tensor]) -> float:
             with self.precision_plugin.forward_context():

@@ -138,7 +138,7 @@ class ClientSources:
         feed = self.feeds.get(client) or next(iter(self.feeds.values()))
         if client in feed.clients:
             start = 0 if self._size_of[client]["per_pass"] == 1 else client - feed.clients.start
-            loader = Strided(independent(feed.source.loader), start, len(feed.clients))
+            loader = Strided(feed.source.copy_of_loader(), start, len(feed.clients))
         elif self._loader_of is not None:
             loader = independent(self._loader_of(client))
         else:

@@ -119,6 +119,16 @@ def replaced(loader: DataLoader[Any], **attributes: Any) -> DataLoader[Any]:
     return made
 
 
+def set_epoch(loader: Any, epoch: int) -> None:
+    """Tell the samplers of a loader the number of its pass."""
+    for member in members_of(loader):
+        batch_sampler = getattr(member, "batch_sampler", None)
+        samplers: Any = getattr(member, "sampler", None), batch_sampler, getattr(batch_sampler, "sampler", None)
+        for sampler in samplers:
+            if hasattr(sampler, "set_epoch"):
+                sampler.set_epoch(epoch)
+
+
 def end_persistent_workers(loader: Any) -> None:
     """End the workers that a loader keeps between passes, as Lightning does after a fit."""
     for member in members_of(loader):

@@ -26,6 +26,7 @@ from lightning_fed.federation.plan.sources.loaders import (
     is_map_style,
     length_of,
     members_of,
+    set_epoch,
 )
 from lightning_fed.federation.plan.sources.pausable_pass import PausablePass, can_pause
 from lightning_fed.federation.plan.sources.state import (
@@ -114,11 +115,16 @@ class Source:
         if is_hugging_face_stream(self._dataset):  # it would start every pass from a loaded state
             self._dataset.load_state_dict({})
 
-    def next_pass(self) -> Source:
-        """A source over a copy of the loader, which begins with the next pass."""
+    def copy_of_loader(self) -> Any:
+        """A copy in the state that the passes so far have left, also after resuming."""
         if self._saved is not None and self._saved["has_memory"]:
             self._seek()
-        source = Source(independent(self.loader), self.name, self.key)
+        set_epoch(loader := independent(self.loader), self.number)
+        return loader
+
+    def next_pass(self) -> Source:
+        """A source over a copy of the loader, which begins with the next pass."""
+        source = Source(self.copy_of_loader(), self.name, self.key)
         source.number = self.number + bool(self.index)
         return source
 
@@ -182,12 +188,8 @@ class Source:
         return self._ahead.popleft() if self._ahead else self._fetch()
 
     def _open(self, start: int = 0) -> Iterator[Any]:
+        set_epoch(self.loader, self.number)
         for member in members_of(self.loader):
-            batch_sampler = getattr(member, "batch_sampler", None)
-            samplers: Any = getattr(member, "sampler", None), batch_sampler, getattr(batch_sampler, "sampler", None)
-            for sampler in samplers:
-                if hasattr(sampler, "set_epoch"):
-                    sampler.set_epoch(self.number)
             if is_map_style(member) and member.persistent_workers and type(member).__iter__ is DataLoader.__iter__:
                 member._iterator = None  # only new workers are seeded
         epoch = getattr(self._dataset, "epoch", None)
