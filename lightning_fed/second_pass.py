@@ -26,6 +26,10 @@ from lightning_fed.module_state.frozen_parameters import copied_frozen
 from lightning_fed.module_state.snapshot import Snapshot
 
 
+class HeadReached(BaseException):
+    """Ends a step whose remainder is not needed; the user's ``except Exception`` does not catch it."""
+
+
 class MissingForward(ValueError):
     """A step has not called the layers that an algorithm reads, which is no error if it has skipped its minibatch."""
 

@@ -2,6 +2,8 @@
 
 from lightning.pytorch import Callback
 
+from tests.generated.forms import FORMS
+
 
 class PassesHooksOn:
     """Overrides hooks without changing them, so steps take Lightning's path instead of the short one."""
@@ -70,4 +72,5 @@ MIXINS = {
     "in_place": NegatesInputs,
 }
 CALLBACKS = {"reads_batches": ReadsBatches, "reads_weights": ReadsWeights, "reloads_weights": SavesStateDict}
-REWRITES = (*MIXINS, *CALLBACKS, "workers", "validates_first", "second_fit")
+REWRITES = (*MIXINS, *CALLBACKS, "workers", "validates_first", "second_fit", "before_transfer")
+MIXINS |= FORMS  # the others are not drawn: they would change what hooks and layers with statistics see

@@ -18,6 +18,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_fed._lightning import DistributedSamplerWrapper, LightningModule, Trainer
+from lightning_fed.callbacks.geometry.step_inputs import warn_of_prepared_inputs
 from lightning_fed.class_labels import class_indices, per_class
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
@@ -230,6 +231,7 @@ class FeatureTap:
             self.layers[""] = layer_named(module, layer, "layer")
         self.layer = layer
         self.split_batch = split_batch or first_two
+        self._assumes_inputs = self.split_batch in (first_two, without_labels)  # until that is checked
         self.pool = pool
 
     def batches(self, trainer: Trainer, samples: Samples) -> Generator[Seen, None, None]:
@@ -245,7 +247,7 @@ class FeatureTap:
             if self.head is not None:
                 stack.enter_context(hooked(self.head, seen, output="logits of the head", input="input of the head"))
             for batch in islice(samples.batches, samples.limit):
-                inputs, labels = self.split_batch(transferred(self.module, batch))
+                inputs, labels = self.split_batch(batch := transferred(self.module, batch))
                 seen.clear()
                 with trainer.precision_plugin.forward_context():
                     if self.head is None:
@@ -253,8 +255,14 @@ class FeatureTap:
                         stack.enter_context(
                             hooked(self.head, seen, output="logits of the head", input="input of the head")
                         )
-                    self.module(inputs)
+                    self._forward(inputs, batch, self.head)
                 yield self._checked(seen, labels)
+
+    def _forward(self, inputs: Any, batch: Any, layer: nn.Module | None) -> None:
+        if self._assumes_inputs and layer is not None:
+            self._assumes_inputs = False
+            warn_of_prepared_inputs(self.module, layer, batch, inputs)
+        self.module(inputs)
 
     def _checked(self, seen: dict[str, Any], labels: Tensor) -> Seen:
         silent = [name or str(self.layer) for name in self.layers if name not in seen]
@@ -285,10 +293,10 @@ class FeatureTap:
             for name, layer in self.layers.items():
                 stack.enter_context(hooked(layer, seen, output=name))
             for batch in islice(samples.batches, samples.limit):
-                inputs, _ = self.split_batch(transferred(self.module, batch))
+                inputs, _ = self.split_batch(batch := transferred(self.module, batch))
                 seen.clear()
                 with trainer.precision_plugin.forward_context():
-                    self.module(inputs)
+                    self._forward(inputs, batch, next(iter(self.layers.values()), None))
                 features = dict.fromkeys(self.layers) | {name: self._pooled(output) for name, output in seen.items()}
                 for name, feature in features.items():
                     if not isinstance(feature, Tensor) or feature.ndim != 2:

@@ -13,8 +13,9 @@ from typing import Any
 
 from torch import Tensor
 
-from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patch, Patches
+from lightning_fed.federation.clients.values import marks_of
 from lightning_fed.federation.plan.joint_batch import ClientBatch, JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.steps.callback_hooks import CallbackHooks
@@ -34,6 +35,7 @@ class ModuleHooks:
         transfer: the hooks that come first.
         callbacks: their hooks precede the module's, as in Lightning.
         is_stepping: the module's own ``optimizer_step`` runs, for one client.
+        are_bypassed: the strategy has read training data outside of a step since the hooks were last compared.
     """
 
     def __init__(self, local: LocalStep) -> None:
@@ -46,7 +48,7 @@ class ModuleHooks:
         self._arguments: tuple[Any, ...] = ()
         self._rates_of_hooks: dict[str, set[tuple[float, ...]]] = {}  # set after this step's updates; () for none
         self._waiting: list[tuple[Any, ClientBatch]] = []  # the outputs of steps whose gradients are being exchanged
-        self.is_stepping = False
+        self.is_stepping = self.are_bypassed = False
 
     @property
     def are_in_use(self) -> bool:
@@ -120,11 +122,17 @@ class ModuleHooks:
 
     def call_start(self, part: ClientBatch) -> bool:
         """Call a client's ``on_train_batch_start`` hooks, and tell whether the module's ends the epoch."""
-        local = self.local
+        local, marks = self.local, marks_of(part.batch) if self.are_bypassed else None
         with self.named(START):
             seed_generators(derive_seed(Stream.BATCH_START, local.passes.seed), local.device)
             self.callbacks.call(START, part)
             ends_epoch = START in self._own and self._own[START](part.batch, local.batch_idx) == -1
+        self.are_bypassed = False
+        if marks is not None and marks != marks_of(part.batch):
+            rank_zero_warn(
+                "on_train_batch_start changes the minibatch, but the strategy also reads clients' data outside of "
+                "steps, without that hook. If it converts inputs or labels, use on_after_batch_transfer."
+            )
         local.follow_changes()
         return ends_epoch
 

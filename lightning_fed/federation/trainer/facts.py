@@ -190,9 +190,11 @@ class FederationFacts(FederationProcesses):
             self.federation, self._connected_module, function, rows, clients, self._minibatches_of, buffers
         )
 
-    def _minibatches_of(self, client: int) -> Iterator[tuple[Any, int]]:
+    def _minibatches_of(self, client: int, batch_size: int | None = None) -> Iterator[tuple[Any, int]]:
         """One pass over a client's training data, on the device, with the size of each minibatch."""
-        for batch, size in self._data_loading.minibatches_of(client, self.sampler.work.batch_size):
+        if self.fit.has_joint_step:
+            self.fit.joint_step.hooks.are_bypassed = True
+        for batch, size in self._data_loading.minibatches_of(client, batch_size or self.sampler.work.batch_size):
             yield transferred(self._connected_module, batch), size
 
     def ask_clients(self, clients: np.ndarray, function: Measure, model: Tensor) -> np.ndarray:
@@ -228,9 +230,9 @@ class FederationFacts(FederationProcesses):
 
         def load(client: int) -> Iterator[tuple[Any, int]]:
             seed_generators(derive_seed(Stream.DATA, self.seed, self.round, client, -1), module.device)
-            batches = self._data_loading.minibatches_of(client, batch_size)
+            batches = self._minibatches_of(client, batch_size)
             for (batch, size), out in zip(batches, of_client[client].split(batch_size)):
-                yield (transferred(module, batch), out), size
+                yield (batch, out), size
 
         def record(module: LightningModule, loaded: tuple[Any, Tensor]) -> float:
             with self.precision_plugin.forward_context():

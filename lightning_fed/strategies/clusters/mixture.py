@@ -20,6 +20,7 @@ from lightning_fed.federation.plan.phases import MAIN, Phase
 from lightning_fed.second_pass import MissingForward
 from lightning_fed.strategies.clusters.clustered import ClusteredStrategy
 from lightning_fed.strategies.personalized.head import Head, Patterns, Tap
+from lightning_fed.strategies.personalized.label_check import check_labels
 from lightning_fed.strategies.personalized.step_changes import substituted
 
 Reader = Callable[[Mapping[str, Tensor]], Tap]  # from a model to its features and logits on the current minibatch
@@ -122,6 +123,7 @@ class MixtureStrategy(ClusteredStrategy):
     def prepare(self, module: nn.Module) -> None:
         self.head.find(module, needs_body=False, kind="classifier")
         self.head.check_classifier(allows_binary=True)
+        check_labels(self, self.head)
         super().prepare(module)
 
     def training(self) -> list[Phase]:

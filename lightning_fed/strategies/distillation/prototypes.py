@@ -18,6 +18,7 @@ from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.strategies.layer_search import example_batch, is_fitting
 from lightning_fed.strategies.personalized.class_statistics import class_statistics
 from lightning_fed.strategies.personalized.head import Head, Patterns
+from lightning_fed.strategies.personalized.label_check import check_labels
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
 
 UNKNOWN_CLASS = -1e4  # its logit; finite in half precision
@@ -59,6 +60,7 @@ class PrototypeStrategy(PersonalizedStrategy):
     def prepare(self, module: nn.Module) -> None:
         self.head.find(module, kind="classifier")
         self.head.check_classifier(allows_binary=True)
+        check_labels(self, self.head)
         if self.head.is_binary and is_fitting(module):  # reject other labels than 0 and 1 before the first step
             with isolate_rng(include_cuda=False):
                 if (batch := example_batch(self._connected_module, self)) is not None:

@@ -17,6 +17,7 @@ from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
 from lightning_fed.strategies.personalized.head import Head, Patterns
+from lightning_fed.strategies.personalized.label_check import check_labels
 from lightning_fed.strategies.server.server import ServerStrategy
 
 
@@ -98,6 +99,7 @@ class ClassAwareStrategy(ServerStrategy):
     def prepare(self, module: nn.Module) -> None:
         self.head.find(module, needs_body=False, kind="classifier")
         self.head.check_classifier(allows_binary=self.allows_binary)
+        check_labels(self, self.head)
         if len(self.head.names) < len([*self.head.linear.parameters()]):
             raise ValueError(
                 f"{type(self).__name__} needs a whole trainable layer as head, but got only {self.head.names}. Name "

@@ -15,6 +15,7 @@ from torch.nn.functional import adaptive_avg_pool1d, layer_norm
 from torch.utils._pytree import tree_leaves
 
 from lightning_fed.checks import check_counts, check_numbers
+from lightning_fed.class_labels import is_one_per_sample
 from lightning_fed.compression import Layer
 
 INITIAL_LOGIT = 2.0  # a gate of 0.88, which leaves the scale of the initial weights almost unchanged
@@ -30,8 +31,10 @@ class Gate(nn.Module):
         self.bias = nn.Parameter(torch.full((blocks,), INITIAL_LOGIT))
 
     def forward(self, batch: Any) -> Tensor:
-        """``[B, L]`` from the first tensor of a minibatch, which is flattened and average-pooled to F values."""
-        inputs = next((each for each in tree_leaves(batch) if isinstance(each, Tensor) and each.dim()), None)
+        """``[B, L]`` from the first input of a minibatch, which is flattened and average-pooled to F values."""
+        tensors = [each for each in tree_leaves(batch) if isinstance(each, Tensor) and each.dim()]
+        # Labels or indices may come first.
+        inputs = min(tensors, key=lambda each: is_one_per_sample(each) and not each.is_floating_point(), default=None)
         if inputs is None:
             raise ValueError(
                 f"pFedGate's gate reads the first tensor of a minibatch, but found none in a {type(batch).__name__}. "

@@ -20,7 +20,7 @@ from lightning_fed._lightning import LightningModule, rank_zero_info
 from lightning_fed.class_labels import class_indices, labels_in, per_class
 from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.layer_trace import weight_layers
-from lightning_fed.second_pass import MissingForward, restored_modes, training_loss, unlogged
+from lightning_fed.second_pass import HeadReached, MissingForward, restored_modes, training_loss, unlogged
 from lightning_fed.strategies.layer_search import find_head, forward_positions, warn_of_default
 
 Patterns = str | list[str] | None
@@ -30,14 +30,13 @@ TRAIN_HEAD = "Train the whole classifier (with peft, list it in modules_to_save)
 
 @dataclass
 class Tap:
-    """The input ``[B, d]`` and original output ``[B, K]`` of the head's latest call; K = 2 for a binary logit."""
+    """The input ``[B, d]`` and original output ``[B, K]`` of the head's latest call; K = 2 for a binary logit.
+
+    A call without gradients, as for a metric, does not replace one with them.
+    """
 
     features: Tensor
     logits: Tensor
-
-
-class HeadReached(BaseException):
-    """Ends a step whose remainder is not needed; the user's ``except Exception`` does not catch it."""
 
 
 class Head:
@@ -175,13 +174,18 @@ class Head:
         """
         nothing = torch.empty(0)
         tap, layers = Tap(nothing, nothing), [*self._layers.values()]
+        features, is_trained = nothing, False
 
         def before(layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-            tap.features = (*args, *kwargs.values())[0]
+            nonlocal features
+            features = (*args, *kwargs.values())[0]
 
         def after(layer: nn.Module, args: tuple[Any, ...], logits: Tensor) -> Tensor:
-            tap.logits = per_class(logits) if self.is_binary else logits
-            return logits if replace is None else replace(tap.features, logits)
+            nonlocal is_trained
+            if torch.is_grad_enabled() or not is_trained:
+                tap.features, tap.logits = features, per_class(logits) if self.is_binary else logits
+                is_trained = torch.is_grad_enabled()
+            return logits if replace is None else replace(features, logits)
 
         with ExitStack() as hooks:
             hooks.enter_context(layers[0].register_forward_pre_hook(before, with_kwargs=True))

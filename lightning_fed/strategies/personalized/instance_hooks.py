@@ -64,7 +64,7 @@ class InstanceHooks:
 
     @contextmanager
     def recording(self) -> Iterator[list[Tensor]]:
-        """Collect, for each pass, the instances' sums of cosines with their keys ``[B]``."""
+        """Collect, for each trained pass, the instances' sums of cosines with their keys ``[B]``."""
         self._cosines = []
         try:
             yield self._cosines
@@ -87,7 +87,7 @@ class InstanceHooks:
         call = self._calls[-1]
         if call.shares is None:
             call.shares, cosines = self._pool.choose(self._queries(call))
-            if self._cosines is not None:
+            if self._cosines is not None and torch.is_grad_enabled():
                 self._cosines.append(cosines)
         return call.shares
 

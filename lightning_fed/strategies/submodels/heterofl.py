@@ -10,6 +10,7 @@ from typing_extensions import override
 from lightning_fed.checks import check_flags
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
+from lightning_fed.strategies.personalized.label_check import held_classes
 from lightning_fed.strategies.submodels.submodel import Part
 from lightning_fed.strategies.submodels.widths import WidthStrategy
 
@@ -67,8 +68,7 @@ class HeteroFLStrategy(WidthStrategy):
         """Which classes a client holds, bool ``[classes]``."""
         if client not in self._held:
             try:
-                outputs = self.head.linear.out_features  # a single logit serves both classes
-                self._held[client] = np.isin(np.arange(outputs), self.labels_of(client) if outputs > 1 else 0)
+                self._held[client] = held_classes(self, self.head, client)
             except ValueError as error:
                 raise ValueError(
                     "mask_classes=True needs one class index per sample and a linear head. Set mask_classes=False."

@@ -17,6 +17,7 @@ from lightning_fed.checks import check_flags
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.second_pass import isolated
 from lightning_fed.strategies.personalized.head import Head, Kind, Patterns
+from lightning_fed.strategies.personalized.label_check import check_labels
 from lightning_fed.strategies.submodels.narrowing import NotNarrowable
 from lightning_fed.strategies.submodels.partial_narrowing import narrowings
 from lightning_fed.strategies.submodels.sizes import fractions_of
@@ -77,6 +78,8 @@ class WidthStrategy(MaskedStrategy):
 
     def prepare(self, module: nn.Module) -> None:
         self.head.find(module, kind=self._head_kind)
+        if self._head_kind == "linear":  # its rows are masked by class
+            check_labels(self, self.head)
         if self._resume is not None or not self.fit.has_clients_of(self._connected_module):
             settings = self._resume.header["settings"] if self._resume is not None else {}
             names = frozenset(dict(module.named_parameters()))

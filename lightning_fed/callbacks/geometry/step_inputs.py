@@ -1,0 +1,45 @@
+"""Notices a step that prepares its inputs before ``forward``, which monitors call directly."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from lightning_fed._lightning import LightningModule, rank_zero_warn
+from lightning_fed.federation.module.dry_run import call_step
+from lightning_fed.federation.steps.hooks_in_use import is_in_use
+from lightning_fed.module_state.generators import host_random_state
+from lightning_fed.second_pass import HeadReached, isolated
+
+
+def warn_of_prepared_inputs(module: LightningModule, layer: nn.Module, batch: Any, inputs: Any) -> None:
+    """Compare a layer's output in ``forward(inputs)`` with that in a step on the batch."""
+    name = "validation_step" if is_in_use("validation_step", module) else "training_step"
+    of_step = output_in(module, layer, lambda: call_step(getattr(module, name), deepcopy(batch)))
+    direct = output_in(module, layer, lambda: module(deepcopy(inputs)))
+    if of_step is None or direct is None or of_step.shape != direct.shape:
+        return
+    if (of_step - direct).norm() > 0.01 * direct.norm():
+        rank_zero_warn(
+            f"A monitor passes a batch's first element to forward, which gives other features than {name} does. If "
+            "the step prepares the inputs, do the same in the monitor's split_batch, or move that into forward."
+        )
+
+
+def output_in(module: LightningModule, layer: nn.Module, run: Callable[[], Any]) -> Tensor | None:
+    """Run code as far as the layer; None if that fails, or draws random numbers as augmentation does."""
+    outputs, state = [], host_random_state()
+
+    def stop(layer: nn.Module, args: Any, output: Any) -> None:
+        if torch.is_tensor(output) and state == host_random_state():
+            outputs.append(output.float())
+        raise HeadReached
+
+    with isolated(module), layer.register_forward_hook(stop, prepend=True), suppress(Exception, HeadReached):
+        run()
+    return outputs[0] if outputs else None

@@ -1,0 +1,92 @@
+"""Rewrites that change the form of the minibatches or the network, which strategies read outside of the step."""
+
+import torch
+
+from tests.generated.problem import CLASSES
+
+
+def flipped(batch):
+    """Its own inverse."""
+    return [batch[0].flip(1), CLASSES - 1 - batch[1]]
+
+
+def flipped_inputs(batch):
+    return [batch[0].flip(1), batch[1]]
+
+
+def flipped_labels(batch):
+    return [batch[0], CLASSES - 1 - batch[1]]
+
+
+class BeforeTransfer:
+    store = staticmethod(flipped)
+
+    def on_before_batch_transfer(self, batch, dataloader_idx):
+        return super().on_before_batch_transfer(flipped(batch), dataloader_idx)
+
+
+class InStartHook:
+    store = staticmethod(flipped_inputs)
+
+    def on_train_batch_start(self, batch, batch_idx):
+        batch[:] = flipped_inputs(batch)
+        return super().on_train_batch_start(batch, batch_idx)
+
+    def on_validation_batch_start(self, batch, batch_idx, dataloader_idx=0):
+        batch[:] = flipped_inputs(batch)
+
+
+def in_step(stored, restored):
+    class InStep:
+        store = staticmethod(stored)
+
+        def training_step(self, batch, batch_idx):
+            return super().training_step(restored(batch), batch_idx)
+
+        def validation_step(self, batch, batch_idx, dataloader_idx=0):
+            return super().validation_step(restored(batch), batch_idx, dataloader_idx)
+
+    return InStep
+
+
+class SecondView:
+    """Ends its step with a pass that does not train, as for a metric."""
+
+    def forward(self, x):
+        logits = self.net(x)
+        with torch.no_grad():
+            self.net(x.flip(1))
+        return logits
+
+
+class FirstView:
+    def forward(self, x):
+        with torch.no_grad():
+            self.net(x.flip(1))
+        return self.net(x)
+
+
+class Reordered:
+    """Sorts the samples for the network, as for packed sequences."""
+
+    def forward(self, x):
+        return self.net(x.flip(0)).flip(0)
+
+
+class LogProbabilities:
+    def forward(self, x):
+        return self.net(x).log_softmax(dim=1)
+
+
+FORMS = {
+    "before_transfer": BeforeTransfer,
+    "start_hook": InStartHook,
+    "inputs_in_step": in_step(flipped_inputs, flipped_inputs),
+    "labels_in_step": in_step(flipped_labels, flipped_labels),
+    "mapping": in_step(lambda batch: {"label": batch[1], "image": batch[0]}, lambda x: [x["image"], x["label"]]),
+    "labels_first": in_step(lambda batch: batch[::-1], lambda batch: batch[::-1]),
+    "second_view": SecondView,
+    "first_view": FirstView,
+    "reordered": Reordered,
+    "log_probabilities": LogProbabilities,
+}
