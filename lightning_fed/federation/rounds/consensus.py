@@ -31,6 +31,7 @@ class Consensus:
         is_shown: the module is that model on all ranks, and user code may have written into it.
         measures_coherence: a callback wants the ``coherence`` of the current round's updates.
         weight_copies: the paths of the clients' own teachers and moving averages, whose mean it has.
+        settled: its float buffers, if spectral norms were iterated only to evaluate it, which is no write of a hook.
     """
 
     def __init__(self, federation: Federation) -> None:
@@ -38,6 +39,7 @@ class Consensus:
         self.is_stale, self.is_shown, self.measures_coherence = False, True, False
         self.coherence: float | None = None
         self.weight_copies: list[str] = []
+        self.settled: Tensor | None = None
 
     def invalidate(self) -> None:
         self.is_stale = True
@@ -69,6 +71,7 @@ class Consensus:
             self.weight_copies = [name for name, mean in means.items() if mean.numel() > 1]  # not flags
             bank.own.unite(means, *(values_of_all(federation) if has_any else ({}, {})))
             bank.own.show()
+            self.settled = None
             settle_norms(federation, ends_epoch, iterates=not is_settled)
             bank.rows.align()
 

@@ -46,6 +46,8 @@ def settle_norms(federation: Federation, ends_epoch: bool, iterates: bool) -> No
     changed = before != bank.consensus[1]
     if ends_epoch and bool(changed.any()):
         federation.algorithm.overwrite_buffers(*moved((changed, bank.consensus[1]), bank.placement.storage))
+    if not ends_epoch:
+        federation.consensus.settled = bank.consensus[1].clone()
     bank.seal()
 
 

@@ -98,6 +98,8 @@ def spread(federation: Federation, written: list[Tensor]) -> None:
     before = federation.consensus.of_rows()
     for rows, new, old in zip((bank.rows, bank.buffers), written, before):
         changed = new != old.to(new)
+        if rows is bank.buffers and federation.consensus.settled is not None:
+            changed &= new != federation.consensus.settled
         if not bool(changed.any()):
             continue
         if federation.joint_index and has_model_per_round(algorithm):
