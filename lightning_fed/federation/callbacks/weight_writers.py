@@ -23,6 +23,7 @@ from lightning_fed.federation.steps.hooks_in_use import END
 from lightning_fed.module_state.frozen_parameters import copied_frozen
 from lightning_fed.module_state.shared_values import MAX_VALUES, is_users, reachable
 from lightning_fed.module_state.snapshot import Snapshot, is_writable, untracked
+from lightning_fed.module_state.tensor_subclasses import local_part, whole_of
 from lightning_fed.second_pass import isolated
 
 LARGE = 1024  # exact in every float type
@@ -41,7 +42,8 @@ def writes_weights(callback: Callback, name: str, module: LightningModule, may_w
     weights = trained(module)
     shapes = {weight.shape for weight in weights}
     held = {id(tensor) for value in vars(callback).values() for tensor in weights_in(value, opens=False)}
-    floats = {each for each in module.parameters() if is_writable(each) and each.is_floating_point() and each.numel()}
+    floats = {each for each in module.parameters() if each.is_floating_point() and each.numel()}
+    floats = {each for each in floats if is_writable(local_part(each))}
     frozen = floats & copied_frozen(module, weights, sum(map(torch.numel, weights)))
     is_copy = name == END and any(each.shape in shapes for each in frozen)
     base = floats.difference(frozen, weights)
@@ -65,17 +67,17 @@ def changes_filled(
 
     Unless it ``may_count``, it must also leave its callback's attributes alone, which clients would share.
     """
-    summaries = {each: summary_of(each.detach()) for each in base}
+    summaries = {each: summary_of(each.detach()) for each in map(local_part, base)}
     snapshot, trainer = state_of(callback, name, {*map(id, base)}), module.trainer
     for parameter in {*module.parameters(), *snapshot.parameters} - base:  # the callback may keep a model of its own
-        snapshot.add_tensor(parameter)
+        snapshot.add_tensor(local_part(parameter))
     with isolated(module), Patches() as patches:
         patches.callback(snapshot.restore)
         patches.override(trainer, global_step=0)  # so that a resumed fit decides alike
         patches.set(trainer, "_loggers", [DummyLogger() for _ in trainer.loggers])
         patches.set(callback, "log", module.log)
         for parameter in filled:
-            untracked(parameter).fill_(value)
+            untracked(local_part(parameter)).fill_(value)
         outputs = [{"loss": torch.zeros((), device=module.device)}] * (name == END)
         attributes = Snapshot({id(module)}, copies=False)
         attributes.add_attributes(callback)
@@ -85,7 +87,9 @@ def changes_filled(
             getattr(callback, name)(trainer, module, *outputs, None, 0)  # the hook does not read the batch
         keeps_base = all(torch.equal(summary_of(each.detach()), before) for each, before in summaries.items())
         keeps_rest = keeps_base and (may_count or attributes.is_current())
-        return keeps_rest and any(bool((parameter != value).any()) for parameter in filled)
+        # In the module's order, since sharded parameters are gathered.
+        changed = [bool((whole_of(each.detach()) != value).any()) for each in module.parameters() if each in filled]
+        return keeps_rest and any(changed)
 
 
 def open_without_writing(
