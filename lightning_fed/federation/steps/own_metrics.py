@@ -68,5 +68,12 @@ class ClientMetrics(dict[str, Any]):
         self._common.pop(name, None)
         return super().pop(name, *default)
 
+    def __delitem__(self, name: str) -> None:
+        self.pop(name)
+
+    def clear(self) -> None:
+        super().clear()
+        self._common.clear()
+
     def __reduce__(self) -> tuple[Any, ...]:
         return dict, ([*self.items()],)
