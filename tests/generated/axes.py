@@ -9,6 +9,7 @@ from lightning_fed.strategies import SHORT_NAMES
 from lightning_fed.strategies.submodels.submodel import MaskedStrategy
 from tests.generated.arguments import own_arguments
 from tests.generated.callbacks import CONSTRAINTS, FACTORS, OWN_CALLBACKS
+from tests.generated.data import SAMPLERS
 from tests.generated.evaluation import EVALUATION
 from tests.generated.hooks import HOOKS
 from tests.generated.idioms import IDIOMS
@@ -265,9 +266,10 @@ def draw_idioms(p):
     if p["strategy"] in LORA or p.get("two_optimizers") == "in_turn":  # an optimizer would be left without parameters
         p.pop("freezes", None)
     p.maybe("layer", 0.25, "layer_norm", "recurrent", "weight_norm", "spectral_norm")
-    p.flags(param_groups=0.2, augment=0.15, stream=0.25 * ("data" in p))
+    p.flags(param_groups=0.2, stream=0.25 * ("data" in p))
+    p.maybe("augment", 0.2, True, "generator", "collate")
     if "stream" not in p and "overfit_batches" not in p:
-        p.maybe("sampler", 0.2, "generator", "weighted")
+        p.maybe("sampler", 0.3, "generator", "shared_generator", *SAMPLERS)
     if not {"averaging", "scheduler", "two_optimizers", "batchnorm"} & {*p}:
         p.flags(swa=0.3)
     if not {"averaging", "swa", "snapshot"} & {*p} and p["strategy"] not in LORA:  # these fail in plain Lightning

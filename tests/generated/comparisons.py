@@ -83,6 +83,11 @@ def of_unequal_steps(p):
 
 
 def of_late_schedulers(p):
-    """The warning that a hook has read the rate before the program's own scheduler has set it."""
-    is_late = {"uses_next_rate", "foreign_scheduler"} <= {*p}
+    """The warning that a hook has read or set the rate before the program's own scheduler has set it."""
+    is_late = "foreign_scheduler" in p and bool({"uses_next_rate", "decays_at_last_batch"} & {*p})
     return ["on_train_batch_end runs before the scheduler's"] * is_late
+
+
+def of_reloads(p):
+    """The warning that a loader's state is lost; a data module here creates it anew, and so must resume exactly."""
+    return ["Resuming is not exact if"] * ("datamodule" not in p)

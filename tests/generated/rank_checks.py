@@ -4,6 +4,7 @@ from tests.generated.comparisons import (
     LOST_VALUES,
     compare_metrics,
     compare_weights,
+    of_reloads,
     of_unequal_steps,
     unless_warned,
     without,
@@ -45,7 +46,7 @@ class RankChecks:
         if any("so this one step is inexact" in text or "can omit the last" in text for text in run.warnings):
             raise Skipped("the resumed fit has warned that it differs")
         self.skip_if_warned_of_ranks(run)
-        with unless_warned(self.run, *of_unequal_steps(self.p)), unless_warned(run, LOST_VALUES):
+        with unless_warned(self.run, *of_unequal_steps(self.p)), unless_warned(run, LOST_VALUES, *of_reloads(self.p)):
             compare_weights(run, self.run.weights, 1e-6)
 
     def skip_if_warned_of_ranks(self, run):

@@ -26,6 +26,38 @@ FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "ca
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 PROGRAMS = {
+    "loaders share a generator": (
+        "resume",
+        {"strategy": "fedavg", "data": "loaders", "shuffle": True, "sampler": "shared_generator"},
+    ),
+    "loaders of two ranks share a generator": (
+        "ranks",
+        {"strategy": "fedavg", "data": "loaders", "shuffle": True, "sampler": "shared_generator", "clients": 2},
+    ),
+    "a pass seeds the dataset's generator": (
+        "ranks",
+        {"strategy": "fedavg", "weight_rule": "FedCE", "augment": "generator"},
+    ),
+    "a pass over a loader seeds it too": (
+        "resume",
+        {"strategy": "fedavg", "data": "loaders", "shuffle": True, "weight_rule": "FedCE", "augment": "generator"},
+    ),
+    "a pass finds the resumed state of a loader": (
+        "resume",
+        {
+            "strategy": "diloco",
+            "data": "loaders",
+            "shuffle": True,
+            "participation": True,
+            "sampler": "generator",
+            "augment": True,
+        },
+    ),
+    "iterating a spectral norm for validation is no write": (
+        "observers",
+        {"strategy": "econtrol", "val_check_interval": 2, "layer": "spectral_norm", "constraint": "mask"},
+    ),
+    "a callback bounds sharded weights": ("sharded", {"strategy": "fedavg", "batchnorm": True, "constraint": "bound"}),
     "each fine-tuning starts from the client's counters": ("resume", {"strategy": "fedavg-ft", **FINE_TUNED_TWICE}),
     "a progress bar after the only full cohort": (
         "observers",
@@ -783,6 +815,8 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"strategy": "econtrol", "optimizer": "adamw", "unused_parameter": True}, "still shrinks it", True),
         ({"strategy": "econtrol", "optimizer": "adamw", "empty_parameter": True}, "still shrinks it", False),
         ({"strategy": "econtrol", "unused_parameter": True}, "still shrinks it", False),
+        ({"strategy": "fedlex", "max_epochs": 1}, "is untrained", True),
+        ({"strategy": "fedlex", "max_epochs": 2}, "is untrained", False),
     ],
 )
 def test_a_warning_comes_only_where_it_applies(program, words, warns, in_tmp_path):
@@ -870,3 +904,16 @@ def test_replicas_add_the_same_noise_and_report_other_differences(key, warns, tm
 def test_an_epoch_that_ends_while_a_site_is_idle_is_explained(worker):
     verdict = worker.check({"strategy": "modest", "ends_epoch": True}, ["sites"])["sites"]
     assert "another rank has no minibatch left" in verdict.detail, verdict
+
+
+@pytest.mark.parametrize("sampler", ["rotating", "by_epoch"])
+def test_resuming_a_reloaded_loader_warns_of_its_state(sampler, in_tmp_path):
+    p = {"strategy": "fedavg", "data": "loaders", "sampler": sampler, "reload_dataloaders_every_n_epochs": 1}
+    resumed = fit(p, resume=fit(p, saves=True).saved.path)
+    assert any("Resuming is not exact" in text for text in resumed.warnings) == (sampler == "rotating")
+
+
+def test_a_continued_fit_warns_that_fine_tuning_has_read_its_stream(in_tmp_path):
+    shorter = fit(p := {"strategy": "fedetf", "stream": True, "save": "shorter_fit", "max_epochs": 1}, saves=True)
+    resumed = fit(p | {"max_epochs": 2}, resume=shorter.saved.path)
+    assert [any("also consumes" in text for text in run.warnings) for run in (shorter, resumed)] == [False, True]

@@ -33,6 +33,7 @@ from lightning_fed.federation.plan.sources.loaders import (
     with_members,
 )
 from lightning_fed.federation.plan.sources.sizes import Horizon, Size, measure
+from lightning_fed.federation.plan.sources.state import shared_generators
 
 if TYPE_CHECKING:
     from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
@@ -148,6 +149,8 @@ class SourceSetup:
         self._continues_passes = has_open_passes and resumed is None and not reloads  # in a further fit
         self.saved: dict[str, Any] | None = None  # kind and sizes, if the same loaders continue
         self.positions: dict[int, dict[str, Any]] = {}
+        self._given: list[ClientLoaders] = []
+        self._resumes_reloaded = resumed is not None and 0 < reloads <= resumed.next_epoch
         if resumed is not None:
             self.positions = resumed.positions
             begins_epoch = (federation.round, federation.joint_index) == (federation.epoch_start, 0)
@@ -165,6 +168,7 @@ class SourceSetup:
         with isolate_rng(include_cuda=False):
             parts = [self._per_client(member, is_alone=member is data) for member in members_of(data)]
             if any(parts):
+                self._given = [part for part in parts if isinstance(part, ClientLoaders)]
                 sources = self._own(partial(client_loader, data, parts, self.federation.seed))
             else:
                 sources = self._shared(data)
@@ -178,6 +182,12 @@ class SourceSetup:
             if data.batch_sampler is not None:
                 sources.dataset = JointDataset(data.dataset, data.collate_fn, self.federation.seed, self.work.replica)
             return sources, split.shards
+        if self._resumes_reloaded and any(position["has_memory"] for position in self.positions.values()):
+            warnings.warn(
+                "Resuming is not exact if the training loader keeps its generator or other state when it is reloaded. "
+                "Create that state in train_dataloader, from the epoch.",
+                stacklevel=1,
+            )
         given = next((part.sizes for part in parts if part is not None and part.sizes), None)
         return sources, [range(size) for size in given or self._samples(sources)]
 
@@ -203,9 +213,12 @@ class SourceSetup:
         is_sampled = not isinstance(federation.participation, FullParticipation)
 
         def measure_all() -> list[Size]:
-            for client in self._measured_clients():
+            loaders = {client: loader_of(client) for client in self._measured_clients()}
+            shared = shared_generators(loaders, self._given)
+            for client, loader in loaders.items():
                 key = federation.seed, 0 if shares_seed else client
-                source = Source(loader_of(client), f"the loader of client {client}", key, pauses=is_sampled)
+                source = Source(loader, f"the loader of client {client}", key, pauses=is_sampled)
+                source.shared_generators = shared.get(client, [])
                 feeds.append(Feed(self._followed(source, client), range(client, client + 1), self.work))
             return [self._measure(feed, feed.clients.start, len(feeds)) for feed in feeds]
 

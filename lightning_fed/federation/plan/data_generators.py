@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
-from itertools import chain, count, islice
+from itertools import count, islice
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -54,9 +54,10 @@ class DataGenerators:
             self._found, self._searches, self._period = self.search(), self._searches + 1, period
         return self._found
 
-    def while_reading(self, batches: Iterable[Any], *key: int) -> Iterator[Any]:
+    def while_reading(self, start: Callable[[], Iterator[Any]], *key: int) -> Iterator[Any]:
         """Seed them for each minibatch of a pass that does not train."""
-        iterator = chain(batches)  # starts at the first read
+        with seeded(self.current(0), derive_seed(Stream.CLIENT_PASS, *key)):  # workers copy them
+            iterator = start()
         for index in count():
             with seeded(self.current(0), derive_seed(Stream.CLIENT_PASS, *key, index)):
                 taken = [*islice(iterator, 1)]

@@ -154,10 +154,10 @@ class PersonalizedStrategy(ServerStrategy):
             self.federation.state.models.copy_main_counters(self.bank.slot(client))
 
     def _warn_of_running_state(self) -> None:
-        if self.federation.sources is not None and self.federation.sources.has_consumed and self.adapted_in >= 0:
+        if self.federation.sources is not None and self.federation.sources.has_streams and self.adapted_in >= 0:
             rank_zero_warn(
                 "Fine-tuning also consumes minibatches of a stream, so later rounds read other ones, depending on how "
-                "often clients are fine-tuned. Use map-style datasets, or personalize_every='end'."
+                "often clients are fine-tuned. Use map-style datasets, or personalize_every='end' in a single fit."
             )
         kept = [name for name in self.bank.counters.names if not name.endswith("num_batches_tracked")]
         kept += self.bank.buffers.names if self.float_buffers == "local" else ()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 
@@ -22,6 +23,7 @@ from lightning_fed.federation.plan.sources.loaders import (
     members_of,
 )
 from lightning_fed.federation.plan.sources.sizes import ENDLESS, Size
+from lightning_fed.federation.plan.sources.state import augmenting_generators
 
 PREVIEW = 100  # minibatches that stand for a stream with no known end
 
@@ -60,7 +62,6 @@ class ClientSources:
         self._loaded: tuple[int, int] | None = None  # round and index of the last joint step
         self._before: dict[int, Position] = {}  # of the feeds that it read
         self._ahead: dict[Feed, Feed] = {}
-        self.has_consumed = False  # fine-tuning has advanced a stream
         self._active: set[int] = set()  # clients whose loaders may have workers
 
     def load(self, joint: JointBatch, sampler: ClientBatchSampler, *, reads_ahead: bool = False) -> None:
@@ -76,15 +77,19 @@ class ClientSources:
         if joint.begins_phase:
             self._ahead = {}
         for feed, step, active, cohort in self._readers(joint, sampler):
-            if reads_ahead and all(map(is_map_style, members_of(feed.source.loader))):
+            if reads_ahead and can_read_ahead(feed):
                 feed = self._ahead_of(feed, step, self._phase_plan(joint, sampler)[1])
             else:
                 self._before[feed.clients.start] = feed.position
-                self.has_consumed |= reads_ahead
             shares.update(feed.read(step, active, cohort))
         joint.stacked = None
         for part in joint.parts:
             part.batch, part.weight = shares[part.client]
+
+    @property
+    def has_streams(self) -> bool:
+        """Whether fine-tuning advances a position."""
+        return not all(map(can_read_ahead, self.feeds.values()))
 
     def _ahead_of(self, feed: Feed, step: int, counts: np.ndarray) -> Feed:
         """A copy of the feed for this phase, whose clients take ``counts`` steps; a resumed fit repeats its reads."""
@@ -144,7 +149,8 @@ class ClientSources:
         else:
             raise ValueError(f"The data of client {client} is needed here, but is on another rank. Use ClientLoaders.")
         seed_generators(derive_seed(Stream.SHUFFLE, feed.source.key[0]), CPU)
-        return islice(minibatches(loader), self._size_of[client]["per_pass"] or min(self.batches[client], PREVIEW))
+        batches = augmenting_generators(loader).while_reading(partial(minibatches, loader), feed.source.key[0], client)
+        return islice(batches, self._size_of[client]["per_pass"] or min(self.batches[client], PREVIEW))
 
     def positions(self, round: int, index: int) -> dict[int, dict[str, Any]]:
         """The state of each feed before the next joint step, whose minibatches may have been read already."""
@@ -164,6 +170,10 @@ class ClientSources:
         self._loaded, self._ahead = None, {}
         for client in self.feeds.keys() & positions.keys():
             self.feeds[client].load_state_dict(positions[client])
+
+
+def can_read_ahead(feed: Feed) -> bool:
+    return all(map(is_map_style, members_of(feed.source.loader)))
 
 
 class PlanLoader(LoaderView):

@@ -16,7 +16,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.data import DataLoader
 
 from lightning_fed.data.client_loaders import minibatches
-from lightning_fed.federation.plan.data_generators import DataGenerators, seeded
+from lightning_fed.federation.plan.data_generators import seeded
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sources.loaders import (
     CPU,
@@ -30,6 +30,7 @@ from lightning_fed.federation.plan.sources.loaders import (
 )
 from lightning_fed.federation.plan.sources.pausable_pass import PausablePass, can_pause
 from lightning_fed.federation.plan.sources.state import (
+    augmenting_generators,
     digest,
     has_opaque_state,
     is_hugging_face_stream,
@@ -56,6 +57,7 @@ class Source:
         number: of the current pass.
         index: minibatches taken from the current pass.
         expected: minibatches per pass that the rounds were planned for; a different count causes a warning.
+        shared_generators: those of the loader or its sampler that other clients' loaders have too. They are seeded.
     """
 
     def __init__(self, loader: Any, name: str, key: tuple[int, int], *, pauses: bool = False) -> None:
@@ -75,8 +77,8 @@ class Source:
         self._initial = digest(members_of(loader))
         self._has_memory = has_opaque_state(loader)
         self._dataset = getattr(loader, "dataset", loader)
-        indexed = [member for member in members_of(loader) if is_map_style(member)]  # a stream's may order its samples
-        self._generators = DataGenerators(*((member.dataset, member.collate_fn) for member in indexed))
+        self._generators = augmenting_generators(loader)
+        self.shared_generators: list[Any] = []
         self._epoch: int | None = None  # that the user had set on the dataset when this pass began
 
     def read(self, count: int = 1) -> list[Any]:
@@ -203,11 +205,15 @@ class Source:
 
     def _fetch(self) -> Any:
         generators = self._generators.current(self.number)
-        if not generators:
+        if not (generators or self.shared_generators):
             return self._fetch_next()
-        # Workers copy the generators when they start, also after a pause.
-        index = 0 if self._iterator is None or isinstance(self._running, PausablePass) else self._reads[self.number]
-        with seeded(generators, derive_seed(Stream.DATA, *self.key, self.number, index)):
+        key, index = (*self.key, self.number), 0 if self._iterator is None else self._reads[self.number]
+        of_user = [each.initial_seed() % 2**63 for each in self.shared_generators if isinstance(each, torch.Generator)]
+        with (
+            seeded(self.shared_generators, derive_seed(Stream.SHUFFLE, *key, index, *of_user)),
+            # Workers copy the generators when they start, also after a pause.
+            seeded(generators, derive_seed(Stream.DATA, *key, 0 if isinstance(self._running, PausablePass) else index)),
+        ):
             return self._fetch_next()
 
     def _fetch_next(self) -> Any:

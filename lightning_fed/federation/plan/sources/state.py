@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import random
-from collections import deque
-from collections.abc import Iterator, Mapping
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping, Sequence
 from io import BytesIO
 from itertools import islice
 from types import ModuleType
@@ -15,6 +15,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from lightning_fed.data.client_loaders import ClientLoaders
+from lightning_fed.federation.plan.data_generators import DataGenerators
 from lightning_fed.federation.plan.sources.loaders import is_map_style, members_of
 from lightning_fed.module_state.generators import GENERATORS, position_bytes
 from lightning_fed.module_state.tensor_subclasses import plain_view
@@ -59,6 +61,29 @@ def _children(value: Any) -> list[Any]:
     if isinstance(value, DataLoader):
         return [child for name, child in attributes.items() if not name.startswith("_")]
     return [child for name, child in attributes.items() if name != "epoch" or not hasattr(value, "set_epoch")]
+
+
+def augmenting_generators(loader: Any) -> DataGenerators:
+    """Those of map-style datasets and their collate functions; a stream's may order its samples."""
+    return DataGenerators(*((each.dataset, each.collate_fn) for each in members_of(loader) if is_map_style(each)))
+
+
+def ordering_generators(loader: Any) -> list[Any]:
+    """Those of DataLoaders and their samplers."""
+    members = [each for each in members_of(loader) if isinstance(each, DataLoader)]
+    owners = ((each.generator, each.sampler, each.batch_sampler) for each in members)
+    return DataGenerators(*owners, skip=(Dataset,)).search()
+
+
+def shared_generators(loaders: Mapping[int, Any], given: Sequence[ClientLoaders]) -> dict[int, list[Any]]:
+    """For each client of this rank, the :func:`ordering_generators` that another client has too, on any rank."""
+    own = {client: ordering_generators(loader) for client, loader in loaders.items() if given}
+    users = Counter(id(generator) for generators in own.values() for generator in generators)
+    for data in given if users else ():
+        users[id(data.loader_options.get("generator"))] += data.num_clients != 1
+        for client, loader in enumerate(() if callable(data.clients) else data.clients):
+            users.update(map(id, () if client in own else ordering_generators(loader)))
+    return {client: [each for each in generators if users[id(each)] > 1] for client, generators in own.items()}
 
 
 def has_opaque_state(loader: Any) -> bool:
