@@ -1,6 +1,7 @@
 """Rewrites that change the form of the minibatches or the network, which strategies read outside of the step."""
 
 import torch
+from torch.utils.checkpoint import checkpoint
 
 from tests.generated.problem import CLASSES
 
@@ -78,12 +79,31 @@ class LogProbabilities:
         return self.net(x).log_softmax(dim=1)
 
 
+class ScalesInPlace:
+    def forward(self, x):
+        return self.net(x).mul_(2) / 2
+
+
+class Checkpointed:
+    is_reentrant = False
+
+    def forward(self, x):
+        return checkpoint(self.net, x.clone().requires_grad_(), use_reentrant=self.is_reentrant)
+
+
+class Reentrant(Checkpointed):
+    is_reentrant = True
+
+
 FORMS = {
+    "scales_in_place": ScalesInPlace,
+    "checkpointed": Checkpointed,
+    "reentrant": Reentrant,
     "before_transfer": BeforeTransfer,
     "start_hook": InStartHook,
     "inputs_in_step": in_step(flipped_inputs, flipped_inputs),
     "labels_in_step": in_step(flipped_labels, flipped_labels),
-    "mapping": in_step(lambda batch: {"label": batch[1], "image": batch[0]}, lambda x: [x["image"], x["label"]]),
+    "mapping": in_step(lambda batch: {"label": batch[1], "image": batch[0]}, lambda x: [x["image"], x.pop("label")]),
     "labels_first": in_step(lambda batch: batch[::-1], lambda batch: batch[::-1]),
     "second_view": SecondView,
     "first_view": FirstView,

@@ -7,6 +7,8 @@ import pytest
 from tests.generated.comparisons import compare_runs
 from tests.generated.fits import fit
 
+pytestmark = pytest.mark.usefixtures("in_tmp_path")
+
 READ_CLASSES = "ccvr", "fedem", "fedgen", "fedloge", "fedproto", "ggeur"
 OTHERS = {
     "heterofl": {"strategy": "heterofl", "unequal": 2, "skewed": True},  # where a client lacks a class
@@ -15,12 +17,16 @@ OTHERS = {
 EQUAL = {
     "before_transfer": ("ccvr", "fedetf", "fedproto", "ifca", "pfedgate", *OTHERS),
     "second_view": ("fedgen", "fedins", "fedloge", "fedproto", "ggeur"),
-    "mapping": ("ccvr", "pfedgate"),
+    "mapping": (*READ_CLASSES, "pfedgate"),
+    "scales_in_place": ("fedgen",),
+    "checkpointed": ("fedproto",),
     "labels_first": ("fedem", "pfedgate"),
     "log_probabilities": ("fedproto",),
     "inputs_in_step": ("ccvr",),
 }
 WARNED = {
+    ("checkpointed", "recomputes"): ("pfedgate",),
+    ("reentrant", "recomputes"): ("hyperfl", "fedetf", "fedproto"),
     ("labels_in_step", "other classes"): (*READ_CLASSES, "heterofl"),
     ("reordered", "other classes"): ("fedproto",),
     ("first_view", "other classes"): ("ccvr",),
@@ -40,7 +46,7 @@ def warns(run, words):
 @pytest.mark.parametrize(("form", "name"), [(form, name) for form, names in EQUAL.items() for name in names])
 def test_the_result_is_the_same(form, name):
     compare_runs(run_of(name, form), run_of(name), 1e-10)
-    assert not warns(run_of(name, form), "other classes")
+    assert not any(warns(run_of(name, form), words) for _, words in WARNED)
 
 
 @pytest.mark.parametrize(("form", "words", "name"), [(*key, name) for key, names in WARNED.items() for name in names])

@@ -42,7 +42,12 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
         from lightning_fed.step_watchers.two_step_optimizers import watch_two_step_optimizer
 
         watch_two_step_optimizer(trainer, patches)
-    hooks, module = trainer.strategy.fit.joint_step.hooks, trainer.lightning_module  # type: ignore[attr-defined]
+    joint_step = trainer.strategy.fit.joint_step  # type: ignore[attr-defined]
+    hooks, module = joint_step.hooks, trainer.lightning_module
+    if hooks.local._changes_step and not (module._compiler_ctx or federation.policy.compile_clients):
+        from lightning_fed.step_watchers.recomputed_layers import watch_recomputed_layers
+
+        watch_recomputed_layers(joint_step, type(federation.algorithm).__name__, patches)
     if hooks.local.passes.has_replicas and any(
         name.endswith(".on_after_backward") for name in hooks.local.hooks_in_use
     ):

@@ -59,9 +59,8 @@ class FedLoGeStrategy(ClassAwareStrategy, PersonalizedStrategy):
             self.M = self.M.new_tensor(first)  # fault-tolerant sites each compute one, and may round differently
 
     def run_training_step(self, step: Callable[[], Any], batch: Any, context: dict[str, Tensor]) -> Any:
-        with self.head.tapped(lambda h, logits: linear(h, self.M.to(h))) as tap:
-            output = step()
-        y, h = self.head.labels(batch, tap), tap.features.detach()
+        output, tap, y = self.head.run(step, batch, lambda h, logits: linear(h, self.M.to(h)))
+        h = tap.features.detach()
         return with_term(output, cross_entropy(self.head.linear(h), y) + cross_entropy(self.auxiliary_model(h), y))
 
     def consensus(self, rows: Tensor, exchange: Exchange) -> Tensor:

@@ -66,9 +66,8 @@ class GGEURStrategy(MomentStrategy):
         return context
 
     def run_training_step(self, step: Callable[[], Any], batch: Any, context: dict[str, Tensor]) -> Any:
-        with self.head.tapped() as tap:
-            output = step()
-        y, h = self.head.labels(batch, tap), tap.features.detach()
+        output, tap, y = self.head.run(step, batch)
+        h = tap.features.detach()
         log_p = self.head.classify(h.unsqueeze(1) + context["offsets"][y].to(h)).log_softmax(dim=2).mean(dim=1)
         term = -self.lam * (context["balance"][y] * log_p.gather(1, y.unsqueeze(1))[:, 0]).mean()
         if self.cross_domain:

@@ -60,9 +60,8 @@ class FedGenStrategy(TeacherStrategy):
     def run_training_step(self, step: Callable[[], Any], batch: Any, context: dict[str, Tensor]) -> Any:
         if not self.known:
             return step()
-        with self.head.tapped() as tap:
-            output = step()
-        y, K = self.head.labels(batch, tap), self.num_classes
+        output, tap, y = self.head.run(step, batch)
+        K = self.num_classes
         logits = self.head.classify(context["features"].to(tap.features))
         log_q = logits[:K].detach().log_softmax(dim=1)[y]
         kl = (context["is_known"][y] * (log_q.exp() * (log_q - tap.logits.log_softmax(dim=1))).sum(dim=1)).mean()

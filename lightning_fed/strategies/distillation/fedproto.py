@@ -29,8 +29,6 @@ class FedProtoStrategy(PrototypeStrategy):
         return {"G": self.G.expand(len(clients), -1, -1), "known": self.known.expand(len(clients), -1)}
 
     def run_training_step(self, step: Callable[[], Any], batch: Any, context: dict[str, Tensor]) -> Any:
-        with self.head.tapped() as tap:
-            output = step()
-        y = self.head.labels(batch, tap)
+        output, tap, y = self.head.run(step, batch)
         distances = (tap.features - context["G"][y]).square().mean(dim=1)
         return with_term(output, self.lam * (context["known"][y] * distances).mean())

@@ -59,9 +59,8 @@ class FedSAStrategy(PrototypeStrategy):
         return {"A": self.A.expand(len(clients), -1, -1), "margin": self.margin[slots].maximum(margin_of(self.A))}
 
     def run_training_step(self, step: Callable[[], Any], batch: Any, context: dict[str, Tensor]) -> Any:
-        with self.head.tapped() as tap:
-            output = step()
-        h, y, A = tap.features, self.head.labels(batch, tap), context["A"]
+        output, tap, y = self.head.run(step, batch)
+        h, A = tap.features, context["A"]
         classes = torch.arange(len(A), device=y.device)
         distances = (h.unsqueeze(1) - A).square().sum(dim=2).clamp(min=1e-12).sqrt()
         contrast = cross_entropy(-distances - context["margin"] * (y.unsqueeze(1) == classes), y)

@@ -183,7 +183,7 @@ class Head:
         def after(layer: nn.Module, args: tuple[Any, ...], logits: Tensor) -> Tensor:
             nonlocal is_trained
             if torch.is_grad_enabled() or not is_trained:
-                tap.features, tap.logits = features, per_class(logits) if self.is_binary else logits
+                tap.features, tap.logits = features, per_class(logits) if self.is_binary else logits.clone()
                 is_trained = torch.is_grad_enabled()
             return logits if replace is None else replace(features, logits)
 
@@ -193,6 +193,15 @@ class Head:
             yield tap
         if tap.logits is nothing:
             raise MissingForward(f"The step did not call the head {[*self._layers]}. Set head= to the classifier.")
+
+    def run(
+        self, step: Callable[[], Any], batch: Any, replace: Callable[[Tensor, Tensor], Tensor] | None = None
+    ) -> tuple[Any, Tap, Tensor]:
+        """A step's output, its :meth:`tapped` head, and the labels, which the step may take out of the minibatch."""
+        before = dict(batch) if isinstance(batch, Mapping) else None
+        with self.tapped(replace) as tap:
+            output = step()
+        return output, tap, self.labels(batch if before is None else {**before, **batch}, tap)
 
     def read(
         self,
