@@ -104,6 +104,7 @@ FORMS = {
     "inputs_in_step": in_step(flipped_inputs, flipped_inputs),
     "labels_in_step": in_step(flipped_labels, flipped_labels),
     "mapping": in_step(lambda batch: {"label": batch[1], "image": batch[0]}, lambda x: [x["image"], x.pop("label")]),
+    "other_names": in_step(lambda batch: dict(zip("ab", batch)), lambda batch: [*batch.values()]),
     "labels_first": in_step(lambda batch: batch[::-1], lambda batch: batch[::-1]),
     "second_view": SecondView,
     "first_view": FirstView,

@@ -3,9 +3,14 @@
 from functools import cache
 
 import pytest
+from lightning.pytorch import Trainer
 
+from lightning_fed import FedAvgStrategy
+from lightning_fed.callbacks import NeuralCollapseMonitor
 from tests.generated.comparisons import compare_runs
+from tests.generated.data import Data
 from tests.generated.fits import fit
+from tests.generated.module import module_of
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
@@ -55,6 +60,28 @@ def test_a_form_that_the_strategy_cannot_read_warns(form, words, name):
     assert not warns(run_of(name), words) and not warns(run_of("fedavg", form), words)
 
 
-@pytest.mark.parametrize("form", [None, "before_transfer", "inputs_in_step"])
+@pytest.mark.parametrize("form", [None, "before_transfer", "mapping", "inputs_in_step"])
 def test_a_monitor_warns_if_the_step_prepares_the_inputs(form):
     assert warns(run_of("fedavg", form, collapse=True), "other features") == (form == "inputs_in_step")
+
+
+def trainer_with(strategy, **options):
+    return Trainer(strategy=strategy, logger=False, enable_checkpointing=False, precision="64-true", **options)
+
+
+def test_a_monitor_says_at_the_start_that_it_cannot_read_the_batches():
+    p = {"rewritten": "other_names"}
+    trainer = trainer_with(FedAvgStrategy(num_clients=4), max_steps=1, callbacks=NeuralCollapseMonitor(plots=False))
+    with pytest.warns(UserWarning, match="Measuring will fail.*split_batch"):
+        trainer.fit(module_of(p, False), Data(p, 8, False).train_dataloader())
+
+
+def test_held_out_samples_pass_through_the_transfer_hooks():
+    def score(p):
+        data, trainer = Data(p, 8, False), trainer_with(FedAvgStrategy(num_clients=4, evaluate="both"), max_epochs=1)
+        loader = data.train_dataloader()
+        loader.dataset.client_eval_indices = [shard[:5] for shard in loader.dataset.client_indices]
+        trainer.fit(module_of(p, False), loader, data.val_dataloader())
+        return trainer.callback_metrics["val_loss/own_split_mean"]
+
+    assert score({"rewritten": "before_transfer"}) == score({})

@@ -6,8 +6,8 @@ Shapes: B = samples of a batch, C = classes, d = numbers of a feature.
 from __future__ import annotations
 
 import difflib
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
 from typing import Any, NamedTuple, cast
 
@@ -17,11 +17,12 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_fed._lightning import DistributedSamplerWrapper, LightningModule, Trainer
+from lightning_fed._lightning import DistributedSamplerWrapper, LightningModule, Trainer, rank_zero_warn
 from lightning_fed.callbacks.geometry.step_inputs import warn_of_prepared_inputs
-from lightning_fed.class_labels import class_indices, per_class
+from lightning_fed.class_labels import LABEL_KEYS, class_indices, is_one_per_sample, per_class
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
+from lightning_fed.federation.plan.sources.loaders import is_map_style
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.layer_trace import LayerTrace
 from lightning_fed.second_pass import isolated, restored_modes, transferred
@@ -362,12 +363,29 @@ def hooked(layer: nn.Module, into: dict[str, Any], output: str, input: str | Non
 
 
 def first_two(batch: Any) -> tuple[Any, Tensor]:
-    """``(inputs, labels)`` of a batch that begins with them."""
+    """``(inputs, labels)`` of a batch that begins with them, or of a mapping with labels and one input."""
+    if isinstance(batch, Mapping):
+        inputs = [each for each in batch.values() if isinstance(each, Tensor) and each.shape[1:].numel() > 1]
+        labels = [batch[key] for key in LABEL_KEYS if torch.is_tensor(batch.get(key)) and is_one_per_sample(batch[key])]
+        batch = [*inputs, *labels] if len(inputs) == len(labels) == 1 else batch
     if not isinstance(batch, (tuple, list)) or len(batch) < 2 or not isinstance(batch[1], Tensor):
         raise ValueError(
             f"a batch is {described(batch)}, not (inputs, labels): pass split_batch=, a function from a batch to these."
         )
     return batch[0], batch[1]
+
+
+def warn_unless_readable(trainer: Trainer, module: LightningModule) -> None:
+    """Before a first measurement that may be hours away, or never come: whether :func:`first_two` will fail."""
+    batches = []
+    with isolated(module), suppress(Exception):  # the measurement reports other problems
+        if is_map_style(training_loader(trainer)):  # a stream would lose a minibatch
+            batches = [transferred(module, each) for each in islice(samples_of(trainer, "train", 2, 1).batches, 1)]
+    try:
+        for batch in batches:
+            first_two(batch)
+    except ValueError as error:
+        rank_zero_warn(f"Measuring will fail: {error}")
 
 
 def without_labels(batch: Any) -> tuple[Any, Tensor]:

@@ -28,6 +28,7 @@ from lightning_fed.callbacks.geometry.feature_pass import (
     is_elastic,
     samples_of,
     undisturbed,
+    warn_unless_readable,
     without_labels,
 )
 from lightning_fed.callbacks.geometry.neural_collapse_plots import (
@@ -96,7 +97,7 @@ class NeuralCollapseMonitor(Callback):
         batch_size: batch size of the measurement. None uses the loader's batch size.
         nearest_centre: whether to measure NC4, which takes a second pass.
         split_batch: function from a batch to ``(inputs, labels)``, labels integer ``[B]``. None uses its first two
-            elements.
+            elements, or the only input and the labels of a mapping.
         pool: function from a layer's output to features ``[B, d]``. If None, feature maps ``[B, d, H, W]`` are averaged
             over their positions, and any other shape except ``[B, d]`` raises ``ValueError``.
         decays: weight decays of the classifier and features; see :class:`~lightning_fed.metrics.NeuralCollapse`.
@@ -176,6 +177,8 @@ class NeuralCollapseMonitor(Callback):
         self.snapshot, self._missing = None, set()
         if self.plots and not trainer.fast_dev_run:  # type: ignore[attr-defined]
             self._images = figure_directory(trainer, "neural_collapse", self.directory)
+        if self.labels and self.split_batch is None and self.data == "train" and self.every_n_epochs > 1:
+            warn_unless_readable(trainer, pl_module)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         # Where ranks may die, one of them speaks for all.
