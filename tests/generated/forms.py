@@ -95,7 +95,26 @@ class Reentrant(Checkpointed):
     is_reentrant = True
 
 
+class LeavesOutEncoder:
+    def configure_optimizers(self):
+        return torch.optim.SGD([each for name, each in self.named_parameters() if "encoder" not in name], lr=0.1)
+
+
+class MaxNormLinear(torch.nn.Linear):
+    def forward(self, x):
+        return torch.nn.functional.linear(x, self.weight.renorm(2, 0, 1.0), self.bias)
+
+
+class ConstrainsHead:
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.net.head.__class__ = MaxNormLinear
+
+
 FORMS = {
+    "left_out": LeavesOutEncoder,
+    "max_norm": ConstrainsHead,
+    "with_site": in_step(lambda batch: [*batch, torch.ones_like(batch[1])], lambda batch: batch[:2]),
     "scales_in_place": ScalesInPlace,
     "checkpointed": Checkpointed,
     "reentrant": Reentrant,

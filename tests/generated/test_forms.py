@@ -3,6 +3,7 @@
 from functools import cache
 
 import pytest
+import torch
 from lightning.pytorch import Trainer
 
 from lightning_fed import FedAvgStrategy
@@ -16,11 +17,12 @@ pytestmark = pytest.mark.usefixtures("in_tmp_path")
 
 READ_CLASSES = "ccvr", "fedem", "fedgen", "fedloge", "fedproto", "ggeur"
 OTHERS = {
+    "private": {"strategy": "fedavg", "privacy": "fixed"},
     "heterofl": {"strategy": "heterofl", "unequal": 2, "skewed": True},  # where a client lacks a class
     "power_of_choice": {"strategy": "fedavg", "participation": True},
 }
 EQUAL = {
-    "before_transfer": ("ccvr", "fedetf", "fedproto", "ifca", "pfedgate", *OTHERS),
+    "before_transfer": ("ccvr", "fedetf", "fedproto", "ifca", "pfedgate", "heterofl", "power_of_choice"),
     "second_view": ("fedgen", "fedins", "fedloge", "fedproto", "ggeur"),
     "mapping": (*READ_CLASSES, "pfedgate"),
     "scales_in_place": ("fedgen",),
@@ -30,6 +32,8 @@ EQUAL = {
     "inputs_in_step": ("ccvr",),
 }
 WARNED = {
+    ("left_out", "does not train"): ("dadao", "hyperfl", "private"),
+    ("max_norm", "as they are"): ("fedproto", "ccvr"),
     ("checkpointed", "recomputes"): ("pfedgate",),
     ("reentrant", "recomputes"): ("hyperfl", "fedetf", "fedproto"),
     ("labels_in_step", "other classes"): (*READ_CLASSES, "heterofl"),
@@ -72,7 +76,7 @@ def trainer_with(strategy, **options):
 def test_a_monitor_says_at_the_start_that_it_cannot_read_the_batches():
     p = {"rewritten": "other_names"}
     trainer = trainer_with(FedAvgStrategy(num_clients=4), max_steps=1, callbacks=NeuralCollapseMonitor(plots=False))
-    with pytest.warns(UserWarning, match="Measuring will fail.*split_batch"):
+    with pytest.warns(UserWarning, match="may fail.*split_batch"):
         trainer.fit(module_of(p, False), Data(p, 8, False).train_dataloader())
 
 
@@ -85,3 +89,26 @@ def test_held_out_samples_pass_through_the_transfer_hooks():
         return trainer.callback_metrics["val_loss/own_split_mean"]
 
     assert score({"rewritten": "before_transfer"}) == score({})
+
+
+@pytest.mark.parametrize("options", [{}, {"clients_per_step": 4}])
+def test_distillation_leaves_an_untrained_layer_alone(options):
+    run, plain = run_of("fedftg", "left_out", **options), run_of("fedavg", "left_out")
+    torch.testing.assert_close(run.weights["net.encoder.weight"], run.initial_weights["net.encoder.weight"])
+    assert not torch.allclose(run.weights["net.head.weight"], plain.weights["net.head.weight"], 0, 1e-9)
+
+
+def test_heterofl_takes_a_label_key_and_warns_if_it_needs_one():
+    options = {"data": "loaders"}
+    assert warns(run_of("heterofl", "with_site", **options), "Set label_key")
+    run = run_of("heterofl", "with_site", argument=("label_key", 1), **options)
+    compare_runs(run, run_of("heterofl", **options), 0)
+
+
+def test_all_clusters_keep_an_untrained_layer():
+    def compare(trainer, data, record):
+        for cluster in range(trainer.strategy.num_clusters):
+            weight = trainer.strategy.cluster_state_dict(cluster)["net.encoder.weight"]
+            torch.testing.assert_close(weight, record.initial_weights["net.encoder.weight"])
+
+    assert fit({"strategy": "ifca", "rewritten": "left_out"}, then=compare).global_step

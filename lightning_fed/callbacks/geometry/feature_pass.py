@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from itertools import islice
 from typing import Any, NamedTuple, cast
 
@@ -17,12 +17,11 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset
 
-from lightning_fed._lightning import DistributedSamplerWrapper, LightningModule, Trainer, rank_zero_warn
+from lightning_fed._lightning import DistributedSamplerWrapper, LightningModule, Trainer
 from lightning_fed.callbacks.geometry.step_inputs import warn_of_prepared_inputs
 from lightning_fed.class_labels import LABEL_KEYS, class_indices, is_one_per_sample, per_class
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
 from lightning_fed.federation.plan.sources.client_sources import PlanLoader
-from lightning_fed.federation.plan.sources.loaders import is_map_style
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.layer_trace import LayerTrace
 from lightning_fed.second_pass import isolated, restored_modes, transferred
@@ -373,19 +372,6 @@ def first_two(batch: Any) -> tuple[Any, Tensor]:
             f"a batch is {described(batch)}, not (inputs, labels): pass split_batch=, a function from a batch to these."
         )
     return batch[0], batch[1]
-
-
-def warn_unless_readable(trainer: Trainer, module: LightningModule) -> None:
-    """Before a first measurement that may be hours away, or never come: whether :func:`first_two` will fail."""
-    batches = []
-    with isolated(module), suppress(Exception):  # the measurement reports other problems
-        if is_map_style(training_loader(trainer)):  # a stream would lose a minibatch
-            batches = [transferred(module, each) for each in islice(samples_of(trainer, "train", 2, 1).batches, 1)]
-    try:
-        for batch in batches:
-            first_two(batch)
-    except ValueError as error:
-        rank_zero_warn(f"Measuring will fail: {error}")
 
 
 def without_labels(batch: Any) -> tuple[Any, Tensor]:

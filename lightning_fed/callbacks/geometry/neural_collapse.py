@@ -6,7 +6,7 @@ Shapes: B = samples of a batch, C = classes, K = classes that have samples, d = 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -27,8 +27,8 @@ from lightning_fed.callbacks.geometry.feature_pass import (
     is_due,
     is_elastic,
     samples_of,
+    training_loader,
     undisturbed,
-    warn_unless_readable,
     without_labels,
 )
 from lightning_fed.callbacks.geometry.neural_collapse_plots import (
@@ -41,6 +41,7 @@ from lightning_fed.callbacks.geometry.neural_collapse_plots import (
     draw_uniformity,
     snapshot_of,
 )
+from lightning_fed.callbacks.geometry.step_inputs import warn_unless_runnable
 from lightning_fed.checks import (
     check_callables,
     check_choice,
@@ -53,6 +54,7 @@ from lightning_fed.checks import (
     given,
 )
 from lightning_fed.class_labels import per_class
+from lightning_fed.federation.plan.sources.loaders import is_map_style
 from lightning_fed.metrics import (
     ClassMoments,
     Moments,
@@ -177,8 +179,11 @@ class NeuralCollapseMonitor(Callback):
         self.snapshot, self._missing = None, set()
         if self.plots and not trainer.fast_dev_run:  # type: ignore[attr-defined]
             self._images = figure_directory(trainer, "neural_collapse", self.directory)
-        if self.labels and self.split_batch is None and self.data == "train" and self.every_n_epochs > 1:
-            warn_unless_readable(trainer, pl_module)
+        is_late = not (is_due(trainer, self.every_n_epochs) or trainer.fit_loop.total_batch_idx >= 0)
+        with suppress(ValueError):  # the measurement reports what is wrong with the loader
+            # A stream would lose a minibatch.
+            if is_late and self._tap and self.data == "train" and is_map_style(training_loader(trainer)):
+                warn_unless_runnable(pl_module, samples_of(trainer, "train", 2, 1).batches, self._tap.split_batch)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         # Where ranks may die, one of them speaks for all.

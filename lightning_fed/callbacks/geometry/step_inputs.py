@@ -1,20 +1,37 @@
-"""Notices a step that prepares its inputs before ``forward``, which monitors call directly."""
+"""Checks that a monitor, which calls ``forward`` directly, can read a batch as the module's steps do."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from copy import deepcopy
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
-from lightning_fed.federation.module.dry_run import call_step
+from lightning_fed.federation.module.dry_run import call_step, dry_run
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
 from lightning_fed.module_state.generators import host_random_state
-from lightning_fed.second_pass import HeadReached, isolated
+from lightning_fed.second_pass import HeadReached, isolated, restored_modes
+
+
+def warn_unless_runnable(module: LightningModule, batches: Iterable[Any], split_batch: Callable[[Any], Any]) -> None:
+    """Try one batch before the fit's first step. The first measurement may be hours away, or never come."""
+    if any(map(is_lazy, (*module.parameters(), *module.buffers()))):
+        return
+    with isolated(module, attributes=False), restored_modes(module):
+        try:
+            with dry_run(module, next(iter(batches))) as batch, torch.no_grad():
+                module.eval()
+                module(split_batch(batch)[0])
+        except Exception as error:
+            rank_zero_warn(
+                f"A monitor cannot pass a batch to forward, so its first measurement may fail ({error!r:.200}). Pass "
+                "split_batch=, a function from a batch to forward's only argument and the labels."
+            )
 
 
 def warn_of_prepared_inputs(module: LightningModule, layer: nn.Module, batch: Any, inputs: Any) -> None:

@@ -11,6 +11,7 @@ from lightning_fed.federation.clients.models import Model
 from lightning_fed.strategies.distillation.generator import NOISE, diversity_loss, generate, initial_generator
 from lightning_fed.strategies.distillation.network import checked_range, server_network
 from lightning_fed.strategies.distillation.teachers import TeacherStrategy, classification_loss, disagreement, ensemble
+from lightning_fed.strategies.untrained import trained_mask
 
 BATCH_SIZE, STUDENT_STEPS = 50, 5
 
@@ -78,5 +79,5 @@ class FedFTGStrategy(TeacherStrategy):
                 target = ensemble(torch.stack([network(teacher, v) for teacher in teachers]), alpha[:, y])
                 for _ in range(STUDENT_STEPS):
                     (g,) = torch.autograd.grad(cross_entropy(network(student, v), target), x)
-                    x.detach().sub_(g, alpha=self.distill_lr)
+                    x.detach().sub_(trained_mask(self, x) * g, alpha=self.distill_lr)
         return x.detach().cpu(), theta.detach().cpu()

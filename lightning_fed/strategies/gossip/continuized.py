@@ -19,6 +19,7 @@ from lightning_fed.strategies.asynchronous.timeline import Moment, Timeline
 from lightning_fed.strategies.gossip.dadao_constants import Constants
 from lightning_fed.strategies.gossip.events import EventGossipStrategy
 from lightning_fed.strategies.gossip.timelines import PoissonEvents
+from lightning_fed.strategies.untrained import warn_of_untrained
 
 
 class ContinuizedStrategy(EventGossipStrategy):
@@ -71,6 +72,7 @@ class ContinuizedStrategy(EventGossipStrategy):
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         super().start_round(rows, buffers, exchange)
+        warn_of_untrained(self, type(self).__name__)
         for slot, x in self._points().items():
             rows[slot] = x
 

@@ -9,6 +9,7 @@ import difflib
 import glob
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from copy import deepcopy
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any, Literal
@@ -16,7 +17,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
-from lightning_fed._lightning import LightningModule, rank_zero_info
+from lightning_fed._lightning import LightningModule, isolate_rng, rank_zero_info, rank_zero_warn
 from lightning_fed.class_labels import class_indices, labels_in, per_class
 from lightning_fed.federation.checks.settings import listed_patterns
 from lightning_fed.layer_trace import weight_layers
@@ -59,7 +60,7 @@ class Head:
         self._label_key = label_key
         self._layers: dict[str, nn.Module] = {}
         self.names: list[str] = []
-        self.is_binary = False
+        self.is_binary, self._may_be_nonlinear = False, True
 
     def find(self, module: nn.Module, *, needs_body: bool = True, kind: Kind = "layers") -> None:
         """Look the patterns up in a module, or without any search it for a head of this kind.
@@ -160,6 +161,9 @@ class Head:
 
     def write(self, parameters: Mapping[str, Tensor], weight: Tensor, bias: Tensor) -> None:
         """Put a classifier ``[K, d]``, ``[K]`` into the head's entries of a model; a head without bias ignores that."""
+        if self._may_be_nonlinear:
+            self._may_be_nonlinear = False
+            warn_unless_linear(self.linear)
         if self.is_binary and len(weight) == 2:
             weight, bias = weight.diff(dim=0), bias.diff(dim=0)
         for name in self.names:
@@ -242,3 +246,17 @@ class Head:
                 "needs one class per sample. Set head= to the classifier."
             )
         return labels
+
+
+@torch.no_grad()
+def warn_unless_linear(layer: nn.Linear) -> None:
+    """A subclass may normalize its weights or inputs, and would then not compute a classifier that is written to it."""
+    with suppress(Exception), isolate_rng(include_cuda=False):  # it may need further arguments
+        if type(layer).forward is nn.Linear.forward:
+            return
+        trial, x = deepcopy(layer).to("cpu", torch.float64).eval(), torch.ones(2, layer.in_features).double()
+        if not torch.allclose(nn.functional.linear(x, trial.weight.fill_(64), trial.bias), trial.forward(x)):
+            rank_zero_warn(
+                f"This method computes a linear classifier and writes it into the head, but {type(layer).__name__} "
+                "does not apply its weights as they are, so predictions differ. Use a plain nn.Linear."
+            )

@@ -14,6 +14,7 @@ from lightning_fed.federation.plan.phases import Phase
 from lightning_fed.strategies.personalized.fedrep import FedRepStrategy
 from lightning_fed.strategies.personalized.hypernetwork import Hypernetwork, generate
 from lightning_fed.strategies.personalized.step_changes import substituted
+from lightning_fed.strategies.untrained import warn_of_untrained
 
 
 class HyperFLStrategy(FedRepStrategy):
@@ -58,6 +59,7 @@ class HyperFLStrategy(FedRepStrategy):
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         super().start_round(rows, buffers, exchange)
+        warn_of_untrained(self, "The hypernetwork", self._shapes)
         if self.round < self.federation.position.first_round:  # a missed round has no server step
             self._generate_bodies()
 

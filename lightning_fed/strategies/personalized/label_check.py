@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from lightning_fed._lightning import LightningModule, isolate_rng, rank_zero_warn
-from lightning_fed.class_labels import per_class
+from lightning_fed.class_labels import labels_in, per_class
 from lightning_fed.federation.module.dry_run import training_losses
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.module_state.generators import host_random_state
@@ -41,7 +41,7 @@ def check_labels(strategy: FederatedStrategy, head: Head) -> None:
             f"{type(strategy).__name__} pairs the head's outputs with the minibatch's labels, but training_step "
             "trains them towards other classes. It may convert labels, mix or reorder samples, or call the network on "
             "other inputs too, and then this method uses wrong classes. Convert or sort in the dataset or in "
-            "on_after_batch_transfer, and call the network once."
+            "on_after_batch_transfer, and call the network once. If the labels are elsewhere, set label_key."
         )
 
 
@@ -77,9 +77,29 @@ def held_classes(strategy: FederatedStrategy, head: Head, client: int) -> np.nda
 
 def loaded_labels(strategy: FederatedStrategy, head: Head, client: int) -> np.ndarray:
     """A client's labels as steps get them. Only if a transform or a hook converts them, all samples are loaded."""
-    listed = strategy.labels_of(client)
-    with isolated(strategy._connected_module), suppress(ValueError):  # it is unclear which entry holds them
-        loaded = (head.labels(batch).cpu().numpy() for batch, _ in strategy._minibatches_of(client))
-        if not np.array_equal(first := next(loaded, listed), listed[: len(first)]):
-            return np.concatenate([first, *loaded])
-    return listed
+    listed = np.empty(0)
+    with suppress(ValueError):  # a minibatch may still tell, as one of graphs does
+        listed = strategy.labels_of(client)
+    with isolated(strategy._connected_module):
+        batches = (batch for batch, _ in strategy._minibatches_of(client))
+        batch = next(batches, None)
+        try:
+            first = head.labels(batch).cpu().numpy()
+        except ValueError:
+            if not len(listed):
+                raise
+            warn_unless_second(batch, listed)
+            return listed
+        if np.array_equal(first, listed[: len(first)]):
+            return listed
+        return np.concatenate([first, *(head.labels(each).cpu().numpy() for each in batches)])
+
+
+def warn_unless_second(batch: Any, listed: np.ndarray) -> None:
+    """A dataset's labels are taken from the end of a sample, which is wrong for ``(x, y, site)``."""
+    with suppress(ValueError):
+        if (second := labels_in(batch, 1).flatten().tolist()) != listed[: len(second)].tolist():
+            rank_zero_warn(
+                "The minibatch has several integer vectors, and the first is not taken as the classes. Set label_key "
+                "to their position."
+            )

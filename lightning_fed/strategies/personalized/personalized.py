@@ -188,13 +188,13 @@ class PersonalizedStrategy(ServerStrategy):
     @override
     def on_train_start(self) -> None:
         super().on_train_start()
-        trainer = self._connected_module.trainer
-        if self.adapts and (trainer.max_steps > 0 or any(x.interval == "step" for x in trainer.lr_scheduler_configs)):
+        trainer, fine_tunes = self._connected_module.trainer, self.federation.phases[-1].after_mix
+        if fine_tunes and (trainer.max_steps > 0 or any(x.interval == "step" for x in trainer.lr_scheduler_configs)):
             rank_zero_warn(
                 "Fine-tuning counts as steps for max_steps and per-step schedulers, so the global model depends on how "
                 "often clients are fine-tuned for evaluation. Limit and schedule by epoch, or set personalize_every."
             )
-        elif self.adapts and (self.personalize_every != "end" or self.adapted_in >= 0):
+        elif fine_tunes and (self.personalize_every != "end" or self.adapted_in >= 0):
             FineTuningEffects(self.fit, trainer)
         if self.adapted_in >= 0:
             self._warn_of_running_state()

@@ -12,6 +12,7 @@ from lightning_fed.federation.plan.participation import FullParticipation, Parti
 from lightning_fed.federation.rounds.momentum import check_sgd
 from lightning_fed.federation.selection import load
 from lightning_fed.privacy import UserLevelPrivacy, announce, check_buffers, check_frozen, check_schedulers
+from lightning_fed.strategies.untrained import warn_of_untrained
 
 
 def participation_for(
@@ -70,6 +71,7 @@ def check_private_fit(strategy: Any, trainer: Trainer, earlier_rounds: int) -> N
     """Reject what user-level privacy would not cover, and announce the budget that the fit will spend."""
     buffers = strategy.bank.buffers.width, strategy.bank.counters.width
     check_frozen(strategy.bank.named_parameters())
+    warn_of_untrained(strategy, "The privacy noise")
     check_buffers(*buffers, strategy.float_buffers, strategy.on_nonfinite)
     check_schedulers(
         strategy.lr_scheduler_configs,

@@ -39,6 +39,7 @@ class WidthStrategy(MaskedStrategy):
         widths: the fractions of each hidden layer's channels that clients can have; one of them must be 1.
         scaler: whether a narrowed layer's output is divided by the width in training.
         head: the layers that keep all their outputs; by default the output layer.
+        label_key: the position or key of the labels in a minibatch, if classes are masked and it is ambiguous.
         allow_inexact: accept LayerNorm, RMSNorm and GroupNorm, whose statistics count removed channels as zeros.
         pool_statistics: whether BatchNorm gets the statistics of all clients' data together, at one partial forward
             pass per layer and round, instead of the mean statistics of the contributors' minibatches.
@@ -55,6 +56,7 @@ class WidthStrategy(MaskedStrategy):
         widths: Sequence[float] = (1.0, 0.5, 0.25),
         scaler: bool = True,
         head: Patterns = None,
+        label_key: int | str | None = None,
         allow_inexact: bool = False,
         pool_statistics: bool = False,
         **submodel: Any,
@@ -65,7 +67,7 @@ class WidthStrategy(MaskedStrategy):
             raise ValueError(f"widths={widths!r} leaves some channels untrained. Add 1.0, or make the network smaller.")
         super().__init__(**submodel)
         self.require_global_evaluation()
-        self.scaler, self.head, self.allow_inexact = scaler, Head(head), allow_inexact
+        self.scaler, self.head, self.allow_inexact = scaler, Head(head, label_key), allow_inexact
         self.pool_statistics = pool_statistics
 
     @property
