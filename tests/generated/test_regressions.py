@@ -9,7 +9,9 @@ from ranks import run_ranks
 from torch.testing import assert_close
 
 from lightning_fed.features.sharding.module import will_prune
+from lightning_fed.federation.plan.sources.state import digest
 from tests.generated.checks import Trial
+from tests.generated.data import Stream
 from tests.generated.fits import fit
 from tests.generated.module import Classifier
 from tests.generated.verdicts import Outcome
@@ -917,3 +919,12 @@ def test_a_continued_fit_warns_that_fine_tuning_has_read_its_stream(in_tmp_path)
     shorter = fit(p := {"strategy": "fedetf", "stream": True, "save": "shorter_fit", "max_epochs": 1}, saves=True)
     resumed = fit(p | {"max_epochs": 2}, resume=shorter.saved.path)
     assert [any("also consumes" in text for text in run.warnings) for run in (shorter, resumed)] == [False, True]
+
+
+def test_the_state_of_a_deeply_wrapped_stream_is_noticed():
+    stream = Stream(files := [1, 2], False)
+    for _ in range(8):
+        stream = Stream(stream, False)
+    before = digest(stream)
+    files.reverse()
+    assert digest(stream) != before

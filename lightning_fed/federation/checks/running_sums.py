@@ -35,8 +35,9 @@ def warn_of_summed_buffers(federation: Federation, module: LightningModule) -> N
                 if name in own and not isinstance(term, ast.Constant):  # the mean of a step count is a step count
                     rank_zero_warn(
                         f"{function.__qualname__} adds to the buffer {own[name]!r}. Buffers are averaged, so the "
-                        "global model gets the mean of the clients' sums, not their total. If you need the sum over "
-                        "all data, compute it in a pass with the final model."
+                        "global model gets the mean of the clients' sums, not their total, and weighting by samples "
+                        "counts a client's size twice, also in a ratio of sums. If you need the sum over all data, "
+                        "compute it in a pass with the final model."
                     )
                     return
 

@@ -45,7 +45,7 @@ def _content(value: Any, depth: int, seen: dict[int, Any]) -> Iterator[bytes]:
     elif depth and id(value) not in seen:
         seen[id(value)] = value
         for child in _children(value):
-            yield from _content(child, depth - 1, seen)
+            yield from _content(child, depth - (not isinstance(child, IterableDataset)), seen)  # streams nest deeply
 
 
 def _children(value: Any) -> list[Any]:
