@@ -142,6 +142,7 @@ class Fit:
         if batch_idx == 0:
             check_no_new_parameters(federation, self.joint_step.module, self.growing_rows.frozen)
         federation.bank.clear_probe_gradients()
+        federation.bank.own.before_step(continues_epoch=batch_idx > 0)
         self.joint_step.local.begin(batch, batch_idx)
         self.running.next_batch()
         if batch.index == 0:

@@ -1,5 +1,7 @@
 """Callbacks that users write."""
 
+from types import SimpleNamespace
+
 import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import BaseFinetuning
@@ -26,6 +28,13 @@ class RampUp(Callback):
 
     def load_state_dict(self, state):
         self.steps = state["steps"]
+
+
+class CreatesTracker(Callback):
+    """Gives the module an object when it is first needed."""
+
+    def on_train_batch_start(self, trainer, module, batch, batch_idx):
+        vars(module).setdefault("tracker", SimpleNamespace(level=1.0))
 
 
 class ProjectsWeights(Callback):

@@ -27,6 +27,7 @@ from tests.generated.comparisons import (
     without,
 )
 from tests.generated.fits import fit, save_after_fit, use_after_fit, validate_after_fit
+from tests.generated.later_use import check_later_use
 from tests.generated.learner import Learner, flatten
 from tests.generated.methods import MANUAL
 from tests.generated.module import DRAWN
@@ -114,6 +115,7 @@ SAMPLED = {
     "alone": 0.2,
     "apart": 0.1,
     "evaluated": 0.12,
+    "later": 0.1,
     "moved": 0.08,
     "rewritten": 0.2,
     "sharded": 0.05,
@@ -170,6 +172,7 @@ def checks_for(p, rng=None):
         and not has_statistics(p)
         and not (p.get("data") == "loaders" and "drop_last" in p),  # which then drops less than half a minibatch
         "ahead": True,
+        "later": not {"precision", "draws", "pruning", "overfit_batches", "limit_val_batches"} & {*p},
         "alone": True,
         "apart": True,
         # The others change the model after its last validation.
@@ -355,6 +358,9 @@ class Trial(RankChecks):
                 del last.metrics[name]  # the final merge follows this validation, as the manual says
         compare_metrics(again.metrics, last.metrics, tolerance, "validate()")
         compare_metrics(loaded.metrics, last.metrics, tolerance, "validate(ckpt_path=...)")
+
+    def later(self):
+        check_later_use(self.without_side_effects)
 
     def observers(self):
         """Validation, monitors, loggers and checkpoints do not change a bit of the weights."""

@@ -3,6 +3,7 @@
 import torch
 from torch.utils.checkpoint import checkpoint
 
+from tests.generated.callbacks import CreatesTracker
 from tests.generated.problem import CLASSES
 
 
@@ -111,7 +112,17 @@ class ConstrainsHead:
         self.net.head.__class__ = MaxNormLinear
 
 
+class GetsTracker:
+    def configure_callbacks(self):
+        return CreatesTracker()
+
+    def regularized(self, loss, y):
+        self.tracker.level *= 0.9
+        return loss * self.tracker.level
+
+
 FORMS = {
+    "gets_tracker": GetsTracker,
     "left_out": LeavesOutEncoder,
     "max_norm": ConstrainsHead,
     "with_site": in_step(lambda batch: [*batch, torch.ones_like(batch[1])], lambda batch: batch[:2]),

@@ -10,7 +10,7 @@ from lightning_fed import FedAvgStrategy
 from lightning_fed.callbacks import NeuralCollapseMonitor
 from tests.generated.comparisons import compare_runs
 from tests.generated.data import Data
-from tests.generated.fits import fit
+from tests.generated.fits import fit, save_after_fit
 from tests.generated.module import module_of
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
@@ -112,3 +112,16 @@ def test_all_clusters_keep_an_untrained_layer():
             torch.testing.assert_close(weight, record.initial_weights["net.encoder.weight"])
 
     assert fit({"strategy": "ifca", "rewritten": "left_out"}, then=compare).global_step
+
+
+@pytest.mark.parametrize("name", ["fedper", "ccvr", "hyperfl", "pfedgate"])
+def test_a_module_that_is_frozen_after_its_fit_has_the_same_score(name):
+    def evaluate(trainer, data, record):
+        save_after_fit(trainer, data, record)
+        for module, path in (trainer.lightning_module, None), (module_of({}, False), record.saved.path):
+            module.freeze()
+            trainer.validate(module, data.val_dataloader(), ckpt_path=path, verbose=False)
+            assert not any(each.requires_grad for each in module.parameters())
+
+    last, *later = fit({"strategy": name, "max_epochs": 1}, then=evaluate).validations
+    assert [each.metrics for each in later] == [last.metrics] * 2

@@ -28,6 +28,10 @@ FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "ca
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 PROGRAMS = {
+    "a callback's batch hook creates a resumed object": (
+        "resume",
+        {"strategy": "fedavg", "rewritten": "gets_tracker", "save": "step", "save_at": 2},
+    ),
     "loaders share a generator": (
         "resume",
         {"strategy": "fedavg", "data": "loaders", "shuffle": True, "sampler": "shared_generator"},

@@ -77,6 +77,7 @@ class CombinedValues:
         self._overwritten: dict[str, tuple[Any, list[Any]]] = {}  # since the last step: as shown, and as clients had it
         self._counters: set[str] = set()  # paths of dictionary entries that steps have created and counted in
         self._pending: dict[int, tuple[dict[str, Any], dict[str, Any], torch.device]] = {}  # restored, without a place
+        self._unplaced = self._pending.copy()  # also after the start hooks
         self._pending_results: list[tuple[str, list[Any]]] = []  # likewise, by path
         self._replaced: set[str] = set()  # restored places whose objects a start hook has replaced
         self._loaded: dict[int, dict[str, Any]] = {}  # all that was restored, kept for those until training resumes

@@ -165,7 +165,15 @@ class SavedValues(CombinedValues):
         below = tuple(f"{name}." for name in self._replaced)
         self._pending_results += [each for each in self._loaded_results if f"{each[0]}.".startswith(below)]
         self._place_results()
+        self._unplaced = self._pending
         self._pending, self._pending_results, self._loaded, self._loaded_results, self._replaced = {}, [], {}, [], set()
+
+    def before_step(self, continues_epoch: bool) -> None:
+        """The same for objects that a callback's batch hook has created. At an epoch's start they may be new ones."""
+        unplaced, self._unplaced = self._unplaced, {}
+        for client, saved in unplaced.items() if continues_epoch else ():
+            self.load_state_of(client, *saved)
+            self._pending, self._loaded = {}, {}
 
     def show_restored(self, *of_all_ranks: Any) -> None:
         """:meth:`unite` for the hooks before a resumed fit's first step. What the module has loaded itself stays."""

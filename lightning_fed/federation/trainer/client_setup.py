@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -52,6 +52,7 @@ class ClientSetup:
         self.fit, self.federation, self._checkpointing, self._data = fit, fit.federation, checkpointing, data
         self._auxiliary = Auxiliary()
         self._saved_buffers: dict[str, Any] | None = None  # in the rows of a checkpoint
+        self._prepared: dict[str, bool] = {}  # which parameters were trainable when the last fit began
 
     def run(self, strategy: StrategyHooks, trainer: Trainer) -> None:
         """Prepare the module, the clients and, in a fit, their training; a collective call."""
@@ -68,8 +69,10 @@ class ClientSetup:
         if fitting:
             initialize_lazy_layers(module, strategy.exchange.clients[0])
         tie_identical_buffers(module)
-        with self._as_first_frozen(module):
+        with nullcontext() if fitting else self._as_fitted(module), self._as_first_frozen(module):
             algorithm.prepare(module)
+            if fitting:
+                self._prepared = {name: each.requires_grad for name, each in module.named_parameters()}
             check_phases(type(strategy).__name__, algorithm.phases, algorithm.extra_models)
             stack.enter_context(self._auxiliary.attached(module, federation))
         federation.policy.own_parameters = [*strategy._given_own_parameters, *algorithm.personal_parameters()]
@@ -93,6 +96,18 @@ class ClientSetup:
         if federation.has_bank:  # also in evaluation, where a client that has not trained may install them
             federation.bank.own.hooks.follow(self.fit.patches)
         federation.align_parameters()
+
+    @contextmanager
+    def _as_fitted(self, module: LightningModule) -> Iterator[None]:
+        """Inside, a module that was frozen for evaluation has the trainable parameters of its fit."""
+        flags, resume = self._prepared if self.fit.has_clients_of(module) else {}, self._checkpointing.resume
+        if resume and not flags and not any(each.requires_grad for each in module.parameters()):
+            flags = {name: True for name, _ in resume.header.get("layers", {}).get("rows", ())}
+        with ExitStack() as undo:
+            for name, parameter in module.named_parameters():
+                if (flag := flags.get(name, parameter.requires_grad)) != parameter.requires_grad:
+                    undo.callback(parameter.requires_grad_(flag).requires_grad_, not flag)
+            yield
 
     @contextmanager
     def _as_first_frozen(self, module: LightningModule) -> Iterator[None]:
