@@ -5,6 +5,7 @@ from functools import cache
 import pytest
 import torch
 from lightning.pytorch import Trainer
+from lightning.pytorch.tuner import Tuner
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.callbacks import NeuralCollapseMonitor
@@ -125,3 +126,10 @@ def test_a_module_that_is_frozen_after_its_fit_has_the_same_score(name):
 
     last, *later = fit({"strategy": name, "max_epochs": 1}, then=evaluate).validations
     assert [each.metrics for each in later] == [last.metrics] * 2
+
+
+def test_lr_find_sizes_a_schedule_for_client_loaders():
+    p, trainer = {"data": "loaders", "scheduler": "one_cycle"}, trainer_with(FedAvgStrategy(), max_epochs=2)
+    options = {"num_training": 4, "update_attr": False, "early_stop_threshold": None}
+    found = Tuner(trainer).lr_find(module_of(p, False), Data(p, 8, False).train_dataloader(), **options)
+    assert len(found.results["loss"]) == 4

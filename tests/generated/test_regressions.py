@@ -28,6 +28,10 @@ FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "ca
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 PROGRAMS = {
+    "a client skips all minibatches of a pass": (
+        "runs",
+        {"strategy": "fedsa", "data": "loaders", "unequal": 84, "skips": True, "sampler": "rotating"},
+    ),
     "a callback's batch hook creates a resumed object": (
         "resume",
         {"strategy": "fedavg", "rewritten": "gets_tracker", "save": "step", "save_at": 2},

@@ -52,6 +52,11 @@ def range_test(finder: LearningRateFinder, trainer: Any, module: LightningModule
             raise AttributeError(name)
         return getattr(trainer.strategy, name)
 
+    def estimated_steps(plain: Trainer) -> Any:
+        """Plain Lightning knows no length of ``ClientLoaders``."""
+        steps = vars(Trainer)["estimated_stepping_batches"].fget(plain)
+        return trainer.estimated_stepping_batches if steps < 0 else steps
+
     with Patches() as stack:
         stack.enter_context(isolate_rng())
         stack.callback(setattr, rank_zero_only, "rank", rank_zero_only.rank)  # type: ignore[attr-defined]
@@ -75,6 +80,7 @@ def range_test(finder: LearningRateFinder, trainer: Any, module: LightningModule
             enable_progress_bar=False,
         )
         stack.override(plain.strategy, __getattr__=federated_attribute)
+        stack.override(plain, estimated_stepping_batches=property(estimated_steps))
         return Tuner(plain).lr_find(
             copy.deepcopy(module),
             train_dataloaders=None if source.is_module() else source.instance,

@@ -6,6 +6,7 @@ Shapes: C = clients on this rank that have rows, K = classes, B = samples of a m
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,7 @@ from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.second_pass import MissingForward
 from lightning_fed.strategies.personalized.head import Head, Tap
 
 # From a minibatch's features and logits, and its one-hot labels [B, K], to sums per class [K, D].
@@ -61,6 +63,8 @@ def class_statistics(
     totals = torch.zeros(shape, dtype=state_dtype(bank.shared_rows), device=bank.rows_device)
     mine: Sequence[int] = strategy.exchange.share_of(clients).tolist()
     parameters, buffers = model or (None, None)
-    for client, mean in zip(mine, strategy.each_client(of_batch, parameters, mine, buffers)):
-        totals[bank.slot(client)] = mean * len(strategy.shards[client])
+    for client in mine:
+        with suppress(MissingForward):  # training_step has skipped all its minibatches
+            (mean,) = strategy.each_client(of_batch, parameters, [client], buffers)
+            totals[bank.slot(client)] = mean * len(strategy.shards[client])
     return totals[..., :-1], totals[..., -1:]
