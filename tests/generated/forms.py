@@ -24,7 +24,8 @@ class BeforeTransfer:
     store = staticmethod(flipped)
 
     def on_before_batch_transfer(self, batch, dataloader_idx):
-        return super().on_before_batch_transfer(flipped(batch), dataloader_idx)
+        batch[:] = flipped(batch)
+        return super().on_before_batch_transfer(batch, dataloader_idx)
 
 
 class InStartHook:

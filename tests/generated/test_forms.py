@@ -6,9 +6,11 @@ import pytest
 import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.tuner import Tuner
+from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 
 from lightning_fed import FedAvgStrategy
-from lightning_fed.callbacks import NeuralCollapseMonitor
+from lightning_fed.callbacks import NeuralCollapseMonitor, SharpnessMonitor
+from lightning_fed.data import ClientLoaders
 from tests.generated.comparisons import compare_runs
 from tests.generated.data import Data
 from tests.generated.fits import fit, save_after_fit
@@ -133,3 +135,27 @@ def test_lr_find_sizes_a_schedule_for_client_loaders():
     options = {"num_training": 4, "update_attr": False, "early_stop_threshold": None}
     found = Tuner(trainer).lr_find(module_of(p, False), Data(p, 8, False).train_dataloader(), **options)
     assert len(found.results["loss"]) == 4
+
+
+def measured_inputs(strategy, loader, data="train"):
+    seen = []
+
+    def loss(module, batch):
+        seen.extend(batch[0][:, 0].tolist())
+        return module(batch[0]).square().mean()
+
+    monitor = SharpnessMonitor(num_batches=2, iterations=2, trace_samples=2, loss=loss, data=data)
+    trainer_with(strategy, max_steps=1, callbacks=monitor).fit(module_of({}, False), loader, loader)
+    return {*seen}
+
+
+def test_a_monitor_measures_all_clients_and_only_their_samples():
+    parts = [TensorDataset(torch.full((12, 6), float(k)), torch.zeros(12).long()) for k in range(2)]
+    for data in ("train", "val"):
+        assert measured_inputs(FedAvgStrategy(), ClientLoaders(parts, batch_size=4), data) == {0, 1}
+    assert measured_inputs("auto", DataLoader(parts[0] + parts[1], 4, sampler=SubsetRandomSampler(range(12)))) == {0}
+
+
+def test_transfer_hooks_leave_the_fixed_batch_of_a_monitor_alone():
+    runs = [run_of("fedavg", form, sharpness_monitor=True) for form in (None, "before_transfer")]
+    assert runs[0].callbacks["sharpness_monitor"].curves == runs[1].callbacks["sharpness_monitor"].curves

@@ -28,6 +28,10 @@ FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "ca
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 PROGRAMS = {
+    "counting has read ahead in a stream with state": (
+        "resume",
+        {"strategy": "fedavg", "limit_train_batches": 2, "stream": True, "augment": "generator"},
+    ),
     "a client skips all minibatches of a pass": (
         "runs",
         {"strategy": "fedsa", "data": "loaders", "unequal": 84, "skips": True, "sampler": "rotating"},

@@ -21,7 +21,8 @@ from lightning_fed._lightning import DistributedSamplerWrapper, LightningModule,
 from lightning_fed.callbacks.geometry.step_inputs import warn_of_prepared_inputs
 from lightning_fed.class_labels import LABEL_KEYS, class_indices, is_one_per_sample, per_class
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
-from lightning_fed.federation.plan.sources.client_sources import PlanLoader
+from lightning_fed.federation.plan.sources.client_sources import HostedMinibatches, PlanLoader
+from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.layer_trace import LayerTrace
 from lightning_fed.second_pass import isolated, restored_modes, transferred
@@ -46,6 +47,7 @@ class Samples(NamedTuple):
     batches: Iterable[Any]
     are_shared: bool
     limit: int | None
+    indices: Any = None  # of all ranks, if the loader reads only a part of its dataset
 
 
 def check_not_private(trainer: Trainer, data: str) -> None:
@@ -65,7 +67,7 @@ def samples_of(trainer: Trainer, data: str, batch_size: int | None = None, max_b
         data: ``"train"`` or ``"val"``.
         batch_size: by default the loader's.
         max_batches: of each rank, of samples spread evenly over the data set, since many are sorted by class; None for
-            all. Of an iterable data set the first ones.
+            all. Of an iterable data set the first ones, and of clients' own loaders the first ones of each.
 
     Raises:
         ValueError: if there is no such loader, or several training loaders.
@@ -73,7 +75,10 @@ def samples_of(trainer: Trainer, data: str, batch_size: int | None = None, max_b
     check_not_private(trainer, data)
     loader = training_loader(trainer) if data == "train" else validation_loader(trainer)
     if isinstance(loader, PlanLoader):
-        return Samples(loader.hosted_minibatches(), True, max_batches)
+        return Samples(loader.hosted_minibatches(max_batches), True, max_batches)
+    if isinstance(loader, HostedLoaders) and max_batches is not None:
+        lengths = {client: loader.lengths[client] for client in loader.loaders}
+        loader = HostedMinibatches(loader.minibatches_of, lengths, max_batches)
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return Samples(loader, True, max_batches)  # an order of its own, which its author divides among ranks
     dataset: Any = loader.dataset
@@ -100,7 +105,7 @@ def samples_of(trainer: Trainer, data: str, batch_size: int | None = None, max_b
         numbers = numbers[np.linspace(0, len(numbers), limit, endpoint=False).astype(int)]
     loading = {**loading_of(loader), "persistent_workers": False}
     own: Any = DataLoader(dataset, batch_size=size, sampler=numbers.tolist(), collate_fn=collate, **loading)
-    return Samples(own, shared, max_batches)
+    return Samples(own, shared, max_batches, indices)
 
 
 def training_loader(trainer: Trainer) -> Any:

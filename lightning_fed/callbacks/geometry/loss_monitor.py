@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
 from lightning_fed._lightning import (
@@ -32,6 +33,7 @@ from lightning_fed.checks import check_callables, check_choice, check_counts, ch
 from lightning_fed.curvature import Loss
 from lightning_fed.federation.plan.randomness import seed_generators
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.module_state.tensor_subclasses import clone
 from lightning_fed.second_pass import isolated, restored_modes, training_loss, transferred
 
 if TYPE_CHECKING:
@@ -211,7 +213,8 @@ class LossMonitor(Callback, ABC):
             number = 1 if trainer.fast_dev_run else self.num_batches  # type: ignore[attr-defined]
             self.batches = fixed_batches(trainer, self.data, number + len(self._skipped), self.batch_size)
         seed_generators(SEED, module.device)
-        kept = {i: transferred(module, batch) for i, batch in enumerate(self.batches) if i not in self._skipped}
+        copies = tree_map_only(Tensor, clone, self.batches)  # transfer hooks may write into them
+        kept = {i: transferred(module, batch) for i, batch in enumerate(copies) if i not in self._skipped}
         if error and (not kept or len(self._skipped) > MAX_SKIPPED):
             raise error
         try:
@@ -265,10 +268,11 @@ def fixed_batches(trainer: Trainer, data: str, num_batches: int, batch_size: int
     Raises:
         ValueError: if there is none.
     """
-    loader = samples_of(trainer, data, batch_size).batches
+    loader, _, _, indices = samples_of(trainer, data, batch_size, num_batches)
     if isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset):
         size = len(loader.dataset)  # type: ignore[arg-type]
         order = torch.randperm(size, generator=torch.Generator().manual_seed(SEED))
+        order = order if indices is None else order[torch.isin(order, torch.as_tensor(indices))]
         drawn = Subset(loader.dataset, order[: num_batches * (loader.batch_size or 1)].tolist())
         loader = DataLoader(drawn, loader.batch_size, collate_fn=loader.collate_fn)
     batches = list(islice(loader, num_batches))

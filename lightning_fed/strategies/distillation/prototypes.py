@@ -98,6 +98,8 @@ class PrototypeStrategy(PersonalizedStrategy):
 
 
 def margin_of(points: Tensor) -> Tensor:
-    """The mean distance from each point to its nearest neighbor; 0 for a single point."""
+    """The mean distance from each point to its nearest neighbor; 0 for fewer than two."""
+    if len(points) < 2:
+        return points.new_zeros(())
     distances = torch.cdist(points, points, compute_mode="donot_use_mm_for_euclid_dist")
-    return distances.kthvalue(min(2, len(points)), dim=1).values.mean()
+    return distances.kthvalue(2, dim=1).values.mean()

@@ -193,16 +193,21 @@ class PlanLoader(LoaderView):
             raise TypeError("the training data has no known end")
         return length
 
-    def hosted_minibatches(self) -> HostedMinibatches:
+    def hosted_minibatches(self, limit: int | None = None) -> HostedMinibatches:
         """The training data of this rank's clients, for callbacks that measure something on it."""
-        return HostedMinibatches(self._sources, self._plan.clients)
+        lengths = {client: self._sources.batches[client] for client in self._plan.clients}
+        return HostedMinibatches(self._sources.preview, lengths, limit if self._sources.kind == "own" else None)
 
 
 class HostedMinibatches:
-    """One pass over the minibatches of some clients."""
+    """One pass over the minibatches of some clients; with a limit, the first of each in proportion to its length."""
 
-    def __init__(self, sources: ClientSources, clients: range) -> None:
-        self.sources, self.clients = sources, clients
+    def __init__(self, read: Callable[[int], Any], lengths: Mapping[int, int | None], limit: int | None) -> None:
+        self._read, self._counts = read, dict[int, int | None].fromkeys(lengths)
+        ends = np.cumsum([float(length or ENDLESS) for length in lengths.values()])
+        if limit is not None and limit < ends.max(initial=0):
+            counts = np.diff(np.ceil(limit * ends / ends[-1]), prepend=0)
+            self._counts = {client: int(count) for client, count in zip(lengths, counts) if count}
 
     def __iter__(self) -> Iterator[Any]:
-        return chain.from_iterable(map(self.sources.preview, self.clients))
+        return chain.from_iterable(islice(self._read(client), count) for client, count in self._counts.items())

@@ -250,6 +250,7 @@ class Source:
             "epoch": self._epoch if index else None,
             "has_memory": self.has_memory,
             "reads": {earlier: reads for earlier, reads in self._reads.items() if earlier < number},
+            "fetched": self._reads.get(number, 0),
             "digests": dict(self._digests) if number == self.number else {},
         }
 
@@ -312,6 +313,9 @@ class Source:
                 "samples may be lost or repeated. Seed it, or give it state_dict and load_state_dict methods.",
                 stacklevel=2,
             )
+        while state["has_memory"] and self._reads.get(self.number, 0) < state.get("fetched", 0):  # as counting did
+            batch = self._fetch()
+            self._ahead.append(batch if batch is END else detached_copy(batch, self._has_workers))
 
     def _skip(self, count: int) -> None:
         for _ in range(count):
