@@ -196,6 +196,8 @@ def checks_for(p, rng=None):
     applies["tolerant_sites"] &= p.get("scheduler") != "plateau"  # refused, as is the following
     applies["tolerant"] = applies["tolerant_sites"] and not issubclass(strategy_class(p), PersonalizedStrategy)
     applies["masked"] = applies["ranks"] and vars(strategy_class(p)).get("supports_secure_aggregation")
+    if p.get("sampler") == "shared_generator":  # sites have no object in common
+        applies["sites"] = applies["tolerant_sites"] = applies["masked"] = False
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
 

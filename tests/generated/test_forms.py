@@ -117,7 +117,7 @@ def test_all_clusters_keep_an_untrained_layer():
     assert fit({"strategy": "ifca", "rewritten": "left_out"}, then=compare).global_step
 
 
-@pytest.mark.parametrize("name", ["fedper", "ccvr", "hyperfl", "pfedgate"])
+@pytest.mark.parametrize("name", ["fedper", "fedpeft", "ccvr", "hyperfl", "pfedgate"])
 def test_a_module_that_is_frozen_after_its_fit_has_the_same_score(name):
     def evaluate(trainer, data, record):
         save_after_fit(trainer, data, record)
@@ -159,3 +159,11 @@ def test_a_monitor_measures_all_clients_and_only_their_samples():
 def test_transfer_hooks_leave_the_fixed_batch_of_a_monitor_alone():
     runs = [run_of("fedavg", form, sharpness_monitor=True) for form in (None, "before_transfer")]
     assert runs[0].callbacks["sharpness_monitor"].curves == runs[1].callbacks["sharpness_monitor"].curves
+
+
+def test_evaluation_leaves_no_layer_frozen():
+    def evaluate(trainer, data, record):
+        trainer.validate(trainer.lightning_module, data.val_dataloader(), verbose=False)
+        record.flags = [each.requires_grad for each in trainer.lightning_module.parameters()]
+
+    assert all(fit({"strategy": "fedpeft", "max_epochs": 1}, then=evaluate).flags)

@@ -52,7 +52,7 @@ class ClientSetup:
         self.fit, self.federation, self._checkpointing, self._data = fit, fit.federation, checkpointing, data
         self._auxiliary = Auxiliary()
         self._saved_buffers: dict[str, Any] | None = None  # in the rows of a checkpoint
-        self._prepared: dict[str, bool] = {}  # which parameters were trainable when the last fit began
+        self._prepared: dict[str, bool] = {}  # requires_grad as the last fit's algorithm found and left it
 
     def run(self, strategy: StrategyHooks, trainer: Trainer) -> None:
         """Prepare the module, the clients and, in a fit, their training; a collective call."""
@@ -69,10 +69,11 @@ class ClientSetup:
         if fitting:
             initialize_lazy_layers(module, strategy.exchange.clients[0])
         tie_identical_buffers(module)
-        with nullcontext() if fitting else self._as_fitted(module), self._as_first_frozen(module):
+        with nullcontext() if fitting else self._as_fitted(module, stack), self._as_first_frozen(module):
+            before = grad_flags(module)
             algorithm.prepare(module)
             if fitting:
-                self._prepared = {name: each.requires_grad for name, each in module.named_parameters()}
+                self._prepared = dict(before.items() & grad_flags(module).items())
             check_phases(type(strategy).__name__, algorithm.phases, algorithm.extra_models)
             stack.enter_context(self._auxiliary.attached(module, federation))
         federation.policy.own_parameters = [*strategy._given_own_parameters, *algorithm.personal_parameters()]
@@ -98,7 +99,7 @@ class ClientSetup:
         federation.align_parameters()
 
     @contextmanager
-    def _as_fitted(self, module: LightningModule) -> Iterator[None]:
+    def _as_fitted(self, module: LightningModule, until_teardown: ExitStack) -> Iterator[None]:
         """Inside, a module that was frozen for evaluation has the trainable parameters of its fit."""
         flags, resume = self._prepared if self.fit.has_clients_of(module) else {}, self._checkpointing.resume
         if resume and not flags and not any(each.requires_grad for each in module.parameters()):
@@ -107,6 +108,7 @@ class ClientSetup:
             for name, parameter in module.named_parameters():
                 if (flag := flags.get(name, parameter.requires_grad)) != parameter.requires_grad:
                     undo.callback(parameter.requires_grad_(flag).requires_grad_, not flag)
+                    until_teardown.callback(parameter.requires_grad_, not flag)  # an algorithm may restore what it saw
             yield
 
     @contextmanager
@@ -305,3 +307,7 @@ def has_client_state(federation: Federation, module: LightningModule) -> bool:
         return True
     has_state = algorithm.keeps_rows or bool(declared(algorithm, "own")) or bool(bank.counters.width)
     return has_state or bank.own.may_change or federation.sources is not None
+
+
+def grad_flags(module: LightningModule) -> dict[str, bool]:
+    return {name: each.requires_grad for name, each in module.named_parameters()}
