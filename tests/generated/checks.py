@@ -144,7 +144,10 @@ def reorders_in_second_fit(p):
     """It loads the data again, as in Lightning, and the new pass draws another order."""
     is_counted_again = {"stream", "shuffle"} <= {*p} and {"overfit_batches", "limit_train_batches"} & {*p}
     reloads_sooner = {"stream", "sampler"} & {*p} and p.get("reload_dataloaders_every_n_epochs") == 2
-    return is_counted_again or reloads_sooner or (p.get("sampler"), p.get("data")) == ("generator", "loaders")
+    has_state = p.get("sampler") in ("rotating", "reshuffling") or ("stream" in p and p.get("augment") == "generator")
+    return (
+        is_counted_again or reloads_sooner or has_state or (p.get("sampler"), p.get("data")) == ("generator", "loaders")
+    )
 
 
 def checks_for(p, rng=None):

@@ -28,6 +28,14 @@ FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "ca
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 PROGRAMS = {
+    "a monitor leaves a stream's generator alone": (
+        "observers",
+        {"strategy": "fedavg", "stream": True, "augment": "generator", "collapse": True},
+    ),
+    "so does a strategy's pass": (
+        "resume",
+        {"strategy": "fedavg", "stream": True, "augment": "generator", "data": "loaders", "participation": True},
+    ),
     "counting has read ahead in a stream with state": (
         "resume",
         {"strategy": "fedavg", "limit_train_batches": 2, "stream": True, "augment": "generator"},
@@ -831,6 +839,8 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"strategy": "econtrol", "unused_parameter": True}, "still shrinks it", False),
         ({"strategy": "fedlex", "max_epochs": 1}, "is untrained", True),
         ({"strategy": "fedlex", "max_epochs": 2}, "is untrained", False),
+        ({"sampler": "rotating", "reload_dataloaders_every_n_epochs": 1}, "order may repeat", True),
+        ({"sampler": "subset", "reload_dataloaders_every_n_epochs": 1}, "order may repeat", False),
     ],
 )
 def test_a_warning_comes_only_where_it_applies(program, words, warns, in_tmp_path):
@@ -940,3 +950,8 @@ def test_the_state_of_a_deeply_wrapped_stream_is_noticed():
     before = digest(stream)
     files.reverse()
     assert digest(stream) != before
+
+
+def test_a_split_sampler_counts_its_passes_after_the_last_index(in_tmp_path):
+    steps = fit({"strategy": "fedavg", "sampler": "rotating"}).steps
+    assert steps[1, 0, "3"].x[3:].equal(steps[0, 0, "3"].x[:5])  # the last three samples now come first

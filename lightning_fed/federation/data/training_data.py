@@ -181,6 +181,12 @@ class SourceSetup:
         if (split := parts[0]) is not None and not isinstance(split, ClientLoaders) and split.whole is data:
             if data.batch_sampler is not None:
                 sources.dataset = JointDataset(data.dataset, data.collate_fn, self.federation.seed, self.work.replica)
+            sources.sampler_state, earlier = split.state, self.federation.sources
+            if split.state and earlier and earlier.sampler_state == split.state and self.positions:
+                rank_zero_warn(
+                    f"The data was loaded again, and the clients' copies of {type(split.sampler).__name__} start from "
+                    "the same state as before, so their order may repeat. Seed it by epoch, or give it no generator."
+                )
             return sources, split.shards
         if self._resumes_reloaded and any(position["has_memory"] for position in self.positions.values()):
             warnings.warn(

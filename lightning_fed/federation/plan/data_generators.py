@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
-from itertools import count, islice
+from itertools import islice
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -53,17 +53,6 @@ class DataGenerators:
         if self._searches < 2 or (self._found and period != self._period):
             self._found, self._searches, self._period = self.search(), self._searches + 1, period
         return self._found
-
-    def while_reading(self, start: Callable[[], Iterator[Any]], *key: int) -> Iterator[Any]:
-        """Seed them for each minibatch of a pass that does not train."""
-        with seeded(self.current(0), derive_seed(Stream.CLIENT_PASS, *key)):  # workers copy them
-            iterator = start()
-        for index in count():
-            with seeded(self.current(0), derive_seed(Stream.CLIENT_PASS, *key, index)):
-                taken = [*islice(iterator, 1)]
-            if not taken:
-                return
-            yield from taken
 
     def search(self, children: Mapping[int, Sequence[Any]] | None = None) -> list[Any]:
         """Find them in a fixed order; ``children`` limits the search inside some objects, given by id."""
@@ -121,3 +110,22 @@ def seeded(generators: Sequence[Any], seed: int) -> AbstractContextManager[Any]:
             kind = np.random.RandomState if isinstance(generator, np.random.RandomState) else np.random.Generator
             set_position(generator, position_of(kind(type(generator._bit_generator)(own))))
     return undo
+
+
+def read_aside(
+    start: Callable[[], Iterator[Any]], augmenting: list[Any], others: list[Any], seed: int
+) -> Iterator[Any]:
+    """A pass that leaves generators as they are: it seeds the ``augmenting`` ones, and continues the others."""
+    generators, iterator = [*augmenting, *others], None
+    with seeded(augmenting, seed):
+        own = [*map(position_of, generators)]
+    while True:
+        with ExitStack() as undo:
+            for generator, position in zip(generators, own):
+                undo.callback(set_position, generator, position_of(generator))
+                set_position(generator, position)
+            iterator = start() if iterator is None else iterator
+            taken, own = [*islice(iterator, 1)], [*map(position_of, generators)]
+        if not taken:
+            return
+        yield from taken

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from lightning_fed.data.client_loaders import minibatches
+from lightning_fed.federation.plan.data_generators import DataGenerators, read_aside
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
@@ -41,6 +42,7 @@ class ClientSources:
         description: what a checkpoint stores besides the positions.
         batches: minibatches per local epoch of every client.
         dataset: that the clients' shards index; None if there is no common one.
+        sampler_state: the digest of a sampler with state, when the clients got their copies of it.
         followed: the positions of the loaders that these have replaced, until the first joint step.
     """
 
@@ -52,6 +54,7 @@ class ClientSources:
         self.feeds = {feed.clients.start: feed for feed in feeds}
         self.batches = [count for size in sizes for count in size["batches"]]
         self.dataset: Any = None
+        self.sampler_state: str | None = None
         self.followed: dict[int, dict[str, Any]] = {}
         self._size_of = [size for size in sizes for _ in size["batches"]]
         for client, feed in self.feeds.items():
@@ -149,7 +152,9 @@ class ClientSources:
         else:
             raise ValueError(f"The data of client {client} is needed here, but is on another rank. Use ClientLoaders.")
         seed_generators(derive_seed(Stream.SHUFFLE, feed.source.key[0]), CPU)
-        batches = augmenting_generators(loader).while_reading(partial(minibatches, loader), feed.source.key[0], client)
+        of_streams = DataGenerators(*(each for each in members_of(loader) if not is_map_style(each))).search()
+        seed = derive_seed(Stream.CLIENT_PASS, feed.source.key[0], client)
+        batches = read_aside(partial(minibatches, loader), augmenting_generators(loader).search(), of_streams, seed)
         return islice(batches, self._size_of[client]["per_pass"] or min(self.batches[client], PREVIEW))
 
     def positions(self, round: int, index: int) -> dict[int, dict[str, Any]]:

@@ -13,13 +13,14 @@ import numpy as np
 import torch
 from torch.utils.data import BatchSampler, DataLoader
 
-from lightning_fed._lightning import rank_zero_info, sized_len
+from lightning_fed._lightning import isolate_rng, rank_zero_info, sized_len
 from lightning_fed.federation.plan.loader import client_shards, iterates_like_torch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, permutation, seed_generators
 from lightning_fed.federation.plan.sources.loaders import copy_sampler, is_map_style, is_partitioned, replaced
 from lightning_fed.federation.plan.sources.sizes import ENDLESS
 from lightning_fed.federation.plan.sources.state import digest
 from lightning_fed.module_state.generators import is_generator
+from lightning_fed.module_state.shared_values import is_users
 
 MAX_EMPTY_DRAWS = 100
 MAX_WORKERS = 32  # with more clients than this, they load in the main process
@@ -95,7 +96,12 @@ def finite_length(sampler: Any) -> int | None:
 
 def draw(sampler: Any, limit: int) -> list[Any]:
     """One pass of a sampler, with Python integers as indices."""
-    return [each.tolist() if hasattr(each, "tolist") else each for each in islice(sampler, limit)]
+    iterator = iter(sampler)
+    drawn = [each.tolist() if hasattr(each, "tolist") else each for each in islice(iterator, limit)]
+    if is_users(type(sampler).__module__) and finite_length(sampler) == limit and iterator is not sampler:
+        with isolate_rng(include_cuda=False):  # it may count its passes, or reshuffle, after its last index
+            next(iterator, None)
+    return drawn
 
 
 def within(drawn: list[Any], shard: np.ndarray) -> list[Any]:
@@ -145,6 +151,7 @@ class SplitLoader:
             probe.set_epoch(1)
         again = draw(probe, self.limit)
         self.has_memory = digest(probe) != before
+        self.state = before if self.has_memory else None
         if is_partitioned(loader):
             self.shards = client_shards(loader.dataset, num_clients, seed)
         else:
