@@ -28,6 +28,10 @@ FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "ca
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 PROGRAMS = {
+    "a dry run leaves a stream's generator alone": (
+        "resume",
+        {"strategy": "inco", "stream": True, "augment": "generator"},
+    ),
     "a monitor leaves a stream's generator alone": (
         "observers",
         {"strategy": "fedavg", "stream": True, "augment": "generator", "collapse": True},

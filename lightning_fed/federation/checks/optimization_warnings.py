@@ -44,7 +44,7 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
         watch_two_step_optimizer(trainer, patches)
     joint_step = trainer.strategy.fit.joint_step  # type: ignore[attr-defined]
     hooks, module = joint_step.hooks, trainer.lightning_module
-    if hooks.local._changes_step and not (module._compiler_ctx or federation.policy.compile_clients):
+    if federation.algorithm.changes_loss and not (module._compiler_ctx or federation.policy.compile_clients):
         from lightning_fed.step_watchers.recomputed_layers import watch_recomputed_layers
 
         watch_recomputed_layers(joint_step, type(federation.algorithm).__name__, patches)

@@ -171,8 +171,10 @@ class SavedValues(CombinedValues):
     def before_step(self, continues_epoch: bool) -> None:
         """The same for objects that a callback's batch hook has created. At an epoch's start they may be new ones."""
         unplaced, self._unplaced = self._unplaced, {}
-        for client, saved in unplaced.items() if continues_epoch else ():
-            self.load_state_of(client, *saved)
+        known = {*self.places} if unplaced else ()
+        for client, (waiting, on_host, device) in unplaced.items() if continues_epoch else ():
+            new = {name: value for name, value in waiting.items() if name.removeprefix(INITIAL) not in known}
+            self.load_state_of(client, new, on_host, device)
             self._pending, self._loaded = {}, {}
 
     def show_restored(self, *of_all_ranks: Any) -> None:

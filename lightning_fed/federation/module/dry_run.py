@@ -14,6 +14,7 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.data.client_loaders import ClientLoaders, minibatches
 from lightning_fed.federation.data.training_data import WholeData, request_whole
 from lightning_fed.federation.plan.sources.loaders import is_map_style, members_of
+from lightning_fed.federation.plan.sources.state import stream_generators
 from lightning_fed.federation.steps.direct_calls import call_closure
 from lightning_fed.module_state.snapshot import Snapshot, is_writable, restore_tensor, untracked
 from lightning_fed.second_pass import transferred, unlogged
@@ -85,6 +86,7 @@ def first_minibatch(module: LightningModule, client: int) -> Any:
         data = data.data
     loader = data.loader(client) if isinstance(data, ClientLoaders) else data
     position = Snapshot()
+    position.add(stream_generators(loader))
     for member in members_of(loader):
         if isinstance(member, Iterator):
             return None

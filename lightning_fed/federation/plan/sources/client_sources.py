@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from lightning_fed.data.client_loaders import minibatches
-from lightning_fed.federation.plan.data_generators import DataGenerators, read_aside
+from lightning_fed.federation.plan.data_generators import read_aside
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
@@ -24,7 +24,7 @@ from lightning_fed.federation.plan.sources.loaders import (
     members_of,
 )
 from lightning_fed.federation.plan.sources.sizes import ENDLESS, Size
-from lightning_fed.federation.plan.sources.state import augmenting_generators
+from lightning_fed.federation.plan.sources.state import augmenting_generators, stream_generators
 
 PREVIEW = 100  # minibatches that stand for a stream with no known end
 
@@ -152,8 +152,7 @@ class ClientSources:
         else:
             raise ValueError(f"The data of client {client} is needed here, but is on another rank. Use ClientLoaders.")
         seed_generators(derive_seed(Stream.SHUFFLE, feed.source.key[0]), CPU)
-        of_streams = DataGenerators(*(each for each in members_of(loader) if not is_map_style(each))).search()
-        seed = derive_seed(Stream.CLIENT_PASS, feed.source.key[0], client)
+        of_streams, seed = stream_generators(loader), derive_seed(Stream.CLIENT_PASS, feed.source.key[0], client)
         batches = read_aside(partial(minibatches, loader), augmenting_generators(loader).search(), of_streams, seed)
         return islice(batches, self._size_of[client]["per_pass"] or min(self.batches[client], PREVIEW))
 

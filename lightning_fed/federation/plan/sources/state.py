@@ -68,6 +68,11 @@ def augmenting_generators(loader: Any) -> DataGenerators:
     return DataGenerators(*((each.dataset, each.collate_fn) for each in members_of(loader) if is_map_style(each)))
 
 
+def stream_generators(loader: Any) -> list[Any]:
+    """Those of all other loaders."""
+    return DataGenerators(*(each for each in members_of(loader) if not is_map_style(each))).search()
+
+
 def ordering_generators(loader: Any) -> list[Any]:
     """Those of DataLoaders and their samplers."""
     members = [each for each in members_of(loader) if isinstance(each, DataLoader)]
