@@ -154,7 +154,9 @@ class RankChecks:
         self.skip_if_warned_of_ranks(run)
         run.bytes, run.logged = usual.bytes, without(run.logged, "train_loss_step", "train_acc")  # the leader's own
         if any("the training metric" in text for text in run.warnings):
-            run.logged = without(run.logged, "train_raw", "train_MulticlassPrecision", "train_MulticlassRecall")
+            run.logged = without(
+                run.logged, "train_raw", "train_mean", "train_MulticlassPrecision", "train_MulticlassRecall"
+            )
         if is_modest:
             run.logged = {}  # its leader waits for no rank's logs
             for record in (run, usual):
