@@ -24,7 +24,7 @@ from lightning_fed.federation.plan.phases import Phase
 from lightning_fed.federation.plan.randomness import Stream, permutation
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy, is_due
 from lightning_fed.strategies.server.options import check_plain_mean
-from lightning_fed.strategies.untrained import trained_mask
+from lightning_fed.strategies.untrained import untrained_names
 
 
 class ClusteredStrategy(PersonalizedStrategy):
@@ -144,11 +144,18 @@ class ClusteredStrategy(PersonalizedStrategy):
     def adapts(self) -> bool:
         return self.new_clients > 0
 
+    def _restore_untrained(self) -> None:
+        """In place, and only if the clusters still differ in another layer."""
+        fixed, initial = untrained_names(self), self.parameters_in(self.x)
+        for named in map(self.parameters_in, self.cluster_rows[1:] if fixed else ()):
+            if not all(torch.equal(named[name], initial[name]) for name in named.keys() - fixed):
+                for name in named.keys() & fixed:
+                    named[name].copy_(initial[name])
+
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         """Count the download of all models; a subclass puts those that a client trains in place."""
         if self.round == 0:  # only now do optimizers and hooks tell which other layers stay fixed
-            kept = self.cluster_rows.where(trained_mask(self, self.x).bool(), self.x)
-            self.cluster_rows = self.cluster_rows if bool((kept == self.x).all()) else kept
+            self._restore_untrained()
         self.client_weights.begin_round(self.federation)
         exchange.count_download(self.cohort, self.num_clusters * self.bank.row_bytes + 8 * self.num_sums)
 
