@@ -408,8 +408,9 @@ def test_tokens_need_a_pool_and_other_batches_a_split() -> None:
         fit(NeuralCollapseMonitor(plots=False), module=Tokens)
     with pytest.raises(ValueError, match=r"the head yields a tensor \[4, 5, 4\]"):
         fit(NeuralCollapseMonitor("net.4", plots=False), module=Tokens)
+    ambiguous = DataLoader(samples(60), 8, collate_fn=lambda batch: as_dictionary(batch) | {"mask": torch.ones(8, 2)})
     with pytest.raises(ValueError, match=r"a batch is a dict, not \(inputs, labels\): pass split_batch="):
-        fit(NeuralCollapseMonitor("head"), module=Images, data=[DataLoader(samples(60), 8, collate_fn=as_dictionary)])
+        fit(NeuralCollapseMonitor("head"), module=Images, data=[ambiguous])
 
 
 def test_loaders_that_do_not_exist() -> None:

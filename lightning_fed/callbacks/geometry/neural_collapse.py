@@ -180,9 +180,10 @@ class NeuralCollapseMonitor(Callback):
         if self.plots and not trainer.fast_dev_run:  # type: ignore[attr-defined]
             self._images = figure_directory(trainer, "neural_collapse", self.directory)
         is_late = not (is_due(trainer, self.every_n_epochs) or trainer.fit_loop.total_batch_idx >= 0)
+        needs_trial = is_late and self.split_batch is None and self.data == "train"
         with suppress(ValueError):  # the measurement reports what is wrong with the loader
             # A stream would lose a minibatch.
-            if is_late and self._tap and self.data == "train" and is_map_style(training_loader(trainer)):
+            if needs_trial and self._tap and is_map_style(training_loader(trainer)):
                 warn_unless_runnable(pl_module, samples_of(trainer, "train", 2, 1).batches, self._tap.split_batch)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
