@@ -23,7 +23,6 @@ from lightning_fed.federation.plan.local_work import LocalWork
 from lightning_fed.federation.plan.participation import FullParticipation
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sources.client_sources import ClientSources
-from lightning_fed.federation.plan.sources.feed import Feed
 from lightning_fed.federation.plan.sources.loaders import (
     CPU,
     independent,
@@ -37,6 +36,7 @@ from lightning_fed.federation.plan.sources.state import shared_generators
 
 if TYPE_CHECKING:
     from lightning_fed.federation.checkpoints.resuming import FederationCheckpoint
+    from lightning_fed.federation.plan.sources.feed import Feed
     from lightning_fed.federation.plan.sources.source import Source
     from lightning_fed.federation.plan.sources.split import SplitLoader
 
@@ -212,6 +212,7 @@ class SourceSetup:
         return None
 
     def _own(self, loader_of: Callable[[int], Any], shares_seed: bool = False) -> ClientSources:
+        from lightning_fed.federation.plan.sources.feed import Feed
         from lightning_fed.federation.plan.sources.source import Source
 
         federation, hosted = self.federation, self.federation.exchange.clients
@@ -239,6 +240,7 @@ class SourceSetup:
         return [size for of_host in self._of_hosts(measure_all) for size in of_host]
 
     def _shared(self, data: Any) -> ClientSources:
+        from lightning_fed.federation.plan.sources.feed import Feed
         from lightning_fed.federation.plan.sources.source import Source
 
         federation, ranks = self.federation, self.federation.ranks

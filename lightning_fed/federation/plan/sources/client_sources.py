@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -14,7 +14,6 @@ from lightning_fed.federation.plan.data_generators import read_aside
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.plan.sampler import ClientBatchSampler
-from lightning_fed.federation.plan.sources.feed import Feed, Position
 from lightning_fed.federation.plan.sources.loaders import (
     CPU,
     LoaderView,
@@ -25,6 +24,9 @@ from lightning_fed.federation.plan.sources.loaders import (
 )
 from lightning_fed.federation.plan.sources.sizes import ENDLESS, Size
 from lightning_fed.federation.plan.sources.state import augmenting_generators, stream_generators
+
+if TYPE_CHECKING:
+    from lightning_fed.federation.plan.sources.feed import Feed, Position
 
 PREVIEW = 100  # minibatches that stand for a stream with no known end
 

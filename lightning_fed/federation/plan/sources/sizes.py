@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TypedDict
+from typing import TYPE_CHECKING, TypedDict
 
 from lightning_fed._lightning import rank_zero_info, rank_zero_warn
-from lightning_fed.federation.plan.sources.feed import Feed
 from lightning_fed.federation.plan.sources.loaders import length_of, samples_of
+
+if TYPE_CHECKING:
+    from lightning_fed.federation.plan.sources.feed import Feed
 
 MIN_COUNTED, MAX_COUNTED = 1_000, 50_000  # minibatches after which a stream may, and does, count as endless
 ENDLESS = 1 << 30  # minibatches per pass of a client whose stream has no known end
