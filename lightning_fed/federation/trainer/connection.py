@@ -16,7 +16,6 @@ import torch.distributed as dist
 from lightning_fed._interrupts import interruptible
 from lightning_fed._lightning import EarlyStopping, ModelCheckpoint, Trainer, is_overridden
 from lightning_fed.federation.checks.settings import check_transport
-from lightning_fed.federation.exchange.collective import CollectiveExchange
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.loopback import LoopbackExchange
 from lightning_fed.federation.exchange.process_groups import destroy_groups, federation_groups
@@ -111,6 +110,8 @@ class Connection:
             ranks.machine_of = ranks.gather_plain(max(self.rank - self.strategy.local_rank, first))
 
     def _meet(self, layout: Layout, known: Exchange | None, init_process_group: Callable[[], None]) -> None:
+        from lightning_fed.federation.exchange.collective import CollectiveExchange  # a single rank needs none
+
         starts_group = not dist.is_initialized()
         with interruptible(lambda: self.strategy.launcher and self.strategy.launcher.kill(signal.SIGTERM)):
             init_process_group()
