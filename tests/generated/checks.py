@@ -458,7 +458,7 @@ class Trial(RankChecks):
         """Without communication, the smallest and the last client have plain Lightning's losses on their own data."""
         p = without(self.run and self.p, "strategy", "sam", "stream", *OBSERVERS, *OF_ALL_CLIENTS)
         p = without(p, *{*NOT_ALONE} - {"unequal"}, *["factor"] * (p.get("factor") == "random"))
-        for key, value in (("data", "unpartitioned"), ("layer", "spectral_norm"), ("scheduler", "plateau")):
+        for key, value in (("data", "unpartitioned"), ("scheduler", "plateau")):
             p = without(p, *[key] * (p.get(key) == value))
         if "unequal" in p:  # the largest client counts the steps
             p = without(p, *["scheduler"] * (p.get("scheduler") in LENGTH_OF_FIT), "limit_train_batches", "ramps")

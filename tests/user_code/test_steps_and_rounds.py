@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from lightning_fed import DFedSAMStrategy, EControlStrategy, FedAvgStrategy, GossipStrategy
 from lightning_fed.callbacks import SharpnessAware
 from lightning_fed.compression import TopK
-from lightning_fed.data import FederatedDataset
+from lightning_fed.data import ClientLoaders, FederatedDataset
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*within a round uses the previous round's model")
 
@@ -297,3 +297,15 @@ def test_spectral_norms_are_settled_once_per_model(tmp_path):
 
     whole = weights(enable_checkpointing=True, callbacks=[ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)])
     torch.testing.assert_close(weights(tmp_path / "epoch=1.ckpt"), whole, rtol=0, atol=0)
+
+
+def test_identical_clients_train_a_spectral_norm_as_plain_lightning_does():
+    def weights(strategy, data):
+        torch.manual_seed(0)
+        module = FastClassifier(norm=False)
+        nn.utils.spectral_norm(next(each for each in module.modules() if isinstance(each, nn.Linear)))
+        silent_trainer(strategy, max_epochs=3).fit(module, data)
+        return dict(module.named_parameters())
+
+    loader, strategy = DataLoader(samples(8), 4), FedAvgStrategy(optimizer_state="keep")
+    torch.testing.assert_close(weights(strategy, ClientLoaders([loader] * 2)), weights("auto", loader))

@@ -17,7 +17,7 @@ POWER_ITERATIONS = 30
 
 
 def was_settled(federation: Federation, buffers: Tensor) -> bool:
-    """Whether the norms' vectors are those that were settled last, as a server's are on resuming or within a round."""
+    """Whether the norms' vectors are those of the last model, as in a layer that steps run in evaluation mode."""
     bank = federation.bank
     layers = [iterate.args[0] for iterate in power_iterations(bank.module)]
     if not (layers and (federation.round or federation.joint_index)):
@@ -30,7 +30,7 @@ def was_settled(federation: Federation, buffers: Tensor) -> bool:
 def settle_norms(federation: Federation, ends_epoch: bool, iterates: bool) -> None:
     """Make unit vectors of means of some, and let power iterations find the singular vectors of mean weights.
 
-    These are buffers of ``spectral_norm``, new and old; a server sends those of an epoch's end out with its model.
+    The latter are buffers of ``spectral_norm``, new and old, and serve only to evaluate and save this model.
     """
     bank = federation.bank
     iterations = power_iterations(bank.module) if iterates else []
@@ -38,16 +38,15 @@ def settle_norms(federation: Federation, ends_epoch: bool, iterates: bool) -> No
         return
     before = bank.consensus[1].clone()
     bank.unit_vectors.restore(bank.consensus[1])
+    changed = before != bank.consensus[1]
+    if ends_epoch and bool(changed.any()):
+        federation.algorithm.overwrite_buffers(*moved((changed, bank.consensus[1]), bank.placement.storage))
     bank.rows.align()
     with torch.no_grad():
         for iterate in iterations * POWER_ITERATIONS:
             iterate()
     bank.absorb()
-    changed = before != bank.consensus[1]
-    if ends_epoch and bool(changed.any()):
-        federation.algorithm.overwrite_buffers(*moved((changed, bank.consensus[1]), bank.placement.storage))
-    if not ends_epoch:
-        federation.consensus.settled = bank.consensus[1].clone()
+    federation.consensus.settled = bank.consensus[1].clone()
     bank.seal()
 
 
