@@ -9,6 +9,7 @@ from federations import FastClassifier, samples, silent_trainer
 from gpu.training import SaveAfter
 from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging, LambdaCallback, ModelCheckpoint
+from lightning.pytorch.demos.boring_classes import BoringModel
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -302,10 +303,10 @@ def test_spectral_norms_are_settled_once_per_model(tmp_path):
 def test_identical_clients_train_a_spectral_norm_as_plain_lightning_does():
     def weights(strategy, data):
         torch.manual_seed(0)
-        module = FastClassifier(norm=False)
-        nn.utils.spectral_norm(next(each for each in module.modules() if isinstance(each, nn.Linear)))
+        module = BoringModel()
+        nn.utils.spectral_norm(module.layer)
         silent_trainer(strategy, max_epochs=3).fit(module, data)
         return dict(module.named_parameters())
 
-    loader, strategy = DataLoader(samples(8), 4), FedAvgStrategy(optimizer_state="keep")
+    loader, strategy = DataLoader(torch.eye(32)[:8], 4), FedAvgStrategy()
     torch.testing.assert_close(weights(strategy, ClientLoaders([loader] * 2)), weights("auto", loader))
