@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
 from lightning_fed._lightning import (
@@ -33,7 +32,7 @@ from lightning_fed.checks import check_callables, check_choice, check_counts, ch
 from lightning_fed.curvature import Loss
 from lightning_fed.federation.plan.randomness import seed_generators
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.module_state.tensor_subclasses import clone
+from lightning_fed.module_state.snapshot import Snapshot
 from lightning_fed.second_pass import isolated, restored_modes, training_loss, transferred
 
 if TYPE_CHECKING:
@@ -68,11 +67,13 @@ class LossMonitor(Callback, ABC):
     """Measures on a fixed batch: samples drawn from the data by a fixed seed, the same in each measurement.
 
     A batch for which ``training_step`` returns None is replaced by another one.
-    Every rank computes all of it, so that the numbers do not depend on how many there are. (The ranks of an iterable
-    data set have batches of their own; the mean is logged.) The model is measured at the start of the fit,
-    every ``every_n_epochs`` epochs, and at the end. Measuring does not affect training. In a federation the
-    consensus model is measured, on samples of all clients. Under mixed precision the loss is evaluated without
-    autocast, in the weights' float32. Not for strategies that split the module itself over ranks (FSDP).
+    Every rank computes all of it, so that the numbers do not depend on how many there are. (With an iterable data set
+    or a loader per client, each rank has batches of its own, and the mean is logged.)
+
+    The model is measured at the start of the fit, every ``every_n_epochs`` epochs, and at the end. Measuring does not
+    affect training. In a federation the consensus model is measured, on samples of all clients. Under mixed precision
+    the loss is evaluated without autocast, in the weights' float32. Not for strategies that split the module itself
+    over ranks (FSDP).
 
     Values are logged for all loggers and, at the end of epochs, for ``ModelCheckpoint`` with
     ``save_on_train_epoch_end=True``. :class:`~lightning_fed.callbacks.GeometryReport` draws them.
@@ -213,15 +214,19 @@ class LossMonitor(Callback, ABC):
             number = 1 if trainer.fast_dev_run else self.num_batches  # type: ignore[attr-defined]
             self.batches = fixed_batches(trainer, self.data, number + len(self._skipped), self.batch_size)
         seed_generators(SEED, module.device)
-        copies = tree_map_only(Tensor, clone, self.batches)  # transfer hooks may write into them
-        kept = {i: transferred(module, batch) for i, batch in enumerate(copies) if i not in self._skipped}
+        loaded = Snapshot()
+        loaded.add(self.batches)  # transfer hooks may write into them
+        kept = {i: transferred(module, batch) for i, batch in enumerate(self.batches) if i not in self._skipped}
         if error and (not kept or len(self._skipped) > MAX_SKIPPED):
             raise error
         try:
             return self.measure(trainer, module, [partial(self._evaluate, trainer, module, kept[i], i) for i in kept])
         except SkippedBatch as skipped:
             self._skipped.add(skipped.position)
-            return self._measure_on_batches(trainer, module, error or skipped)
+            error = error or skipped
+        finally:
+            loaded.restore()
+        return self._measure_on_batches(trainer, module, error)
 
     def _evaluate(self, trainer: Trainer, module: LightningModule, batch: Any, index: int) -> Tensor:
         """The loss of one batch, with the random numbers of every other time."""
