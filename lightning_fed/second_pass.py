@@ -20,6 +20,7 @@ from lightning_fed._lightning import (
     _set_rng_states,
     is_param_in_hook_signature,
     isolate_rng,
+    rank_zero_warn,
 )
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.module_state.frozen_parameters import copied_frozen
@@ -193,6 +194,7 @@ def loss_of(output: Any, accumulate: int) -> Tensor | None:
 
 def training_loss(module: LightningModule, batch: Any, index: int = 0) -> Tensor | None:
     """What the module's ``training_step`` makes of a copy of a minibatch, with or without a ``batch_idx``."""
+    warn_if_maximized(module)
     # A clone has no attributes, and without gradients it would not require them.
     batch = tree_map_only(Tensor, lambda each: each if vars(each) or each.requires_grad else each.clone(), batch)
     takes_index = is_param_in_hook_signature(module.training_step, "batch_idx", min_args=2)
@@ -203,6 +205,21 @@ def training_loss(module: LightningModule, batch: Any, index: int = 0) -> Tensor
     finally:
         objects.restore()
     return None if loss is None else loss.squeeze()
+
+
+def ascends(group: dict[str, Any]) -> bool:
+    """Whether a parameter group moves along its gradient, as Lagrange multipliers do."""
+    return bool(group.get("maximize")) != (isinstance(rate := group.get("lr"), float) and rate < 0)
+
+
+def warn_if_maximized(module: LightningModule) -> None:
+    """For code that compares or extends the step's result, or seeks its worst case."""
+    optimizers = module.trainer.optimizers if getattr(module, "_trainer", None) else []
+    if optimizers and all(ascends(group) for optimizer in optimizers for group in optimizer.param_groups):
+        rank_zero_warn(
+            "The optimizer maximizes what training_step returns, but SAM, a monitor or the strategy treats it as a "
+            "loss, and so has the wrong sign. Return its negative, and remove maximize=True."
+        )
 
 
 def transferred(module: LightningModule, batch: Any, dataloader_idx: int = 0) -> Any:

@@ -38,7 +38,7 @@ from lightning_fed.federation.checks.settings import check_second_passes
 from lightning_fed.federation.steps.hooks_in_use import EngineCallback
 from lightning_fed.federation.steps.rules import SharpnessAwareRule
 from lightning_fed.federation.strategy import FederatedStrategy
-from lightning_fed.second_pass import loss_of
+from lightning_fed.second_pass import loss_of, warn_if_maximized
 from lightning_fed.sharpness import check_ball, is_measured_by_size, perturbed
 from lightning_fed.sharpness.batch_graph import first_pass_options, repeatable
 from lightning_fed.sharpness.replay import Recording, Replay, backward_with_hooks
@@ -217,6 +217,7 @@ class SharpnessAware(GradientCallback, EngineCallback):
                 "than their rounding error. Use precision='bf16-mixed'."
             )
         if self._rule is None:
+            warn_if_maximized(pl_module)
             self._first_training_step = trainer.strategy.training_step
             self._patches.set(trainer.strategy, "training_step", partial(self._first_pass, trainer, pl_module))
             self._patches.wrap(trainer.strategy, "backward", partial(self._first_backward, pl_module))

@@ -16,6 +16,7 @@ from lightning_fed.federation.checks.step_reads import watch_world_size
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.steps.hooks_in_use import has_own_zero_grad, is_in_use
 from lightning_fed.module_state.weight_views import watch_weight_views
+from lightning_fed.second_pass import warn_if_maximized
 from lightning_fed.step_watchers.gradient_reads import watch_gradient_reads
 from lightning_fed.step_watchers.late_initialization import watch_late_initialization
 from lightning_fed.step_watchers.sample_order import watch_lengths, watch_sample_order
@@ -44,6 +45,8 @@ def watch_steps(federation: Federation, trainer: Trainer, patches: Patches) -> N
         watch_two_step_optimizer(trainer, patches)
     joint_step = trainer.strategy.fit.joint_step  # type: ignore[attr-defined]
     hooks, module = joint_step.hooks, trainer.lightning_module
+    if federation.algorithm.changes_loss or any(rule.takes_second_pass for rule in federation.rules):
+        warn_if_maximized(module)
     if federation.algorithm.changes_loss and not (module._compiler_ctx or federation.policy.compile_clients):
         from lightning_fed.step_watchers.recomputed_layers import watch_recomputed_layers
 

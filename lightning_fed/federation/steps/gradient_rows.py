@@ -6,7 +6,6 @@ Shapes: M = clients that take a local step together, S = elements of a row that 
 from __future__ import annotations
 
 from itertools import compress
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -15,6 +14,7 @@ from torch.optim import Optimizer
 from lightning_fed.federation.clients.bank import ClientBank
 from lightning_fed.federation.steps.dense_gradients import make_dense
 from lightning_fed.module_state.tensor_subclasses import is_sharded, local_part
+from lightning_fed.second_pass import ascends
 
 
 class GradientRows:
@@ -70,8 +70,3 @@ class GradientRows:
                 local_part(parameter.grad).copy_(view.view_as(local_part(parameter)))
             elif has:
                 parameter.grad = view.view(parameter.shape).to(parameter.dtype)
-
-
-def ascends(group: dict[str, Any]) -> bool:
-    """Whether a parameter group moves along its gradient, as Lagrange multipliers do."""
-    return bool(group.get("maximize")) != (isinstance(rate := group.get("lr"), float) and rate < 0)
