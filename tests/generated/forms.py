@@ -113,6 +113,36 @@ class ConstrainsHead:
         self.net.head.__class__ = MaxNormLinear
 
 
+class ListsWeights:
+    def __init__(self, *args):
+        super().__init__(*args)
+        layer = self.net.encoder
+        layer.listed = [layer.weight, layer.bias]
+        layer.__class__ = ListedLinear
+
+
+class ListedLinear(torch.nn.Linear):
+    def forward(self, x):
+        return torch.nn.functional.linear(x, *self.listed)
+
+
+class AddsLogits:
+    def forward(self, x):
+        return self.net(x) + x[:, :CLASSES]
+
+
+class Maximizes:
+    def training_step(self, batch, batch_idx):
+        return -super().training_step(batch, batch_idx)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1, maximize=True)
+
+
+def one_hot_and_site(batch):
+    return [batch[0], torch.eye(CLASSES)[batch[1]], torch.ones_like(batch[1])]
+
+
 class GetsTracker:
     def configure_callbacks(self):
         return CreatesTracker()
@@ -123,6 +153,10 @@ class GetsTracker:
 
 
 FORMS = {
+    "listed_weights": ListsWeights,
+    "added_logits": AddsLogits,
+    "maximizes": Maximizes,
+    "one_hot": in_step(one_hot_and_site, lambda batch: [batch[0], batch[1].argmax(dim=1)]),
     "gets_tracker": GetsTracker,
     "left_out": LeavesOutEncoder,
     "max_norm": ConstrainsHead,

@@ -6,7 +6,7 @@ import pytest
 import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.tuner import Tuner
-from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
+from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset, default_collate
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.callbacks import NeuralCollapseMonitor, SharpnessMonitor
@@ -25,6 +25,7 @@ OTHERS = {
     "power_of_choice": {"strategy": "fedavg", "participation": True},
 }
 EQUAL = {
+    "listed_weights": ("pfedgate", "hyperfl", "fedem"),
     "before_transfer": ("ccvr", "fedetf", "fedproto", "ifca", "pfedgate", "heterofl", "power_of_choice"),
     "second_view": ("fedgen", "fedins", "fedloge", "fedproto", "ggeur"),
     "mapping": (*READ_CLASSES, "pfedgate"),
@@ -35,10 +36,12 @@ EQUAL = {
     "inputs_in_step": ("ccvr",),
 }
 WARNED = {
+    ("maximizes", "wrong sign"): ("dfedsam", "ifca", "fedproto", "power_of_choice"),
+    ("added_logits", "other logits"): ("fedem", "ccvr"),
     ("left_out", "does not train"): ("dadao", "hyperfl", "private"),
     ("max_norm", "as they are"): ("fedproto", "ccvr"),
     ("checkpointed", "recomputes"): ("pfedgate",),
-    ("reentrant", "recomputes"): ("hyperfl", "fedetf", "fedproto"),
+    ("reentrant", "recomputes"): ("hyperfl", "fedetf", "fedproto", "fedins"),
     ("labels_in_step", "other classes"): (*READ_CLASSES, "heterofl"),
     ("reordered", "other classes"): ("fedproto",),
     ("first_view", "other classes"): ("ccvr",),
@@ -167,3 +170,19 @@ def test_evaluation_leaves_no_layer_frozen():
         record.flags = [each.requires_grad for each in trainer.lightning_module.parameters()]
 
     assert all(fit({"strategy": "fedpeft", "max_epochs": 1}, then=evaluate).flags)
+
+
+def test_heterofl_keeps_the_targets_of_a_dataset_with_one_hot_labels():
+    compare_runs(run_of("heterofl", "one_hot"), run_of("heterofl"), 0)
+
+
+def test_a_monitor_keeps_the_attributes_of_a_batch():
+    def collate(samples):
+        x, y = default_collate(samples)
+        x.scale = 2
+        return x, y
+
+    monitor = SharpnessMonitor(iterations=2, trace_samples=2, loss=lambda net, b: (net(b[0]) ** b[0].scale).mean())
+    loader = DataLoader(TensorDataset(torch.ones(4, 6).double(), torch.zeros(4).long()), 4, collate_fn=collate)
+    trainer_with("auto", max_steps=1, callbacks=monitor).fit(module_of({}, False), loader)
+    assert {*map(len, monitor.curves.values())} == {2}

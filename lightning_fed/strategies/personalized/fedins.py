@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import override
 
-from lightning_fed._lightning import Trainer
+from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.plan.phases import Phase
 from lightning_fed.federation.plan.randomness import Stream, derive_seed
@@ -62,6 +62,11 @@ class FedInsStrategy(KeepingPool):
     def run_training_step(self, step: Callable[[], Any], batch: Any, context: dict[str, Tensor]) -> Any:
         with self._pool.hooks.recording() as cosines:
             output = step()
+        if output is not None and not cosines:
+            rank_zero_warn(
+                "FedIns cannot train its keys, because the network ran without gradients. Activation checkpointing "
+                "that recomputes it needs use_reentrant=False."
+            )
         return with_term(output, self.key_weight * (1 - torch.cat(cosines).mean())) if cosines else output
 
     @override

@@ -17,7 +17,7 @@ from lightning_fed.federation.module.dry_run import training_losses
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.module_state.generators import host_random_state
 from lightning_fed.second_pass import isolated, on_gpu
-from lightning_fed.strategies.layer_search import example_batch, is_fitting, traced
+from lightning_fed.strategies.layer_search import call_forward, example_batch, is_fitting, traced
 from lightning_fed.strategies.personalized.head import Head
 
 TRIALS = 4  # of a random step, which may mix samples only sometimes
@@ -36,6 +36,12 @@ def check_labels(strategy: FederatedStrategy, head: Head) -> None:
             result = traced(module, batch, partial(is_paired, module, head)).result
             if not result or state == host_random_state():
                 break
+        has_other_logits = traced(module, batch, partial(bypasses, module, head), evaluates=True).result
+    if has_other_logits:
+        rank_zero_warn(
+            f"{type(strategy).__name__} takes the head's outputs as the predictions, but forward adds other logits to "
+            "them. Concatenate the features, and use one nn.Linear for all logits."
+        )
     if result is False:  # None if the step cannot run yet
         rank_zero_warn(
             f"{type(strategy).__name__} pairs the head's outputs with the minibatch's labels, but training_step "
@@ -59,6 +65,13 @@ def is_paired(module: LightningModule, head: Head, batch: Any) -> bool:
     gradients = torch.autograd.grad(loss, [logits for _, logits in trained], allow_unused=True)  # type: ignore[arg-type]
     paired = [call[0] for call, gradient in zip(trained, gradients) if raises_labels(gradient, labels)]
     return all(any(torch.equal(call[0], each) for each in paired) for call in (calls[0], trained[-1]))
+
+
+def bypasses(module: LightningModule, head: Head, batch: Any) -> bool:
+    """Whether ``forward`` returns different logits for different samples although the head returns zeros."""
+    with torch.no_grad(), head.tapped(lambda features, logits: torch.zeros_like(logits)) as tap:
+        output = per_class(call_forward(module, batch))
+    return output.shape == tap.logits.shape and not torch.allclose(output, output[:1], atol=1e-3, equal_nan=True)
 
 
 def raises_labels(gradient: Tensor | None, labels: Tensor) -> bool:
@@ -85,14 +98,20 @@ def loaded_labels(strategy: FederatedStrategy, head: Head, client: int) -> np.nd
         batch = next(batches, None)
         try:
             first = head.labels(batch).cpu().numpy()
+            if np.array_equal(first, start := listed[: len(first)]) or has_one_hot(batch, start, head.num_classes):
+                return listed
+            return np.concatenate([first, *(head.labels(each).cpu().numpy() for each in batches)])
         except ValueError:
             if not len(listed):
                 raise
             warn_unless_second(batch, listed)
             return listed
-        if np.array_equal(first, listed[: len(first)]):
-            return listed
-        return np.concatenate([first, *(head.labels(each).cpu().numpy() for each in batches)])
+
+
+def has_one_hot(batch: Any, labels: np.ndarray, classes: int) -> bool:
+    """Whether a minibatch has these labels as probabilities, so that its integer vector is something else."""
+    matrices = [each for each in tree_leaves(batch) if torch.is_tensor(each) and each.shape == (len(labels), classes)]
+    return any(each.ge(0).all() and each.float().argmax(dim=1).tolist() == labels.tolist() for each in matrices)
 
 
 def warn_unless_second(batch: Any, listed: np.ndarray) -> None:

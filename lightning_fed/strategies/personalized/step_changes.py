@@ -7,8 +7,10 @@ from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map
 
 from lightning_fed.federation.clients.aligned_copies import PARAMETER_ALIGNMENT
+from lightning_fed.module_state.weight_views import OF_TORCH
 
 PRUNED = "_orig"  # what torch's pruning appends to a parameter's name
 
@@ -45,8 +47,22 @@ def substituted(module: nn.Module, tensors: Mapping[str, Tensor]) -> Iterator[No
         tensor = new[id(original)]
         is_misaligned = bool(tensor.storage_offset() * tensor.element_size() % PARAMETER_ALIGNMENT)
         owner[key] = tensor.to(original.device, original.dtype, copy=is_misaligned and type(original) is nn.Parameter)
+    substitutes = {id(original): owner[key] for owner, key, original in swaps}
+    for owner, key, listed in listed_parameters(module):
+        swaps.append((owner, key, listed))
+        owner[key] = tree_map(lambda each: substitutes.get(id(each), each), listed)
     try:
         yield
     finally:
         for owner, key, original in swaps:
             owner[key] = original
+
+
+def listed_parameters(module: nn.Module) -> Iterator[tuple[dict[str, Any], str, Any]]:
+    """Plain collections of parameters in attributes, each after its owner and key. RNNs update their own list."""
+    for attributes in (vars(part) for part in module.modules() if not isinstance(part, nn.RNNBase)):
+        for key in attributes.keys() - OF_TORCH:
+            value = attributes[key]
+            entries = value.values() if type(value) is dict else value if type(value) in (list, tuple) else ()
+            if isinstance(next(iter(entries), None), nn.Parameter):
+                yield attributes, key, value
