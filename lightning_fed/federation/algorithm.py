@@ -371,6 +371,10 @@ class Algorithm(ABC):
     def overwrite_buffers(self, changed: Tensor, buffers: Tensor) -> None:
         """The same for float buffers ``[B]``; what clients have is not the algorithm's to change."""
 
+    def _averaged_buffers(self) -> list[Tensor]:
+        """The float buffers ``[..., B]`` that it keeps for later rounds, whose unit vectors the engine normalizes."""
+        return []
+
     def round_facts(self, round: int) -> RoundFacts:
         """What callbacks may log and draw of a round that has ended, from 0; equal on all ranks."""
         return RoundFacts()

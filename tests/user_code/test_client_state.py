@@ -73,6 +73,7 @@ class Directions(Net):
         self.register_buffer("axes", torch.eye(FEATURES))
 
     def training_step(self, batch: Any, batch_idx: int) -> Tensor:
+        torch.testing.assert_close(self.codes.norm(dim=1), torch.ones(3), rtol=0, atol=2e-3)
         near = (batch[0] @ self.codes.T).argmax(dim=1)
         for code in near.unique():
             self.codes[code] = nn.functional.normalize(self.codes[code] + batch[0][near == code].mean(dim=0), dim=0)
@@ -85,10 +86,29 @@ def test_the_mean_of_unit_vectors_is_made_one(strategy: Any) -> None:
     data = FederatedDataset(
         TensorDataset(torch.randn(32, FEATURES, generator=draw), torch.zeros(32, 1)), [range(16), range(16, 32)]
     )
-    module, federation = Directions(), strategy(num_clients=2)
+    module, federation = Directions(), strategy(num_clients=2, rounds_per_epoch=2)
     silent_trainer(federation, max_epochs=3).fit(module, DataLoader(data, BATCH))
     torch.testing.assert_close(module.codes.norm(dim=1), torch.ones(3), rtol=0, atol=1e-5)
     assert torch.equal(module.axes, torch.eye(FEATURES))
+
+
+@pytest.mark.parametrize("float_buffers", ["mix", "local"])
+def test_a_covariance_that_starts_as_the_identity_is_not_normalized(float_buffers):
+    seen = []
+
+    class Whitening(Directions):
+        def training_step(self, batch, batch_idx):
+            self.axes *= 2
+            return super().training_step(batch, batch_idx)
+
+        def validation_step(self, batch, batch_idx):
+            seen.append(self.axes[0, 0].item())
+
+    data = TensorDataset(torch.ones(4, FEATURES), torch.zeros(4, 1))
+    strategy = GossipStrategy(num_clients=2, local_steps=2, rounds_per_epoch=1, float_buffers=float_buffers)
+    trainer = silent_trainer(strategy, max_epochs=1, val_check_interval=1, num_sanity_val_steps=0)
+    trainer.fit(Whitening(), DataLoader(data), DataLoader(data, 4))
+    assert seen == [2, 4]
 
 
 # ------------------------------------------------------------------------------------------------------- optimizers

@@ -6,6 +6,7 @@ Nobody declares them. They are vectors of norm 1 when the fit begins, and on eve
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from copy import copy
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -35,16 +36,18 @@ class UnitVectors:
     def __bool__(self) -> bool:
         return bool(self._places)
 
-    def look(self, buffers: Tensor, gather: Callable[[Any], list[Any]]) -> None:
-        """Clients have trained, and are going to communicate; a collective call if there are unit vectors.
+    def kept_by(self, buffers: Tensor, gather: Callable[[Any], list[Any]]) -> UnitVectors:
+        """Those that still have norm 1 on all clients; a collective call if there are unit vectors.
 
         Args:
             buffers: of this rank's clients, ``[C, B]``.
             gather: what each rank says.
         """
+        kept = copy(self)
         if self._places:
             answers = gather([place.has_unit_vectors(buffers) for place in self._places])
-            self._places = [place for place, *yes in zip(self._places, *answers) if all(yes)]
+            kept._places = [place for place, *yes in zip(self._places, *answers) if all(yes)]
+        return kept
 
     @torch.no_grad()
     def restore(self, buffers: Tensor) -> None:

@@ -154,7 +154,7 @@ def mix(federation: Federation) -> None:
     federation.consensus.before_mix()
     algorithm.mix(federation.rows, exchange)
     if bank.buffers.width and federation.policy.float_buffers == "mix":
-        bank.unit_vectors.look(bank.buffers.matrix, federation.ranks.gather_plain)
+        bank.unit_vectors = bank.unit_vectors.kept_by(bank.buffers.matrix, federation.ranks.gather_plain)
         before = federation.state.marks() if type(algorithm).mix_buffers is Algorithm.mix_buffers else {}
         algorithm.mix_buffers(bank.buffers.matrix, exchange)
         after = federation.state.marks() if before else {}
@@ -163,7 +163,8 @@ def mix(federation: Federation) -> None:
                 f"{type(algorithm).__name__}.mix runs a second time in each round, for the module's float buffers, and "
                 f"has changed {changed[0]!r} again. Override mix_buffers, or derive from ServerStrategy."
             )
-        bank.unit_vectors.restore(bank.buffers.matrix)
+        for buffers in (bank.buffers.matrix, *algorithm._averaged_buffers()):
+            bank.unit_vectors.restore(buffers)
         bank.infinite_entries.restore(bank.buffers.matrix)
     federation.state.store()
 

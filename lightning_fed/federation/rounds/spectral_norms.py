@@ -37,7 +37,8 @@ def settle_norms(federation: Federation, ends_epoch: bool, iterates: bool) -> No
     if federation.num_clients == 1 or not (iterations or bank.unit_vectors):
         return
     before = bank.consensus[1].clone()
-    bank.unit_vectors.restore(bank.consensus[1])
+    # A covariance that starts as the identity has unit vectors only until a client trains.
+    bank.unit_vectors.kept_by(bank.buffers.matrix, federation.ranks.site.gather_plain).restore(bank.consensus[1])
     changed = before != bank.consensus[1]
     if ends_epoch and bool(changed.any()):
         federation.algorithm.overwrite_buffers(*moved((changed, bank.consensus[1]), bank.placement.storage))

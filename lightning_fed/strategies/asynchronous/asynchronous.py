@@ -231,6 +231,9 @@ class AsynchronousStrategy(ServerStrategy):
         super().overwrite(changed, model)
         self.federation.state.overwrite("start", changed, model)
 
+    def _averaged_buffers(self) -> list[Tensor]:
+        return [self.server_buffers, self.start_buffers]
+
     def overwrite_buffers(self, changed: Tensor, buffers: Tensor) -> None:
         super().overwrite_buffers(changed, buffers)
         self.federation.state.overwrite("start_buffers", changed, buffers)

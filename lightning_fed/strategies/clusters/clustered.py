@@ -183,6 +183,9 @@ class ClusteredStrategy(PersonalizedStrategy):
         self.cluster_rows = torch.where(changed, model.to(self.cluster_rows), self.cluster_rows)
         super().overwrite(changed, model)
 
+    def _averaged_buffers(self) -> list[Tensor]:
+        return [self.server_buffers, self.cluster_buffers]
+
     def overwrite_buffers(self, changed: Tensor, buffers: Tensor) -> None:
         """Clusters keep the statistics that they have trained themselves."""
         is_common = torch.isclose(self.cluster_buffers, self.server_buffers)

@@ -307,6 +307,9 @@ class MoDeSTStrategy(FederatedStrategy):
         for known, *_ in self.models.vectors.values():
             known.copy_(torch.where(changed, model.to(known), known))
 
+    def _averaged_buffers(self) -> list[Tensor]:
+        return [each for vectors in self.models.vectors.values() for each in vectors[1:]]
+
     def overwrite_buffers(self, changed: Tensor, buffers: Tensor) -> None:
         for vectors in self.models.vectors.values():
             for known in vectors[1:]:  # of models that have met; not with float_buffers="local"

@@ -441,6 +441,9 @@ class ServerStrategy(LocalWorkMixin):
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
         self.x = torch.where(changed, model.to(self.x), self.x)
 
+    def _averaged_buffers(self) -> list[Tensor]:
+        return [self.server_buffers]
+
     def overwrite_buffers(self, changed: Tensor, buffers: Tensor) -> None:
         self.server_buffers = torch.where(changed, buffers.to(self.server_buffers), self.server_buffers)
 
