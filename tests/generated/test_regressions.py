@@ -28,6 +28,18 @@ FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "ca
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 PROGRAMS = {
+    "step logs before the padding of a private round": (
+        "ranks",
+        {
+            "strategy": "fedavg",
+            "unequal": 27,
+            "drop_last": True,
+            "cohort_size": 2,
+            "log_train": True,
+            "max_epochs": 2,
+            "privacy": "poisson",
+        },
+    ),
     "a dry run leaves a stream's generator alone": (
         "resume",
         {"strategy": "inco", "stream": True, "augment": "generator"},

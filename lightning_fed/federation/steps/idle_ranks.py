@@ -68,7 +68,8 @@ class IdleRanks:
         trainer: Any = self._local.module.trainer
         every, loop = trainer.log_every_n_steps, trainer.fit_loop.epoch_loop
         is_logged = every and (loop._batches_that_stepped + 1) % every == 0
-        if is_logged or loop._is_training_done or self._monitors_steps is not False:
+        precedes_padding = self._federation.position.joint_batch.index + 1 == max(self._stops) < self._end
+        if is_logged or precedes_padding or loop._is_training_done or self._monitors_steps is not False:
             is_monitored = self._local.logs.share_step(self._federation.ranks.gather_plain, monitored_in_epoch(trainer))
             self._monitors_steps = self._monitors_steps or is_monitored
 
