@@ -15,6 +15,7 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.joint_batch import JointBatch
 from lightning_fed.federation.plan.phases import MAIN
 from lightning_fed.federation.position import no_clients
+from lightning_fed.federation.rounds.equal_buffers import parts_of, undo_rounding
 from lightning_fed.federation.rounds.nonfinite import nonfinite_slots, settle_nonfinite
 from lightning_fed.federation.rounds.status import send_status_along, sends_status_along
 
@@ -156,6 +157,7 @@ def mix(federation: Federation) -> None:
     if bank.buffers.width and federation.policy.float_buffers == "mix":
         bank.unit_vectors = bank.unit_vectors.kept_by(bank.buffers.matrix, federation.ranks.gather_plain)
         before = federation.state.marks() if type(algorithm).mix_buffers is Algorithm.mix_buffers else {}
+        own = [] if algorithm._averaged_buffers() else [*map(torch.clone, parts_of(federation, bank.buffers.matrix))]
         algorithm.mix_buffers(bank.buffers.matrix, exchange)
         after = federation.state.marks() if before else {}
         if changed := [name for name, mark in before.items() if after.get(name) != mark]:
@@ -166,6 +168,8 @@ def mix(federation: Federation) -> None:
         for buffers in (bank.buffers.matrix, *algorithm._averaged_buffers()):
             bank.unit_vectors.restore(buffers)
         bank.infinite_entries.restore(bank.buffers.matrix)
+        if own:
+            undo_rounding(federation, bank.buffers.matrix, own, exchange.message_dtype)
     federation.state.store()
 
 

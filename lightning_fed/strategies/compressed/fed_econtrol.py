@@ -42,3 +42,6 @@ class FedEControlStrategy(ErrorFeedbackStrategy, ServerStrategy):
     def mix_buffers(self, buffers: Tensor, exchange: Exchange) -> None:
         super().mix_buffers(buffers, exchange)
         self.server_buffers = exchange.mean(buffers)
+
+    def _averaged_buffers(self) -> list[Tensor]:
+        return []  # clients continue from their own

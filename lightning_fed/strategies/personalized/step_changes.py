@@ -32,7 +32,7 @@ def parameters_by_name(module: nn.Module) -> dict[str, Tensor]:
 def substituted(module: nn.Module, tensors: Mapping[str, Tensor]) -> Iterator[None]:
     """Inside, the module computes with these tensors instead of its parameters or buffers of the same names.
 
-    Gradients flow into the substitutes, and tied parameters stay tied.
+    Gradients flow into the substitutes, and tied parameters stay tied. Buffers are copied, since steps may write them.
     """
     places = [
         (f"{prefix}.{key}".lstrip("."), owner, key)
@@ -42,11 +42,13 @@ def substituted(module: nn.Module, tensors: Mapping[str, Tensor]) -> Iterator[No
     ]
     places += [(name.removesuffix(PRUNED), owner, key) for name, owner, key in places if name.endswith(PRUNED)]
     new = {id(owner[key]): tensors[name] for name, owner, key in places if name in tensors}
+    buffers = {*map(id, module.buffers())}
     swaps: list[tuple[Any, str, Any]] = [(owner, key, owner[key]) for _, owner, key in places if id(owner[key]) in new]
     for owner, key, original in swaps:
         tensor = new[id(original)]
+        is_weight, is_buffer = type(original) is nn.Parameter, id(original) in buffers
         is_misaligned = bool(tensor.storage_offset() * tensor.element_size() % PARAMETER_ALIGNMENT)
-        owner[key] = tensor.to(original.device, original.dtype, copy=is_misaligned and type(original) is nn.Parameter)
+        owner[key] = tensor.to(original.device, original.dtype, copy=is_misaligned if is_weight else is_buffer)
     substitutes = {id(original): owner[key] for owner, key, original in swaps}
     for owner, key, listed in listed_parameters(module):
         swaps.append((owner, key, listed))

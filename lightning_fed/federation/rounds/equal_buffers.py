@@ -1,0 +1,40 @@
+"""Keeps a float buffer exact if clients agree on it: a table of indices or a noise schedule must not be rounded."""
+
+from __future__ import annotations
+
+from itertools import accumulate
+
+import torch
+from torch import Tensor
+
+from lightning_fed.federation.federation import Federation
+
+STATISTICS = "running_mean", "running_var"  # common, and insensitive to rounding
+MOST_TERMS = 64  # of a mean, whose rounding errors are allowed for
+
+
+def parts_of(federation: Federation, buffers: Tensor) -> list[Tensor]:
+    """Views of the single buffers in ``[..., B]``, without normalization statistics."""
+    layers = federation.bank.buffer_layers
+    ends = zip(layers, accumulate(layer.size for layer in layers))
+    return [buffers[..., end - layer.size : end] for layer, end in ends if not layer.name.endswith(STATISTICS)]
+
+
+def undo_rounding(federation: Federation, means: Tensor, originals: list[Tensor], sent_as: torch.dtype | None) -> None:
+    """In place, restore each buffer of each row that averaging has only rounded; needs no communication.
+
+    Args:
+        federation: whose buffers.
+        means: ``[C, B]`` or ``[B]``.
+        originals: their :func:`parts_of` before averaging.
+        sent_as: the type to which messages were rounded, if any.
+    """
+    eps = torch.finfo(torch.promote_types(means.dtype, torch.float32)).eps
+    tolerance = eps * min(8 + federation.num_clients, MOST_TERMS)
+    for mean, original in zip(parts_of(federation, means), originals):
+        nearest = original = original.to(mean)
+        if sent_as is not None:
+            sent = original.to(sent_as).to(mean.dtype)  # a mask's lowest number overflows, and can give NaN
+            nearest = mean.clamp(original.minimum(sent), original.maximum(sent))
+        is_rounded = torch.isclose(mean, nearest, tolerance, 0.0, equal_nan=True).all(dim=-1, keepdim=True)
+        mean.copy_(original.where(is_rounded, mean))
