@@ -129,8 +129,9 @@ class ClusteredStrategy(PersonalizedStrategy):
         for k in range(1, self.num_clusters):
             for index, (name, tensor) in enumerate(self.parameters_in(self.cluster_rows[k]).items()):
                 if name in names:
-                    order = permutation(tensor.numel(), Stream.MODEL, self.seed, k, index).to(tensor.device)
-                    tensor.copy_(tensor.flatten()[order].view_as(tensor))
+                    used = tensor.any(dim=1) if tensor.dim() == 2 else ...  # an embedding's padding stays zero
+                    order = permutation(tensor[used].numel(), Stream.MODEL, self.seed, k, index).to(tensor.device)
+                    tensor[used] = tensor[used].flatten()[order].view_as(tensor[used])
         if self.num_clusters > 1 and bool((self.cluster_rows == self.x).all()):
             raise ValueError(
                 f"The parameters {self.reinitialize} are constant, so all clusters would start from the same model. "

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from lightning_fed.checks import check_choice
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.phases import MAIN, Phase
-from lightning_fed.second_pass import MissingForward
+from lightning_fed.second_pass import MissingForward, isolated
 from lightning_fed.strategies.clusters.clustered import ClusteredStrategy
 from lightning_fed.strategies.personalized.head import Head, Patterns, Tap
 from lightning_fed.strategies.personalized.label_check import check_labels
@@ -80,7 +80,7 @@ class MixtureStrategy(ClusteredStrategy):
     def read(self, batch: Any, step: Callable[[], Any] | None, model: Mapping[str, Tensor]) -> Tap:
         """A model's features and logits on a minibatch, in evaluation mode."""
         assert self.lightning_module is not None
-        with substituted(self.lightning_module, model):
+        with isolated(self.lightning_module), substituted(self.lightning_module, model):
             return self.head.read(self.lightning_module, batch, step=step)
 
     def predictions(self, read: Reader) -> tuple[Tensor, Tap]:

@@ -115,7 +115,7 @@ class WidthStrategy(MaskedStrategy):
     def _find_channels(self, names: frozenset[str]) -> None:
         module = self._connected_module
         narrowed = {parameter for name, parameter in self.bank.named_parameters() if name in names}
-        with isolated(module, attributes=False), ExitStack() as undo:  # reading a weight may iterate its spectral norm
+        with isolated(module), ExitStack() as undo:  # reading a weight may iterate its spectral norm
             for parameter in module.parameters():
                 undo.callback(parameter.requires_grad_, parameter.requires_grad)
                 parameter.requires_grad_(parameter in narrowed)
