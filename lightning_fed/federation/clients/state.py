@@ -21,6 +21,7 @@ from lightning_fed.federation.clients.models import ModelStore
 from lightning_fed.federation.clients.placement import host_mask, moved, placed
 from lightning_fed.federation.clients.values import named_tensors
 from lightning_fed.module_state.checksums import mark
+from lightning_fed.module_state.precision import state_dtype
 
 
 @runtime_checkable
@@ -37,11 +38,6 @@ class Keeper(Protocol):
     def load_state(self, state: dict[str, Any]) -> None:
         """Inverse of :meth:`state`."""
         ...
-
-
-def state_dtype(rows: Tensor) -> torch.dtype:
-    """Of what is accumulated over many rounds: float32 for rows of less, in which small differences would vanish."""
-    return torch.promote_types(rows.dtype, torch.float32)
 
 
 class OnDevice:

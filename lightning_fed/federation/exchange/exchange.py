@@ -51,6 +51,7 @@ from lightning_fed.federation.exchange.mixing import (
 )
 from lightning_fed.federation.exchange.traffic import Traffic
 from lightning_fed.federation.plan.layout import Layout
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.topology.mixing_matrix import Matrix
 
 CACHED_MATRICES = 32
@@ -188,7 +189,7 @@ class Exchange(Traffic, ABC):
         Not counted as communication of the algorithm: use it to evaluate. Clients of weight zero are left out
         altogether, whatever their rows hold.
         """
-        return self._weighted_sum(rows_CP, self._mean_weights(weights_N), rows_CP.dtype)
+        return self._weighted_sum(rows_CP, self._mean_weights(weights_N), state_dtype(rows_CP)).to(rows_CP.dtype)
 
     def _mean_weights(self, weights_N: np.ndarray | None) -> np.ndarray:
         if weights_N is not None:
@@ -364,7 +365,7 @@ class Exchange(Traffic, ABC):
         """``W X`` of some columns ``[C, columns]``, given those of remote rows ``[H, columns]`` as they were sent."""
         sent = block.to(self._sent_as(block)).to(block.dtype)
         needed = torch.cat([remote[: plan.before], sent, remote[plan.before :]]) if len(remote) else sent
-        mixed = plan.weights @ needed
+        mixed = plan.weights @ needed.to(state_dtype(block))
         return mixed if sent is block else mixed.addcmul_(plan.own, block - sent)  # the own row has not travelled
 
     def _plan(self, weights_NN: Matrix, rows_CP: Tensor) -> MixingPlan:

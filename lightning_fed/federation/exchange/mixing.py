@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.nn.functional import embedding_bag
 
 from lightning_fed.federation.plan.layout import Layout
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.topology.mixing_matrix import Entries, Matrix, entries_of
 
 # What is mixed at a time, a block of columns of all rows: little beside the rows, and in a CPU cache.
@@ -118,7 +119,7 @@ def local_weights(
     """A rank's part of W, in the form that multiplies best with rows like these."""
     if not like.is_floating_point():  # packed messages are only sent
         return like.new_empty(0)
-    has_kernel = like.is_cpu and like.dtype in (torch.float32, torch.float64)
+    like, has_kernel = like.new_empty(0, dtype=state_dtype(like)), like.is_cpu
     is_sparse = num_clients <= SPARSE_CLIENTS or density <= SPARSE_DENSITY
     if not (is_sparse and (has_kernel or num_clients > DENSE_CLIENTS)):
         dense = np.zeros(shape)

@@ -14,6 +14,7 @@ from torch import Tensor
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.second_pass import MissingForward, isolated, restored_modes, restored_requires_grad
 
 Measure = Callable[[LightningModule, Any], Tensor | float | None]
@@ -70,7 +71,8 @@ def mean_over(batches: Iterable[tuple[Any, int]], expected: int, module: Lightni
             found, skipped = None, error
         if found is None:
             continue
-        value = torch.as_tensor(found).detach() * (size / expected)
+        value = torch.as_tensor(found).detach()
+        value = (value.to(state_dtype(value)) if value.is_floating_point() else value) * (size / expected)
         total, count = value if total is None else total + value, count + size
     if total is None:
         raise skipped

@@ -22,6 +22,7 @@ from lightning_fed.federation.exchange.process_groups import communication_devic
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.equal_buffers import parts_of, undo_rounding
 from lightning_fed.federation.rounds.spectral_norms import settle_norms, was_settled
+from lightning_fed.module_state.precision import state_dtype
 
 
 class Consensus:
@@ -209,7 +210,7 @@ def mean_of_trained(federation: Federation, rows: Tensor) -> Tensor:
 
 def squared_distances_to(center: Tensor, rows: Tensor) -> np.ndarray:
     """Row by row, since all differences at once would take twice the memory of the rows."""
-    return np.array([float((row - center).square().sum()) for row in rows])
+    return np.array([float((row - center).to(state_dtype(row)).square().sum()) for row in rows])
 
 
 def has_model_per_round(algorithm: Algorithm) -> bool:

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from lightning_fed.federation.federation import Federation
+from lightning_fed.module_state.precision import state_dtype
 
 STATISTICS = "running_mean", "running_var"  # common, and insensitive to rounding
 MOST_TERMS = 64  # of a mean, whose rounding errors are allowed for
@@ -29,8 +30,7 @@ def undo_rounding(federation: Federation, means: Tensor, originals: list[Tensor]
         originals: their :func:`parts_of` before averaging.
         sent_as: the type to which messages were rounded, if any.
     """
-    eps = torch.finfo(torch.promote_types(means.dtype, torch.float32)).eps
-    tolerance = eps * min(8 + federation.num_clients, MOST_TERMS)
+    tolerance = torch.finfo(state_dtype(means)).eps * min(8 + federation.num_clients, MOST_TERMS)
     for mean, original in zip(parts_of(federation, means), originals):
         nearest = original = original.to(mean)
         if sent_as is not None:

@@ -15,10 +15,10 @@ from torch._utils import _unflatten_dense_tensors
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.clients.columns import Columns
 from lightning_fed.federation.clients.common_row import CommonRow
-from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.plan.randomness import Stream, derive_seed, seed_generators
 from lightning_fed.federation.rounds.ends import restore_buffers
+from lightning_fed.module_state.precision import state_dtype
 
 STEP_HOOKS = "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"
 

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from lightning_fed.checks import check_kinds, check_numbers, given
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.modules.losses.logits import softened_divergence
 from lightning_fed.second_pass import restored_modes
 
@@ -75,9 +76,10 @@ class MESA(nn.Module):
     def _past_logits(self, inputs: Any) -> Tensor:
         present = dict(self.network.named_parameters())
         weights = torch.cat([weight.flatten() for weight in present.values()])
-        self.average = weights if self.average is None else self.average.lerp(weights, 1 - self.decay)
+        weights = weights.to(state_dtype(weights))
+        self.average = weights if self.average is None else self.average.to(weights).lerp(weights, 1 - self.decay)
         parts = self.average.split([weight.numel() for weight in present.values()])
-        averaged = {name: part.view_as(weight) for (name, weight), part in zip(present.items(), parts)}
+        averaged = {name: part.view_as(weight).to(weight) for (name, weight), part in zip(present.items(), parts)}
         with restored_modes(self.network):
             self.network.eval()
             logits: Tensor = functional_call(self.network, averaged, (inputs,))

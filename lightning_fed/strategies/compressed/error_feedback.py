@@ -17,11 +17,11 @@ from lightning_fed.checks import check_choice, check_kinds, check_numbers, given
 from lightning_fed.compression import Compressor, TopK
 from lightning_fed.constraints import OptionConstraints, members_of
 from lightning_fed.federation.algorithm import RoundFacts
-from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.exchange.error_feedback import CompressedMean, ErrorFeedbackName, FirstEstimate
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.rounds.nonfinite import nonfinite_error
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.strategies.decoding import compare_decoding
 
 SETTINGS = (

@@ -13,10 +13,10 @@ from torch import Tensor
 from lightning_fed.checks import check_choice, check_kinds, check_numbers, given
 from lightning_fed.compression import Compressor, TopK
 from lightning_fed.constraints import OptionConstraints, members_of
-from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.exchange.compressed_channel import CompressedChannel
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.public_copies import PublicCopies
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.strategies.decoding import compare_decoding
 from lightning_fed.strategies.gossip.gossip import GossipStrategy
 from lightning_fed.strategies.gossip.tracking import TrackingStrategy

@@ -17,12 +17,13 @@ from lightning_fed.attacks import Attack
 from lightning_fed.checks import check_choice, check_counts, check_kinds, check_numbers, given
 from lightning_fed.compat.storage.random_graphs import PAIRWISE, depends_on_release, redrawn, was_pairwise
 from lightning_fed.constraints import OptionConstraints, members_of
-from lightning_fed.federation.clients.state import declared, state_dtype
+from lightning_fed.federation.clients.state import declared
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.robust_mixing import fewest_combined, robust_mix_
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping
 from lightning_fed.federation.plan.participation import FullParticipation
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.topology import Topology, TopologyName, by_name
 from lightning_fed.topology.mixing_matrix import Matrix, is_symmetric, restrict
 

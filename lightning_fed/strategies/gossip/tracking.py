@@ -16,9 +16,9 @@ from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_kinds, given
 from lightning_fed.constraints import OptionConstraints, members_of
 from lightning_fed.federation.algorithm import RoundFacts
-from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.exchange.error_feedback import all_finite
 from lightning_fed.federation.exchange.exchange import Exchange
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.proximal import ProximalOperator
 from lightning_fed.strategies.gossip.gossip import GossipStrategy
 from lightning_fed.topology import Topology, TopologyName

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from lightning_fed.federation.checks.settings import check_undecided
-from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.exchange.exchange import Exchange
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.strategies.gossip.independent import IndependentGossipStrategy
 from lightning_fed.topology import Topology, TopologyName
 

@@ -16,8 +16,8 @@ from torch.nn.functional import one_hot
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.federation.clients.models import Model
-from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.second_pass import MissingForward
 from lightning_fed.strategies.personalized.head import Head, Tap
 

@@ -13,10 +13,10 @@ from torch import Tensor
 
 from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.federation.algorithm import Local
-from lightning_fed.federation.clients.state import state_dtype
 from lightning_fed.federation.rounds.learning_rates import StepWeight, mean_rates, per_element
 from lightning_fed.federation.rounds.momentum import bypass_momentum
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.module_state.precision import state_dtype
 
 
 class LocalWorkMixin(FederatedStrategy):

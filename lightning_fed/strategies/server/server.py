@@ -29,12 +29,13 @@ from lightning_fed.checks import check_callables, check_kinds, check_numbers, gi
 from lightning_fed.compression import Layer
 from lightning_fed.constraints import OptionConstraints, members_of, shown, without_own_row
 from lightning_fed.federation.clients.models import Model
-from lightning_fed.federation.clients.state import declared, state_dtype
+from lightning_fed.federation.clients.state import declared
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.inner_products import inner_products
 from lightning_fed.federation.exchange.update_clipping import UpdateClipping
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
 from lightning_fed.federation.rounds.consensus import mean_of_trained
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.privacy import UserLevelPrivacy
 from lightning_fed.strategies.server import checks
 from lightning_fed.strategies.server.aggregation import Aggregation, EarlierFits, PrivateMean, RobustMean, WeightedMean

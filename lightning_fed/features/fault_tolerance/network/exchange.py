@@ -30,6 +30,7 @@ from lightning_fed.federation.exchange.exchange import CACHED_MATRICES, Exchange
 from lightning_fed.federation.exchange.mixing import MixingPlan, columns_per_block
 from lightning_fed.federation.plan.layout import Layout
 from lightning_fed.federation.plan.virtual_clock import VirtualClock
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.topology.mixing_matrix import Entries, Matrix, entries_of, with_diagonal
 
 
@@ -309,7 +310,7 @@ class ElasticExchange(Exchange):
         weights_N = self._mean_weights(weights_N)
         mine = self._own(weights_N)
         own_bytes = self.sent_bytes[self.clients.start : self.clients.stop].tolist()
-        total = self._weighted_sum(rows_CP, mine, rows_CP.dtype)
+        total = self._weighted_sum(rows_CP, mine, state_dtype(rows_CP))
         own = Received(self.host, {"weight": float(mine.sum()), "bytes": own_bytes}, [total])
         received: list[Received] = []
         # A sanity check comes before the ranks meet.
@@ -323,7 +324,8 @@ class ElasticExchange(Exchange):
             clients = self.layout.clients_of(part.sender)
             self.sent_bytes[clients.start : clients.stop] = part.header["bytes"]
         weight = sum(part.header["weight"] for part in parts)
-        return reduce(torch.add, (part.tensors[0].to(total) for part in parts)) / weight if weight else rows_CP.mean(0)
+        total = reduce(torch.add, (part.tensors[0].to(total) for part in parts))
+        return (total / weight).to(rows_CP.dtype) if weight else rows_CP.mean(0)
 
     def _keep_site_sum(self, message: Received) -> None:
         self.mail.heard(message)
