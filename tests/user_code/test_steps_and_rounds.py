@@ -310,3 +310,30 @@ def test_identical_clients_train_a_spectral_norm_as_plain_lightning_does():
 
     loader, strategy = DataLoader(torch.eye(32)[:8], 4), FedAvgStrategy()
     torch.testing.assert_close(weights(strategy, ClientLoaders([loader] * 2)), weights("auto", loader))
+
+
+@pytest.mark.parametrize("step", [2, 3, 4, 5])
+@pytest.mark.parametrize("stops", [False, True])
+def test_a_plateau_scheduler_of_steps_resumes_exactly(step, stops, tmp_path):
+    class Stalls(BoringModel):
+        def training_step(self, batch, batch_idx):
+            self.log("flat", 1.0)
+            return super().training_step(batch, batch_idx)
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), lr=0.128)
+            scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
+            return [optimizer], [{"scheduler": scheduler, "monitor": "flat", "interval": "step"}]
+
+    def fitted(resume=None, **settings):
+        trainer = silent_trainer(FedAvgStrategy(num_clients=2), max_epochs=2, val_check_interval=2, **settings)
+        trainer.fit(Stalls(), DataLoader(torch.eye(32), 4), DataLoader(torch.eye(32), 32), ckpt_path=resume)
+        return trainer
+
+    path = tmp_path / f"step={step}.ckpt"
+    if stops:
+        fitted(max_steps=step).save_checkpoint(path)
+    else:
+        saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=step, save_top_k=-1)
+        fitted(enable_checkpointing=True, callbacks=[saver])
+    assert fitted(path).optimizers[0].param_groups[0]["lr"] == 0.001

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from math import inf
 from typing import Any
 
-from lightning_fed._lightning import rank_zero_warn
+from lightning_fed._lightning import MisconfigurationException, rank_zero_warn
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
 
@@ -97,7 +98,7 @@ class ValidationTimes:
         return is_due(data_fetcher)
 
     def _advance(self, advance: Callable[[Any], None], data_fetcher: Any) -> None:
-        """A checkpoint from the end of a batch precedes that batch's validation, which Lightning would skip."""
+        """A checkpoint after a batch precedes its validation and plateau schedulers, which Lightning skips."""
         loop = self._loop
         is_within_epoch = loop.restarted_on_train_batch_end and loop.batch_idx >= 0 and not self.has_validated
         if is_within_epoch and loop._should_check_val_fx(data_fetcher):
@@ -105,5 +106,8 @@ class ValidationTimes:
             loop.val_loop.restarting = False
             if self.was_stopped:  # the module has loaded the teachers and statistics of the fit's end
                 self._federation.consensus.invalidate()
-        else:
-            advance(data_fetcher)
+            return
+        if is_within_epoch:
+            with suppress(MisconfigurationException):  # a checkpoint of an earlier release may lack the metric
+                loop.update_lr_schedulers("step", update_plateau_schedulers=True)
+        advance(data_fetcher)
