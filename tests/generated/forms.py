@@ -131,6 +131,15 @@ class AddsLogits:
         return self.net(x) + x[:, :CLASSES]
 
 
+class ReturnsEmbeddings:
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.classifier = torch.nn.Linear(CLASSES, CLASSES)
+
+    def training_step(self, batch, batch_idx):
+        return torch.nn.functional.cross_entropy(self.classifier(self(batch[0])), batch[1])
+
+
 class Maximizes:
     def training_step(self, batch, batch_idx):
         return -super().training_step(batch, batch_idx)
@@ -153,6 +162,7 @@ class GetsTracker:
 
 
 FORMS = {
+    "embeddings": ReturnsEmbeddings,
     "listed_weights": ListsWeights,
     "added_logits": AddsLogits,
     "maximizes": Maximizes,

@@ -9,7 +9,7 @@ from lightning.pytorch.tuner import Tuner
 from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset, default_collate
 
 from lightning_fed import FedAvgStrategy
-from lightning_fed.callbacks import NeuralCollapseMonitor, SharpnessMonitor
+from lightning_fed.callbacks import GradientCoherence, NeuralCollapseMonitor, SharpnessMonitor
 from lightning_fed.data import ClientLoaders
 from tests.generated.comparisons import compare_runs
 from tests.generated.data import Data
@@ -185,4 +185,34 @@ def test_a_monitor_keeps_the_attributes_of_a_batch():
     monitor = SharpnessMonitor(iterations=2, trace_samples=2, loss=lambda net, b: (net(b[0]) ** b[0].scale).mean())
     loader = DataLoader(TensorDataset(torch.ones(4, 6).double(), torch.zeros(4).long()), 4, collate_fn=collate)
     trainer_with("auto", max_steps=1, callbacks=monitor).fit(module_of({}, False), loader)
+    assert {*map(len, monitor.curves.values())} == {2}
+
+
+@pytest.mark.parametrize("form", [None, "embeddings"])
+def test_a_monitor_warns_if_forward_ends_before_the_classifier(form):
+    assert warns(run_of("fedavg", form, collapse=True), "hidden layer") == bool(form)
+
+
+@pytest.mark.parametrize("data", ["train", "val"])
+def test_a_monitor_rebatches_the_loaders_of_clients(data):
+    def loss(module, batch):
+        seen.append(batch[0][:, 0].tolist())
+        return module(batch[0]).square().mean()
+
+    parts = [TensorDataset(torch.full((12, 6), float(k)), torch.zeros(12).long()) for k in range(2)]
+    seen, loaders = [], ClientLoaders([DataLoader(each, 4) for each in parts])
+    monitor = GradientCoherence(num_samples=10, loss=loss, data=data)
+    trainer_with(FedAvgStrategy(), max_steps=1, callbacks=monitor).fit(module_of({}, False), loaders, loaders)
+    assert seen[:10] == [[0]] * 5 + [[1]] * 5
+
+
+def test_a_monitor_repeats_a_batch_that_is_an_iterator():
+    class Stacks(type(module_of({}, False))):
+        def training_step(self, batch, batch_idx):
+            return super().training_step([*map(torch.stack, batch[0])], batch_idx)
+
+    monitor = SharpnessMonitor(iterations=2, trace_samples=2)
+    samples = TensorDataset(torch.ones(4, 6).double(), torch.zeros(4).long())
+    loader = DataLoader(samples, 4, collate_fn=lambda rows: [zip(*rows)])
+    trainer_with("auto", max_steps=1, callbacks=monitor).fit(Stacks({}, False), loader)
     assert {*map(len, monitor.curves.values())} == {2}

@@ -18,10 +18,11 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_fed._lightning import DistributedSamplerWrapper, LightningModule, Trainer
-from lightning_fed.callbacks.geometry.step_inputs import warn_of_prepared_inputs
+from lightning_fed.callbacks.geometry.step_inputs import warn_of_hidden_head, warn_of_prepared_inputs
 from lightning_fed.class_labels import LABEL_KEYS, class_indices, is_one_per_sample, per_class
 from lightning_fed.federation.plan.loader import JointDataset, loading_of
 from lightning_fed.federation.plan.sources.client_sources import HostedMinibatches, PlanLoader
+from lightning_fed.federation.plan.sources.loaders import length_of, rebatched
 from lightning_fed.federation.rounds.evaluation_data import HostedLoaders
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.layer_trace import LayerTrace
@@ -75,10 +76,9 @@ def samples_of(trainer: Trainer, data: str, batch_size: int | None = None, max_b
     check_not_private(trainer, data)
     loader = training_loader(trainer) if data == "train" else validation_loader(trainer)
     if isinstance(loader, PlanLoader):
-        return Samples(loader.hosted_minibatches(max_batches), True, max_batches)
+        return Samples(loader.hosted_minibatches(max_batches, batch_size), True, max_batches)
     if isinstance(loader, HostedLoaders) and max_batches is not None:
-        lengths = {client: loader.lengths[client] for client in loader.loaders}
-        loader = HostedMinibatches(loader.minibatches_of, lengths, max_batches)
+        loader = first_of_each(loader, batch_size, max_batches)
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return Samples(loader, True, max_batches)  # an order of its own, which its author divides among ranks
     dataset: Any = loader.dataset
@@ -106,6 +106,15 @@ def samples_of(trainer: Trainer, data: str, batch_size: int | None = None, max_b
     loading = {**loading_of(loader), "persistent_workers": False}
     own: Any = DataLoader(dataset, batch_size=size, sampler=numbers.tolist(), collate_fn=collate, **loading)
     return Samples(own, shared, max_batches, indices)
+
+
+def first_of_each(hosted: HostedLoaders, batch_size: int | None, limit: int) -> HostedMinibatches:
+    loaders = {client: rebatched(each, batch_size) for client, each in hosted.loaders.items()}
+
+    def read(client: int) -> Any:
+        return hosted.minibatches_of(client) if loaders[client] is hosted.loaders[client] else loaders[client]
+
+    return HostedMinibatches(read, {client: length_of(each) for client, each in loaders.items()}, limit)
 
 
 def training_loader(trainer: Trainer) -> Any:
@@ -256,7 +265,7 @@ class FeatureTap:
                 seen.clear()
                 with trainer.precision_plugin.forward_context():
                     if self.head is None:
-                        self.head = self._find_head(inputs)
+                        self.head = self._find_head(inputs, batch)
                         stack.enter_context(
                             hooked(self.head, seen, output="logits of the head", input="input of the head")
                         )
@@ -326,7 +335,7 @@ class FeatureTap:
             )
         return feature
 
-    def _find_head(self, inputs: Any) -> nn.Module:
+    def _find_head(self, inputs: Any, batch: Any) -> nn.Module:
         """The last layer before what ``forward`` returns, which must have the shape of its output."""
         try:
             with torch.enable_grad(), LayerTrace(self.module).recording() as trace:
@@ -341,6 +350,7 @@ class FeatureTap:
                 f"`{type(self.module).__name__}.forward` does not return the output of a linear layer, so the "
                 f"classifier must be named: head=..., perhaps one of {found or [*trace.layers][-5:]}."
             )
+        warn_of_hidden_head(self.module, found[0], trace, batch)
         return trace.layers[found[0]]
 
 

@@ -63,7 +63,7 @@ class GradientCoherence(LossMonitor):
         if sizes != {1}:
             raise ValueError(
                 f"{type(self).__name__} needs per-sample gradients, but data={self.data!r} comes in batches of "
-                f"{max(sizes)} from an iterable dataset that cannot be rebatched. Select the other loader with data=."
+                f"{max(sizes)} from a stream or sampler that cannot be rebatched. Select the other loader with data=."
             )
         parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         found = coherence(

@@ -34,6 +34,7 @@ from lightning_fed.federation.plan.randomness import seed_generators
 from lightning_fed.federation.strategy import FederatedStrategy
 from lightning_fed.module_state.snapshot import Snapshot
 from lightning_fed.second_pass import isolated, restored_modes, training_loss, transferred
+from lightning_fed.sharpness.batch_graph import repeatable
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -280,7 +281,7 @@ def fixed_batches(trainer: Trainer, data: str, num_batches: int, batch_size: int
         order = order if indices is None else order[torch.isin(order, torch.as_tensor(indices))]
         drawn = Subset(loader.dataset, order[: num_batches * (loader.batch_size or 1)].tolist())
         loader = DataLoader(drawn, loader.batch_size, collate_fn=loader.collate_fn)
-    batches = list(islice(loader, num_batches))
+    batches = [*map(repeatable, islice(loader, num_batches))]
     if not batches:
         raise ValueError(f"data={data!r}: there is no batch to measure on.")
     return batches

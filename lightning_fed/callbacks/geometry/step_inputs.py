@@ -14,8 +14,9 @@ from torch.nn.parameter import is_lazy
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed.federation.module.dry_run import call_step, dry_run
 from lightning_fed.federation.steps.hooks_in_use import is_in_use
+from lightning_fed.layer_trace import LayerTrace
 from lightning_fed.module_state.generators import host_random_state
-from lightning_fed.second_pass import HeadReached, isolated, restored_modes
+from lightning_fed.second_pass import HeadReached, isolated, restored_modes, training_loss
 
 
 def warn_unless_runnable(module: LightningModule, batches: Iterable[Any], split_batch: Callable[[Any], Any]) -> None:
@@ -45,6 +46,24 @@ def warn_of_prepared_inputs(module: LightningModule, layer: nn.Module, batch: An
         rank_zero_warn(
             f"A monitor passes a batch's first element to forward, which gives other features than {name} does. If "
             "the step prepares the inputs, do the same in the monitor's split_batch, or move that into forward."
+        )
+
+
+def warn_of_hidden_head(module: LightningModule, name: str, forward: LayerTrace, batch: Any) -> None:
+    """``forward`` may end at an embedding, to which the step applies the classifier, as in face recognition."""
+    unused = (layer for path, layer in forward.layers.items() if path not in forward.shapes)
+    sizes = {size for layer in unused for each in layer.parameters() if each.requires_grad for size in each.shape}
+    if not module.automatic_optimization or forward.shapes[name][-1] not in sizes:
+        return
+    heads: list[str] = []
+    with isolated(module), torch.enable_grad(), suppress(Exception):
+        with LayerTrace(module).recording() as trace:
+            loss = training_loss(module, batch)
+        heads = trace.heads(loss)
+    if heads and name not in heads:
+        rank_zero_warn(
+            f"A monitor takes {name!r} as the classifier, since forward ends there, but the loss comes from "
+            f"{heads[0]!r}. Its measures are then those of a hidden layer. Let forward return the logits."
         )
 
 

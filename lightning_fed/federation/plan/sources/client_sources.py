@@ -21,6 +21,7 @@ from lightning_fed.federation.plan.sources.loaders import (
     independent,
     is_map_style,
     members_of,
+    rebatched,
 )
 from lightning_fed.federation.plan.sources.sizes import ENDLESS, Size
 from lightning_fed.federation.plan.sources.state import augmenting_generators, stream_generators
@@ -139,16 +140,19 @@ class ClientSources:
             self._phase = (joint.round, joint.phase), sum(map(sampler.joint_steps_for, turns[: joint.phase])), counts
         return self._phase[1:]
 
-    def preview(self, client: int) -> Iterator[Any]:
+    def preview(self, client: int, batch_size: int | None = None) -> Iterator[Any]:
         """One pass over a client's minibatches that keeps its training position, but reseeds the global generators.
 
         Raises:
             ValueError: if only another rank can read them.
         """
         feed = self.feeds.get(client) or next(iter(self.feeds.values()))
+        length = self._size_of[client]["per_pass"] or min(self.batches[client], PREVIEW)
         if client in feed.clients:
             start = 0 if self._size_of[client]["per_pass"] == 1 else client - feed.clients.start
-            loader = Strided(feed.source.copy_of_loader(), start, len(feed.clients))
+            resized = rebatched(original := feed.source.copy_of_loader(), batch_size)
+            length = length if resized is original else -(-length * original.batch_size // resized.batch_size)
+            loader = Strided(resized, start, len(feed.clients))
         elif self._loader_of is not None:
             loader = independent(self._loader_of(client))
         else:
@@ -156,7 +160,7 @@ class ClientSources:
         seed_generators(derive_seed(Stream.SHUFFLE, feed.source.key[0]), CPU)
         of_streams, seed = stream_generators(loader), derive_seed(Stream.CLIENT_PASS, feed.source.key[0], client)
         batches = read_aside(partial(minibatches, loader), augmenting_generators(loader).search(), of_streams, seed)
-        return islice(batches, self._size_of[client]["per_pass"] or min(self.batches[client], PREVIEW))
+        return islice(batches, length)
 
     def positions(self, round: int, index: int) -> dict[int, dict[str, Any]]:
         """The state of each feed before the next joint step, whose minibatches may have been read already."""
@@ -199,10 +203,14 @@ class PlanLoader(LoaderView):
             raise TypeError("the training data has no known end")
         return length
 
-    def hosted_minibatches(self, limit: int | None = None) -> HostedMinibatches:
+    def hosted_minibatches(self, limit: int | None = None, batch_size: int | None = None) -> HostedMinibatches:
         """The training data of this rank's clients, for callbacks that measure something on it."""
         lengths = {client: self._sources.batches[client] for client in self._plan.clients}
-        return HostedMinibatches(self._sources.preview, lengths, limit if self._sources.kind == "own" else None)
+        if self._sources.kind != "own":
+            return HostedMinibatches(self._sources.preview, lengths, None)
+        if batch_size:
+            lengths = {client: max(each, self._plan.sizes[client] // batch_size) for client, each in lengths.items()}
+        return HostedMinibatches(partial(self._sources.preview, batch_size=batch_size), lengths, limit)
 
 
 class HostedMinibatches:

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
 
 from lightning_fed._lightning import CombinedLoader, sized_len
 from lightning_fed.data.client_loaders import minibatches
@@ -117,6 +117,13 @@ def replaced(loader: DataLoader[Any], **attributes: Any) -> DataLoader[Any]:
     made = copy.copy(loader)
     vars(made).update(attributes, _iterator=None)
     return made
+
+
+def rebatched(loader: Any, batch_size: int | None) -> Any:
+    """A copy with another batch size, or the loader itself if it forms its minibatches in its own way."""
+    if not (batch_size and type(loader) is DataLoader and is_map_style(loader) and loader.batch_size):
+        return loader
+    return replaced(loader, batch_size=batch_size, batch_sampler=BatchSampler(loader.sampler, batch_size, False))
 
 
 def set_epoch(loader: Any, epoch: int) -> None:
