@@ -28,6 +28,17 @@ FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "ca
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 PROGRAMS = {
+    "a hook's write spreads no iterated spectral norm": (
+        "resume",
+        {
+            "strategy": "dfedsam",
+            "layer": "spectral_norm",
+            "draws": True,
+            "snapshot": True,
+            "save": "step",
+            "save_at": 3,
+        },
+    ),
     "step logs before the padding of a private round": (
         "ranks",
         {
@@ -857,6 +868,9 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"strategy": "fedlex", "max_epochs": 2}, "is untrained", False),
         ({"sampler": "rotating", "reload_dataloaders_every_n_epochs": 1}, "order may repeat", True),
         ({"sampler": "subset", "reload_dataloaders_every_n_epochs": 1}, "order may repeat", False),
+        ({"strategy": "ditto", "rate_by_step": True}, "personal models also count", True),
+        ({"strategy": "ditto", "scheduler": "warm_up"}, "personal models also count", True),
+        ({"strategy": "ditto", "scheduler": "epochs"}, "personal models also count", False),
     ],
 )
 def test_a_warning_comes_only_where_it_applies(program, words, warns, in_tmp_path):

@@ -8,6 +8,7 @@ from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_counts, check_numbers, given
 from lightning_fed.federation.algorithm import Local
 from lightning_fed.federation.plan.phases import Phase
+from lightning_fed.strategies.personalized.fine_tuning_effects import FineTuningEffects
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
 
 
@@ -32,6 +33,10 @@ class DittoStrategy(PersonalizedStrategy):
 
     def training(self) -> list[Phase]:
         return [Phase("global"), Phase("personal", model="personal", epochs=self.personal_epochs)]
+
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        FineTuningEffects(self.fit, self._connected_module.trainer, "personal")
 
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
         g.add_(y, alpha=self.lam).sub_(self.x, alpha=self.lam)  # g + lambda (v - x)

@@ -22,7 +22,8 @@ MAX_COMPARISONS = 8
 class FineTuningEffects:
     """Warns once: of a read of ``global_step`` or of an epoch's training metric, or of a setting that steps change."""
 
-    def __init__(self, fit: Fit, trainer: Trainer) -> None:
+    def __init__(self, fit: Fit, trainer: Trainer, personal_phase: str | None = None) -> None:
+        self._personal = personal_phase  # is watched instead of fine-tuning
         self._fit, self._federation, self._trainer = fit, fit.federation, trainer
         self._has_warned, self._comparisons = False, 0
         if not trainer.lightning_module._compiler_ctx:
@@ -33,12 +34,13 @@ class FineTuningEffects:
     def _step(self, advance: Callable[..., None], *args: Any) -> None:
         federation = self._federation
         is_due = self._comparisons < MAX_COMPARISONS and federation.joint_index and not self._has_warned
-        if not (is_due and first_phase_after_mix(federation)):
+        if not (is_due and (self._personal or first_phase_after_mix(federation))):
             return advance(*args)
         index, before = federation.joint_index, self._settings()
         advance(*args)
         # Not after the round's last step, with which epoch schedules advance.
-        if federation.joint_index > index and federation.phases[federation.position.joint_batch.phase].after_mix:
+        phase = federation.phases[federation.position.joint_batch.phase] if federation.joint_index > index else None
+        if phase is not None and (phase == self._personal if self._personal else phase.after_mix):
             self._comparisons += 1
             for name in (name for name, now in self._settings().items() if abs(before.get(name, now) - now) > 0):
                 self._warn(f"{name}, which each step changes")
@@ -66,8 +68,13 @@ class FineTuningEffects:
             self._warn(f"the training metric {name!r}, which a hook or a scheduler reads")
 
     def _warn(self, what: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
+        has_warned, self._has_warned = self._has_warned, True
+        if self._personal and not has_warned:
+            rank_zero_warn(
+                f"Steps of the personal models also count for {what}. If training depends on that, the global model "
+                "differs from FedAvg's. Schedule by epoch."
+            )
+        elif not has_warned:
             rank_zero_warn(
                 f"Fine-tuning counts as steps for {what}. If training depends on that, the global model depends on "
                 "how often clients are fine-tuned. Schedule by epoch, or set personalize_every='end'."
