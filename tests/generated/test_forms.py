@@ -216,3 +216,20 @@ def test_a_monitor_repeats_a_batch_that_is_an_iterator():
     loader = DataLoader(samples, 4, collate_fn=lambda rows: [zip(*rows)])
     trainer_with("auto", max_steps=1, callbacks=monitor).fit(Stacks({}, False), loader)
     assert {*map(len, monitor.curves.values())} == {2}
+
+
+def test_a_monitor_takes_no_minibatch_from_a_loader_that_is_its_own_iterator():
+    class Loader:
+        def __len__(self):
+            return 3
+
+        def __iter__(self):
+            self.rest = iter([(torch.ones(2, 6).double(), torch.zeros(2).long())] * 3)
+            return self
+
+        def __next__(self):
+            return next(self.rest)
+
+    trainer = trainer_with("auto", max_epochs=1, callbacks=SharpnessMonitor(iterations=2, trace_samples=2))
+    trainer.fit(module_of({}, False), Loader())
+    assert trainer.global_step == 3

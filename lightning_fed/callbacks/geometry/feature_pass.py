@@ -5,9 +5,10 @@ Shapes: B = samples of a batch, C = classes, d = numbers of a feature.
 
 from __future__ import annotations
 
+import copy
 import difflib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
 from typing import Any, NamedTuple, cast
 
@@ -79,6 +80,9 @@ def samples_of(trainer: Trainer, data: str, batch_size: int | None = None, max_b
         return Samples(loader.hosted_minibatches(max_batches, batch_size), True, max_batches)
     if isinstance(loader, HostedLoaders) and max_batches is not None:
         loader = first_of_each(loader, batch_size, max_batches)
+    if isinstance(loader, Iterator) and hasattr(loader, "__len__"):  # it restarts itself, and training is reading it
+        with suppress(TypeError):
+            loader = copy.copy(loader)
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return Samples(loader, True, max_batches)  # an order of its own, which its author divides among ranks
     dataset: Any = loader.dataset

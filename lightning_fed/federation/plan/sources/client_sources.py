@@ -208,8 +208,6 @@ class PlanLoader(LoaderView):
         lengths = {client: self._sources.batches[client] for client in self._plan.clients}
         if self._sources.kind != "own":
             return HostedMinibatches(self._sources.preview, lengths, None)
-        if batch_size:
-            lengths = {client: max(each, self._plan.sizes[client] // batch_size) for client, each in lengths.items()}
         return HostedMinibatches(partial(self._sources.preview, batch_size=batch_size), lengths, limit)
 
 
@@ -219,7 +217,7 @@ class HostedMinibatches:
     def __init__(self, read: Callable[[int], Any], lengths: Mapping[int, int | None], limit: int | None) -> None:
         self._read, self._counts = read, dict[int, int | None].fromkeys(lengths)
         ends = np.cumsum([float(length or ENDLESS) for length in lengths.values()])
-        if limit is not None and limit < ends.max(initial=0):
+        if limit is not None and lengths:
             counts = np.diff(np.ceil(limit * ends / ends[-1]), prepend=0)
             self._counts = {client: int(count) for client, count in zip(lengths, counts) if count}
 
