@@ -871,6 +871,7 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ({"strategy": "ditto", "rate_by_step": True}, "personal models also count", True),
         ({"strategy": "ditto", "scheduler": "warm_up"}, "personal models also count", True),
         ({"strategy": "ditto", "scheduler": "epochs"}, "personal models also count", False),
+        ({"strategy": "econtrol", "skips": True}, "counts as zero", True),
     ],
 )
 def test_a_warning_comes_only_where_it_applies(program, words, warns, in_tmp_path):

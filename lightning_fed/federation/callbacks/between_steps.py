@@ -207,5 +207,5 @@ class BetweenSteps:
                 "A callback has written weights, buffers or an optimizer's state in on_train_batch_start or "
                 "on_train_batch_end, which run once per Trainer step here, so only one client or the consensus model "
                 "was changed. Set `runs_per_client = True` on the callback's class, or write in on_train_epoch_end, "
-                "which applies to all clients."
+                "which applies to all clients. If the hook keeps a copy of the weights, move both into the module."
             )

@@ -149,6 +149,7 @@ def agree_on_monitors(federation: Federation, trainer: Trainer) -> None:
     monitors = [c.monitor for c in callbacks if isinstance(c, (ModelCheckpoint, EarlyStopping))]
     monitors += [config.monitor for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
     metrics, logged = trainer.callback_metrics, {each.meta.name: each for each in (trainer._results or {}).values()}
+    logged |= {f"{name}_epoch": each for name, each in logged.items() if each.meta.forked}
     mine = {name: float(metrics[name]) for name in monitors if name is not None and name in metrics}
     ranks, are_new = zip(*federation.ranks.gather_plain([mine, [name for name in mine if name in logged]]))
     shares_data = not federation.ranks.are_sites

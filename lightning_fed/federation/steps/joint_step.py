@@ -257,9 +257,10 @@ class JointStep:
                 algorithm = trainer.gradient_clip_algorithm or "norm"
                 self.module.clip_gradients(optimizer, trainer.gradient_clip_val, algorithm)
         if loss is None:
-            missing_losses.warn(
-                f"{type(self.module).__name__}.training_step has returned None, so the client skips this step."
-            )
+            effect = "the client skips this step"
+            if self.federation.algorithm.gathers_gradients:
+                effect = "the client's gradient counts as zero. The optimizer still steps, even if all return None"
+            missing_losses.warn(f"{type(self.module).__name__}.training_step has returned None, so {effect}.")
         return self._outcome[0]
 
     @cached_property
