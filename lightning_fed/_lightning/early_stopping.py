@@ -11,19 +11,25 @@ from lightning_fed._lightning.patches import Patches
 KEY = "checked_round"  # in the callback's state
 
 
-def check_once_per_round(callback: EarlyStopping, position: Callable[[], tuple[int, int]], patches: Patches) -> None:
+def check_once_per_round(
+    callback: EarlyStopping,
+    position: Callable[[], tuple[int, int]],
+    is_of_training: Callable[[str], bool],
+    patches: Patches,
+) -> None:
     """Skip a check within a round unless a round has ended since the last one, or the metric is one of training.
 
     Args:
         callback: that monitors a model which changes only at the end of a round.
         position: returns the completed rounds and the steps since, the same on all ranks.
+        is_of_training: tells that of a metric.
         patches: that last until the fit ends.
     """
     checked = {KEY: position()[0]}
 
     def check(method: Callable[[Trainer], None], trainer: Trainer) -> None:
         rounds, steps = position()
-        is_due = is_of_training(callback.monitor, trainer) or rounds != checked[KEY]  # may differ at a new site
+        is_due = is_of_training(callback.monitor) or rounds != checked[KEY]  # may differ at a new site
         if not steps or trainer.strategy.reduce_boolean_decision(is_due, all=False):
             checked[KEY] = rounds
             method(trainer)
@@ -36,8 +42,3 @@ def check_once_per_round(callback: EarlyStopping, position: Callable[[], tuple[i
     patches.wrap(callback, "state_dict", lambda method: method() | checked)
     patches.wrap(callback, "load_state_dict", load)
     patches.hide_from_copies(callback)
-
-
-def is_of_training(metric: str, trainer: Trainer) -> bool:
-    names = {result.meta.name for result in trainer.fit_loop.epoch_loop._results.result_metrics}
-    return not names.isdisjoint((metric, metric.removesuffix("_step")))

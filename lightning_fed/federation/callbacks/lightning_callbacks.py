@@ -31,7 +31,13 @@ from lightning_fed.federation.federation import Federation
 from lightning_fed.federation.rounds.consensus import has_model_per_round
 
 
-def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Federation, patches: Patches) -> None:
+def adapt_callbacks(
+    trainer: Trainer,
+    module: LightningModule,
+    federation: Federation,
+    patches: Patches,
+    is_of_training: Callable[[str], bool],
+) -> None:
     """Let averages of weights be those of the consensus model, and refuse what cannot work.
 
     Raises:
@@ -75,12 +81,14 @@ def adapt_callbacks(trainer: Trainer, module: LightningModule, federation: Feder
         if isinstance(callback, ThroughputMonitor):
             patches.wrap(callback, "_update", partial(count_minibatches, federation))
         if isinstance(callback, EarlyStopping) and is_of_global_model(callback.monitor, federation):
-            check_once_per_round(callback, lambda: (federation.round, federation.joint_index), patches)
+            check_once_per_round(callback, lambda: (federation.round, federation.joint_index), is_of_training, patches)
     interval = getattr(trainer, "val_check_interval", None)
     if not (isinstance(interval, float) and interval == 1):
         from lightning_fed.federation.callbacks.plateau_schedulers import step_once_per_round
 
-        step_once_per_round(trainer, federation, partial(is_of_global_model, federation=federation), patches)
+        step_once_per_round(
+            trainer, federation, lambda name: is_of_global_model(name, federation) and not is_of_training(name), patches
+        )
 
 
 def is_of_global_model(metric: str, federation: Federation) -> bool:

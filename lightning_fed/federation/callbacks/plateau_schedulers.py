@@ -9,7 +9,6 @@ from typing import Any
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from lightning_fed._lightning import Trainer
-from lightning_fed._lightning.early_stopping import is_of_training
 from lightning_fed._lightning.patches import Patches
 from lightning_fed.federation.federation import Federation
 
@@ -26,7 +25,7 @@ def step_once_per_round(
             return is_of_global_model("")
         configs = (each for each in trainer.lr_scheduler_configs if each.scheduler is scheduler)
         names = [each.monitor for each in configs if each.monitor and each.interval == "step"]
-        return any(is_of_global_model(name) and not is_of_training(name, trainer) for name in names)
+        return any(map(is_of_global_model, names))
 
     method = ReduceLROnPlateau.step
 

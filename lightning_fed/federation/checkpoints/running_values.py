@@ -77,6 +77,12 @@ class RunningValues:
         self.take()
         return self._now()
 
+    def has_logged(self, metric: str) -> bool:
+        """Whether training has logged it, if only in the interrupted run."""
+        names = {each.meta.name for each in self.module.trainer.fit_loop.epoch_loop._results.result_metrics}
+        names.update(self.logs.resumed_step, *(saved["step"] for saved in self._of_interrupted_run))
+        return not names.isdisjoint((metric, metric.removesuffix("_step")))
+
     def _now(self) -> dict[str, Any]:
         """Sums and newest values of ``self.log``, and states of torchmetrics objects, as plain values and tensors."""
         return {
