@@ -104,6 +104,7 @@ def draw(seed, number):
     draw_parameter_groups(p)
     p.flags(starts_epochs_once=0.5, updates_teacher=0.4 * ("teacher" in p))
     p.flags(noisy_update=0.05 * ("optimizer" not in p), state_at_start=0.03)
+    p.maybe("precision", 0.2 * ("precision" in p), "bf16-true")
     return dict(p)
 
 

@@ -201,6 +201,8 @@ def checks_for(p, rng=None):
     applies["masked"] = applies["ranks"] and vars(strategy_class(p)).get("supports_secure_aggregation")
     if p.get("sampler") == "shared_generator":  # sites have no object in common
         applies["sites"] = applies["tolerant_sites"] = applies["masked"] = False
+    if p.get("precision") == "bf16-true":  # where only exact comparisons tell anything
+        applies = {name: applies[name] for name in ("runs", "schedule", "resume", "observers")}
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
 
