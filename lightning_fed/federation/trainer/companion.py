@@ -88,7 +88,9 @@ class Companion(EngineCallback):
             # The federation restores the data positions itself, and warns if it cannot.
             patches.ignore_warning("You're resuming from a checkpoint that ended before the epoch ended")
             seed_hooks(trainer, self.federation, patches)
-            adapt_callbacks(trainer, pl_module, self.federation, patches, lambda name: running.has_logged(name))
+            adapt_callbacks(
+                trainer, pl_module, self.federation, patches, lambda name: self.fit.running.has_logged(name)
+            )
             self._preemption = Preemption(self.federation, trainer, patches)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
