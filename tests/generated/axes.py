@@ -104,7 +104,9 @@ def draw(seed, number):
     draw_parameter_groups(p)
     p.flags(starts_epochs_once=0.5, updates_teacher=0.4 * ("teacher" in p))
     p.flags(noisy_update=0.05 * ("optimizer" not in p), state_at_start=0.03)
-    p.maybe("precision", 0.2 * ("precision" in p), "bf16-true")
+    # In plain Lightning too, these give NaN in bfloat16 or leave tensors in float32.
+    needs_float32 = p.get("layer") == "orthogonal" or p.get("pruning") == "lottery" or "replaces_loss" in p
+    p.maybe("precision", 0.2 * ("precision" in p and not needs_float32), "bf16-true")
     return dict(p)
 
 

@@ -79,9 +79,9 @@ class MixtureStrategy(ClusteredStrategy):
 
     def read(self, batch: Any, step: Callable[[], Any] | None, model: Mapping[str, Tensor]) -> Tap:
         """A model's features and logits on a minibatch, in evaluation mode."""
-        assert self.lightning_module is not None
-        with isolated(self.lightning_module), substituted(self.lightning_module, model):
-            return self.head.read(self.lightning_module, batch, step=step)
+        module = self._connected_module
+        with self.bank.own.hooks.repeated_pass(), isolated(module), substituted(module, model):
+            return self.head.read(module, batch, step=step)
 
     def predictions(self, read: Reader) -> tuple[Tensor, Tap]:
         """The log probabilities of all server models ``[B, K, Y]``, and the first model's output."""
