@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch._C._functorch import is_batchedtensor
 from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torchmetrics import Metric
@@ -195,8 +196,7 @@ def loss_of(output: Any, accumulate: int) -> Tensor | None:
 def training_loss(module: LightningModule, batch: Any, index: int = 0) -> Tensor | None:
     """What the module's ``training_step`` makes of a copy of a minibatch, with or without a ``batch_idx``."""
     warn_if_maximized(module)
-    # A clone has no attributes, and without gradients it would not require them.
-    batch = tree_map_only(Tensor, lambda each: each if vars(each) or each.requires_grad else each.clone(), batch)
+    batch = tree_map_only(Tensor, copy_if_plain, batch)
     takes_index = is_param_in_hook_signature(module.training_step, "batch_idx", min_args=2)
     objects = Snapshot(copies=not torch.is_grad_enabled())  # a backward pass needs the tensors as the step left them
     objects.add(tuple(each for each in tree_leaves(batch) if not isinstance(each, Tensor)))
@@ -205,6 +205,11 @@ def training_loss(module: LightningModule, batch: Any, index: int = 0) -> Tensor
     finally:
         objects.restore()
     return None if loss is None else loss.squeeze()
+
+
+def copy_if_plain(tensor: Tensor) -> Tensor:
+    """A clone has no attributes, and without gradients it would not require them; vmap hides the latter."""
+    return tensor if vars(tensor) or (not is_batchedtensor(tensor) and tensor.requires_grad) else tensor.clone()
 
 
 def ascends(group: dict[str, Any]) -> bool:

@@ -233,3 +233,9 @@ def test_a_monitor_takes_no_minibatch_from_a_loader_that_is_its_own_iterator():
     trainer = trainer_with("auto", max_epochs=1, callbacks=SharpnessMonitor(iterations=2, trace_samples=2))
     trainer.fit(module_of({}, False), Loader())
     assert trainer.global_step == 3
+
+
+def test_a_mixture_of_models_is_vectorized():
+    run = run_of("fedem", clients_per_step=4, metrics=True, batchnorm=True)
+    assert not warns(run, "one by one")
+    compare_runs(run, run_of("fedem", metrics=True, batchnorm=True), 1e-8)

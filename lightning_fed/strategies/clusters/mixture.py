@@ -17,7 +17,8 @@ from torch import Tensor, nn
 from lightning_fed.checks import check_choice
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.plan.phases import MAIN, Phase
-from lightning_fed.second_pass import MissingForward, isolated
+from lightning_fed.module_state.snapshot import Snapshot
+from lightning_fed.second_pass import MissingForward, without_metrics
 from lightning_fed.strategies.clusters.clustered import ClusteredStrategy
 from lightning_fed.strategies.personalized.head import Head, Patterns, Tap
 from lightning_fed.strategies.personalized.label_check import check_labels
@@ -79,9 +80,20 @@ class MixtureStrategy(ClusteredStrategy):
 
     def read(self, batch: Any, step: Callable[[], Any] | None, model: Mapping[str, Tensor]) -> Tap:
         """A model's features and logits on a minibatch, in evaluation mode."""
-        module = self._connected_module
-        with self.bank.own.hooks.repeated_pass(), isolated(module), substituted(module, model):
-            return self.head.read(module, batch, step=step)
+        module, state = self._connected_module, Snapshot()
+        counters = {name: each for name, each in module.named_buffers() if not each.is_floating_point()}
+        if (
+            not self.bank.rows.is_stacked
+        ):  # a vectorized step changes only buffers, of which it gets copies, and metrics
+            state.add(module)
+        try:
+            with (
+                without_metrics(module, self.bank.own.hooks.repeated_pass()),
+                substituted(module, {**counters, **model}),
+            ):
+                return self.head.read(module, batch, step=step)
+        finally:
+            state.restore()
 
     def predictions(self, read: Reader) -> tuple[Tensor, Tap]:
         """The log probabilities of all server models ``[B, K, Y]``, and the first model's output."""
