@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset
 
+from lightning_fed._lightning import isolate_rng
 from lightning_fed.files.client_ids import client_numbers
 from lightning_fed.files.values import as_array, as_vector
 
@@ -36,13 +38,28 @@ def labels_of(dataset: Dataset[Any]) -> np.ndarray:
         return as_labels(tensors[place], f"{'the last tensor' if place == -1 else 'a tensor'} of {name}")
     for attribute in ("targets", "labels"):
         if hasattr(dataset, attribute):
-            return as_labels(getattr(dataset, attribute), f"{name}.{attribute}")
+            labels = as_labels(getattr(dataset, attribute), f"{name}.{attribute}")
+            if are_outdated(labels, dataset):
+                warnings.warn(
+                    f"Classes are read from {name}.{attribute}, but the dataset has another length, or its "
+                    "target_transform merges classes. Assign the samples' actual labels to that attribute.",
+                    stacklevel=1,
+                )
+            return labels
     if columns := getattr(dataset, "column_names", None):
         column = "labels" if "labels" in columns and "label" not in columns else "label"
         return as_labels(column_of(dataset, column), f"column {column!r}")
     samples = range(len(dataset))  # type: ignore[arg-type]
     columns = scalar_columns(dataset[sample] for sample in samples)
     return as_labels(columns[_class_position(columns, name)], f"the labels read from {name}")
+
+
+def are_outdated(labels: np.ndarray, dataset: Any) -> bool:
+    """They are used even so, since a checkpoint resumes only with the partition that it was trained on."""
+    with suppress(Exception), isolate_rng(include_cuda=False):  # there may be no transform, or it returns vectors
+        classes = np.unique(labels).tolist()
+        return len(labels) != len(dataset) or len({int(dataset.target_transform(y)) for y in classes}) < len(classes)
+    return False
 
 
 def labels_in_batches(batches: Iterable[Any], source: str) -> np.ndarray:

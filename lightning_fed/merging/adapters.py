@@ -28,7 +28,7 @@ def merge_adapters(models: Models, weights: Mapping[Any, float] | None = None) -
         models: state dicts with peft's names, of whole models or only their adapters. Ranks may differ, but scales
             (``lora_alpha / r``) must match; checkpoints of this package's diffusion modules record them. Adapters of
             experts (three-dimensional parameters) require whole models, which give the number of experts.
-        weights: None for equal ones.
+        weights: None for equal ones. For the rest they are divided by their sum, or equal if that is 0.
 
     Raises:
         ValueError: if models have no adapters, others than plain LoRA, other scales, or a rest that cannot be averaged.
@@ -46,7 +46,8 @@ def merge_adapters(models: Models, weights: Mapping[Any, float] | None = None) -
         if not FACTOR.search(key) or any(key not in state for state in states.values()):
             raise ValueError(f"{key!r} is not a plain LoRA factor shared by all models: only those can be summed.")
     rest = {name: {key: value for key, value in state.items() if "lora_" not in key} for name, state in states.items()}
-    merged = average(rest, weights)
+    total = sum(weights.values())  # adding or subtracting adapters must not rescale their base
+    merged = average(rest, {name: each / total for name, each in weights.items()} if abs(total) > 1e-6 else None)
     check_common_start({name: state for name, state in rest.items() if weights[name]})
     for key in factors:
         if FACTOR.search(key)[1] == "A":  # type: ignore[index]

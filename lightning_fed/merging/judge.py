@@ -150,9 +150,10 @@ def begin_to_count(layer: nn.Module, arguments: Any) -> None:
 def new_statistics(module: nn.Module) -> Iterator[None]:
     """What passes inside replaces BatchNorm's statistics by the means over all batches.
 
-    Layers that nothing passes keep theirs.
+    Layers that nothing passes keep theirs, as do those that a module in training mode keeps in evaluation mode.
     """
     layers: list[Any] = [layer for layer in module.modules() if has_statistics(layer)]
+    layers = [layer for layer in layers if layer.training or not module.training]
     before = [(layer.momentum, {name: value.clone() for name, value in layer._buffers.items()}) for layer in layers]
     hooks = [layer.register_forward_pre_hook(begin_to_count) for layer in layers]
     for layer in layers:

@@ -21,6 +21,7 @@ from torch import Tensor
 
 from lightning_fed._lightning import LightningModule
 from lightning_fed.checks import check_counts
+from lightning_fed.federation.plan.sources.loaders import batch_size_of
 from lightning_fed.merging.average import (
     Model,
     Models,
@@ -32,7 +33,7 @@ from lightning_fed.merging.average import (
     read,
     weighted_sum,
 )
-from lightning_fed.merging.judge import Judge
+from lightning_fed.merging.judge import Judge, has_statistics
 from lightning_fed.second_pass import restored_modes, training_loss, untraced
 
 Score = Callable[[State], float]
@@ -141,25 +142,37 @@ def loss_of_weights(
     states = {name: read(model) for name, model in named(models).items()}
     batches, module = judge.batches(), judge.module.to(judge.device)
     parameters = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+    sizes = np.array([*map(batch_size_of, batches)])
+    shares = (sizes / sizes.sum()).tolist()
 
     def loss_and_slopes(w: np.ndarray) -> tuple[float, np.ndarray]:
         judge.load(weighted_sum(states, dict(zip(states, w.tolist()))))
         total, slopes = 0.0, np.zeros(len(w))
         torch.manual_seed(0)  # a loss may draw noise, and must be one function of the weights
-        for batch in batches:
+        for batch, share in zip(batches, shares):
             value = loss(module, batch)
             if value is None:
                 raise ValueError(f"{type(module).__name__} has no loss for a validation batch: pass loss=...")
             gradients = torch.autograd.grad(value, [*parameters.values()], allow_unused=True, materialize_grads=True)
-            total += value.item() / len(batches)
-            for name, gradient in zip(parameters, gradients):
-                g = gradient.double() / len(batches)
+            total += value.item() * share
+            for name, gradient in with_statistics(module, dict(zip(parameters, gradients))):
+                g = gradient.double() * share
                 slopes += [float((g * state[name].to(g)).sum()) for state in states.values()]
         return total, slopes
 
     with untraced(module), restored_modes(module), torch.enable_grad():
         module.eval()
         yield loss_and_slopes
+
+
+def with_statistics(module: LightningModule, gradients: dict[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
+    """A soup averages BatchNorm's statistics too. Their gradients follow from those of its weight and bias."""
+    yield from gradients.items()
+    for name, norm in module.named_modules():
+        if has_statistics(norm) and {f"{name}.weight", f"{name}.bias"} <= gradients.keys():
+            weight, variance = norm.weight.detach(), norm.running_var + norm.eps
+            yield f"{name}.running_mean", -weight * gradients[f"{name}.bias"] / variance.sqrt()
+            yield f"{name}.running_var", -weight * gradients[f"{name}.weight"] / (2 * variance)
 
 
 def rewarded_soups(

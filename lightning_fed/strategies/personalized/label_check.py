@@ -98,7 +98,9 @@ def loaded_labels(strategy: FederatedStrategy, head: Head, client: int) -> np.nd
         batch = next(batches, None)
         try:
             first = head.labels(batch).cpu().numpy()
-            if np.array_equal(first, start := listed[: len(first)]) or has_one_hot(batch, start, head.num_classes):
+            start = listed[: len(first)]
+            is_typical = len({*start}) > 1 or len({*listed}) == 1  # unlike the start of data that is sorted by class
+            if (is_typical and np.array_equal(first, start)) or has_one_hot(batch, start, head.num_classes):
                 return listed
             return np.concatenate([first, *(head.labels(each).cpu().numpy() for each in batches)])
         except ValueError:
