@@ -16,6 +16,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_choice, check_numbers
 from lightning_fed.compression import Layer
 
@@ -71,6 +72,8 @@ class UpdateClipping:
             row_P: x_k, finite.
             start_P: x, of the same dtype and device.
         """
+        if row_P.element_size() < 4:  # whatever the update is, which may be private
+            rank_zero_warn("In half precision, rounding can remove most of a clipped update. Use mixed precision.")
         norms = [norm_of_difference(row_P[span], start_P[span]) for span in self._spans]
         if math.hypot(*norms) <= self._bound:
             return

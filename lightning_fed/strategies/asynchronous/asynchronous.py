@@ -159,7 +159,7 @@ class AsynchronousStrategy(ServerStrategy):
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         super().setup_algorithm(rows, exchange)
-        self.timeline = self.new_timeline()
+        self.timeline, self.server._steps_are_rounds = self.new_timeline(), False
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         """Restore each client's starting model, which may be stale."""
@@ -200,6 +200,7 @@ class AsynchronousStrategy(ServerStrategy):
                     self.server_step(messages)
             slots = self._slots()
             self.start[slots] = self.go_on(rows[slots]).to(self.start)
+        self.server._end_round()
 
     def mix_buffers(self, buffers: Tensor, exchange: Exchange) -> None:
         """Average float buffers: ``b <- b + sum_i p_i (b_i - b_0)``, with b_0 from the start of the round."""

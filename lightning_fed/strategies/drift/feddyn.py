@@ -59,6 +59,6 @@ class FedDynStrategy(ServerStrategy):
 
     def server_step(self, rows: Tensor) -> None:
         y = self.upload(rows)  # first, since it may clip the rows
-        self.h_i += (rows - self.x).mul_(self.here)
+        self.h_i += self.updates(rows).mul_(self.here)
         self.h += len(self.contributors) / self.num_clients * (y - self.x)  # = mean of h_i over all N
         self.move_to(y + self.h)

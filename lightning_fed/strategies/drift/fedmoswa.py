@@ -35,7 +35,7 @@ class FedMoSWAStrategy(FedSWAStrategy):
 
     def server_step(self, rows: Tensor) -> None:
         eta = self.client_rates(lambda progress: 1 - (1 - self.rho) * progress)
-        self.c_i += self.here * ((self.x - rows) / (self.way * eta) - self.m)
+        self.c_i += self.here * (-self.updates(rows) / (self.way * eta) - self.m)
         y, c = self.upload(rows, self.c_i)
         self.m = self.m + self.gamma * (c - self.m)
         self.move_to(self.x + self.server_lr * (y - self.x))

@@ -43,7 +43,7 @@ class FedSMOOStrategy(FedDynStrategy):
         self.rho = rho
 
     def server_step(self, rows: Tensor) -> None:
-        self.h_i += self.here * (self.as_uploaded(rows, self.mu_i)[0] - self.x)
+        self.h_i += self.here * self.updates(self.as_uploaded(rows, self.mu_i)[0])
         y, mu = self.upload(rows, self.mu_i)
         self.s = self.rho * normalize(mu, dim=0)
         self.h += len(self.contributors) / self.num_clients * (y - self.x)

@@ -34,7 +34,7 @@ class ScaffoldStrategy(ServerStrategy):
         g += self.past_momentum(self.c - self.c_i[local.slots], local)
 
     def server_step(self, rows: Tensor) -> None:
-        change = self.here * ((self.x - rows) / self.rate_sums - self.c)  # c_i+ - c_i
+        change = self.here * (-self.updates(rows) / self.rate_sums - self.c)  # c_i+ - c_i
         self.c_i += self.as_uploaded(rows, change)[1]
         y, c = self.upload(rows, change)
         self.move_to(self.x + self.server_lr * (y - self.x))

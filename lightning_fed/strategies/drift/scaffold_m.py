@@ -40,7 +40,7 @@ class ScaffoldMStrategy(ServerStrategy):
         g.sub_(self.c_i[local.slots]).mul_(self.beta).add_(self.v)
 
     def server_step(self, rows: Tensor) -> None:
-        step = (self.x - rows) / self.rate_sums  # beta (mean g - c_i) + v
+        step = -self.updates(rows) / self.rate_sums  # beta (mean g - c_i) + v
         change = self.here * (step - self.v) / self.beta  # c_i+ - c_i
         self.c_i += self.as_uploaded(rows, change)[1]
         y, c = self.upload(rows, change)

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from lightning_fed._lightning import Trainer, TrainerFn
+from lightning_fed._lightning import Trainer, TrainerFn, rank_zero_warn
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.mixing import full_precision_matmul
 from lightning_fed.federation.rounds.momentum import check_sgd
@@ -73,6 +73,11 @@ class ContinuizedStrategy(EventGossipStrategy):
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         super().start_round(rows, buffers, exchange)
         warn_of_untrained(self, type(self).__name__)
+        if rows.element_size() < 4:
+            rank_zero_warn(
+                f"{type(self).__name__} recovers gradients from SGD steps, which half precision rounds. Use mixed "
+                "precision."
+            )
         for slot, x in self._points().items():
             rows[slot] = x
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from lightning_fed._lightning import Trainer
+from lightning_fed._lightning import Trainer, rank_zero_warn
 from lightning_fed.checks import check_counts, check_numbers, given
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
 from lightning_fed.federation.rounds.momentum import check_sgd
@@ -39,6 +39,11 @@ def check_options(strategy: Any, is_sampled: bool) -> None:
     weighting, privacy, server_optimizer = strategy.weighting, strategy.privacy, strategy.server_optimizer
     if privacy is not None:
         privacy.check_algorithm(type(strategy).__name__, strategy.declares("is_plain_average"), is_sampled)
+    if strategy.robust is not None and strategy._bypasses_robust:
+        rank_zero_warn(
+            f"{type(strategy).__name__} also uses the clients' messages outside the robust aggregator, so one "
+            "Byzantine client can still ruin the model. Use FedAvgStrategy with robust."
+        )
     if strategy.sample_privacy is not None:
         load("sample_privacy.checks").reject(
             (not isinstance(weighting, str), f"weighting={weighting!r}, which may read data", "Use 'samples'"),

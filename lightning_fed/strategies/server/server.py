@@ -32,7 +32,7 @@ from lightning_fed.federation.clients.models import Model
 from lightning_fed.federation.clients.state import declared
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.inner_products import inner_products
-from lightning_fed.federation.exchange.update_clipping import UpdateClipping
+from lightning_fed.federation.exchange.update_clipping import UpdateClipping, norm_of_difference
 from lightning_fed.federation.plan.participation import FullParticipation, Participation, UniformSample
 from lightning_fed.federation.rounds.consensus import mean_of_trained
 from lightning_fed.module_state.precision import state_dtype
@@ -92,6 +92,7 @@ class ServerStrategy(LocalWorkMixin):
     needs_plain_steps: ClassVar[bool] = False
     allows_momentum: ClassVar[bool] = False
     looks_at_updates: ClassVar[bool] = False
+    _bypasses_robust = False
     may_skip_updates: ClassVar[bool] = False
     is_plain_average: ClassVar[bool] = False
     supports_secure_aggregation: ClassVar[bool | Literal["equal_steps"]] = False
@@ -248,7 +249,11 @@ class ServerStrategy(LocalWorkMixin):
         if len(messages) > 1:
             whole = torch.cat(messages, dim=1)
             start = torch.cat([received, received.new_zeros(whole.shape[1] - len(received))])
-        self.clip_updates(whole, start)
+            bound = self.max_update_norm or 0.0
+            for slot in self.federation.contributing_slots if bound else ():
+                # A control variate is in other units than the update, so it only shrinks by the same factor.
+                whole[slot, len(received) :] *= bound / max(bound, norm_of_difference(messages[0][slot], received))
+        self.clip_updates(whole[:, : len(received)], received)
         return whole, start
 
     def clip_updates(self, messages: Tensor, start: Tensor) -> None:

@@ -41,6 +41,7 @@ class ServerModel:
         self._copy: Tensor | None = None
         self._watched: Tensor | None = None
         self.steps = self.writes = 0  # calls of `step`, and other updates, in this fit
+        self._steps_are_rounds = True  # else the strategy ends them
         self._optimizer = optimizer([self._parameter]) if optimizer is not None else None
         self._schedule = scheduler(self._optimizer) if scheduler is not None and self._optimizer is not None else None
         if isinstance(self._schedule, ReduceLROnPlateau):
@@ -93,6 +94,10 @@ class ServerModel:
         with torch.enable_grad():
             self._optimizer.step()
         self._parameter.grad = None
+        if self._steps_are_rounds:
+            self._end_round()
+
+    def _end_round(self) -> None:
         if self._schedule is not None:
             self._schedule.step()
 

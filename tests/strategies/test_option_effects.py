@@ -1,0 +1,71 @@
+"""Inherited options do what they promise under strategies that aggregate in their own way, or warn."""
+
+from functools import partial
+
+import pytest
+import torch
+from federations import silent_trainer
+from lightning.pytorch import LightningModule
+from torch.optim.lr_scheduler import CosineAnnealingLR, ExponentialLR
+from torch.utils.data import DataLoader
+
+import lightning_fed as fed
+
+X = torch.randn(80, 8, generator=torch.Generator().manual_seed(0))
+WITH_CONTROLS = fed.ScaffoldStrategy, fed.ScaffoldMStrategy, fed.FedMoSWAStrategy
+
+
+class Regression(LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(8, 8))
+
+    def training_step(self, x, batch_idx):
+        return (x @ self.weight - x).square().sum(dim=1).mean()
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), lr=0.02)
+        return [optimizer], [CosineAnnealingLR(optimizer, T_max=3)]
+
+
+def weight_after(strategy, epochs=1, **settings):
+    silent_trainer(strategy, max_epochs=epochs, **settings).fit(module := Regression(), DataLoader(X, 8))
+    return module.weight.detach().float()
+
+
+@pytest.mark.parametrize("kind", WITH_CONTROLS)
+def test_max_update_norm_bounds_the_update_and_not_the_control_variate(kind):
+    free = weight_after(kind(num_clients=5), 2)
+    assert torch.equal(weight_after(kind(num_clients=5, max_update_norm=1.0), 2), free)
+    assert 0.005 < weight_after(kind(num_clients=5, max_update_norm=0.01)).norm() <= 0.015  # FedMoSWA steps 1.5 times
+
+
+@pytest.mark.parametrize("kind", WITH_CONTROLS)
+def test_the_rounding_of_the_global_model_is_no_update(kind):
+    half, full = (weight_after(kind(num_clients=5, cohort_size=3), 6, precision=p) for p in ("bf16-true", "32-true"))
+    torch.testing.assert_close(half, full, rtol=0, atol=0.02)
+
+
+def test_an_asynchronous_server_steps_its_scheduler_once_per_round():
+    made = []
+    options = {"server_optimizer": partial(torch.optim.SGD, lr=1.0), "buffer_size": 1, "clock": fed.VirtualClock()}
+    options["server_scheduler"] = lambda optimizer: made.append(ExponentialLR(optimizer, 0.5)) or made[-1]
+    weight_after(fed.FedBuffStrategy(num_clients=5, **options), 3)
+    assert made[-1].get_last_lr() == [0.125]
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "settings", "words"),
+    [
+        (fed.FALDStrategy, {}, {"gradient_clip_val": 1.0}, "clips FA-LD's noise"),
+        (fed.DADAOStrategy, {}, {"precision": "bf16-true"}, "half precision rounds"),
+        (fed.FedAvgStrategy, {"max_update_norm": 0.1}, {"precision": "bf16-true"}, "most of a clipped update"),
+        *(
+            (kind, {"robust": fed.CoordinateMedian(), "weighting": "uniform"}, {}, "outside the robust aggregator")
+            for kind in (fed.FedLDStrategy, fed.FedExPStrategy, fed.FedVARPStrategy, fed.MIFAStrategy)
+        ),
+    ],
+)
+def test_an_option_that_cannot_work_warns(kind, options, settings, words):
+    with pytest.warns(UserWarning, match=words):
+        weight_after(kind(num_clients=5, **options), **settings)
