@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import hashlib
 import os
 import re
@@ -43,7 +44,8 @@ def imported_files() -> Iterator[Path]:
 def changed_inputs(folder: Path, kind: Literal["files", "code"] = "files") -> list[str]:
     """The inputs that have changed since the run in a folder began."""
     stored = read_record(folder / INPUTS).get(kind, {}) if folder.joinpath(INPUTS).exists() else {}
-    return [path for path, known in stored.items() if os.path.exists(path) and fingerprint(Path(path)) != known]
+    present = [path for path in stored if os.path.exists(path) or matching_files(Path(path))]
+    return [path for path in present if fingerprint(Path(path)) != stored[path]]
 
 
 def input_paths(config: dict[str, Any], folder: Path) -> Iterator[Path]:
@@ -59,6 +61,12 @@ def input_paths(config: dict[str, Any], folder: Path) -> Iterator[Path]:
             place = path.resolve()
             if not (output.is_relative_to(place) or place.is_relative_to(output)):
                 yield path
+        elif "*" in text and text in strings_in(data) and matching_files(path):
+            yield path
+
+
+def matching_files(pattern: Path) -> list[Path]:
+    return [Path(each) for each in sorted(glob.glob(str(pattern), recursive=True)) if os.path.isfile(each)]
 
 
 def strings_in(setting: Any) -> Iterator[str]:
@@ -73,13 +81,14 @@ def strings_in(setting: Any) -> Iterator[str]:
 
 def fingerprint(path: Path) -> str:
     """A hash of a file, or of the visible files in a folder and their names."""
-    files = {path: path.stat()} if path.is_file() else {file: file.stat() for file in visible_files(path)}
+    found = [path] if path.is_file() else visible_files(path) if path.is_dir() else matching_files(path)
+    files = {file: file.stat() for file in found}
     is_small = sum(stat.st_size for stat in files.values()) <= MAX_HASHED_BYTES
     digest = hashlib.sha256()
     for file, stat in files.items():
         state = stat.st_size, stat.st_mtime_ns
         content = content_hash(file.absolute(), *state, stat.st_ctime_ns) if is_small else state
-        digest.update(ascii((file.relative_to(path).as_posix(), content)).encode())
+        digest.update(ascii(((file.relative_to(path) if path.exists() else file).as_posix(), content)).encode())
     return digest.hexdigest()
 
 

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from lightning_fed._lightning import rank_zero_warn
+
 
 def deal_domains(domains: np.ndarray, num_clients: int, mixing: float, draw: np.random.Generator) -> list[np.ndarray]:
     """Each client's sample indices, given the domain of every sample ``[S]``; each sample is used once.
@@ -21,6 +23,12 @@ def deal_domains(domains: np.ndarray, num_clients: int, mixing: float, draw: np.
         raise ValueError(
             f"{len(domains)} samples in {len(sizes_D)} domains leave some of num_clients={num_clients} empty at "
             f"mixing={mixing}. Lower num_clients."
+        )
+    sizes_N, exact_N = counts_DN.sum(axis=0), sizes_D @ shares_DN
+    if (abs(sizes_N - exact_N) > np.maximum(0.05 * exact_N, 5)).any():
+        rank_zero_warn(
+            f"At mixing={mixing}, rounding gives the first clients more of the mixed samples: clients have "
+            f"{sizes_N.min()} to {sizes_N.max()} samples. Use fewer clients or larger domains."
         )
     order = draw.permutation(len(domains))
     order = order[np.argsort(domain_of[order], kind="stable")]

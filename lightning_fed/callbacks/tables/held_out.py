@@ -38,10 +38,24 @@ class HeldOut(NamedTuple):
         return cls(sites, targets, predicted, losses, sparse.csr_matrix((*matrix,), shape=(len(sites), plain[-1])))
 
     def persons(self, data: ClientDataModule) -> np.ndarray:
-        """A number for each row's person. Unless the rows are the data module's hold-out, each is its own."""
+        """A number for each row's person. A row whose person is unknown is its own."""
+        from lightning_fed.data.identifiers import number_persons
+
         persons, parts = data.persons, data.train_dataset.client_eval_indices
-        if persons is not None and parts and data.datasets.val is None:
-            rows = np.concatenate(parts)
-            if np.array_equal(data.datasets.train.targets[rows], self.targets):  # type: ignore[attr-defined]
-                return np.asarray(persons)[rows]
-        return np.arange(len(self.targets))
+        table: Any = data.datasets.val
+        if persons is not None and table is None and parts:
+            table, rows = data.datasets.train, np.concatenate(parts)
+        elif persons is not None and table is not None and (name := table.find(data.identifiers.person)):
+            persons = number_persons(table.table, name)
+            rows = np.concatenate(getattr(data._val_by_client, "client_indices", [np.arange(len(table))]))
+        else:
+            return np.arange(len(self.targets))
+        if np.array_equal(table.targets[rows], self.targets):
+            return np.asarray(persons)[rows]
+        # Ranks return their rows in another order, so rows are matched by their values.
+        known: dict[int, list[int]] = {}
+        for row in rows:
+            key = hash((*table.inputs([row])[0].tolist(), table.targets[row].item()))
+            known.setdefault(key, []).append(persons[row])
+        keys = (hash((*x.toarray()[0].tolist(), y)) for x, y in zip(self.inputs, self.targets.tolist()))
+        return np.array([(known.get(key) or [-1 - at]).pop() for at, key in enumerate(keys)])

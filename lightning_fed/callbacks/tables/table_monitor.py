@@ -127,6 +127,8 @@ class TableMonitor(Callback):
         if best is not None and self.best_model_path:
             record |= {"best_round": int(best.round), "checkpoint": os.path.relpath(self.best_model_path, self._folder)}
             rank_zero_info(f"Round {best.round} had the least validation loss: {self.best_model_path}")
+        if rows is None and getattr(trainer.strategy, "evaluate", None) == "clients":
+            rank_zero_warn("With evaluate='clients', TableMonitor keeps no best round and no scores. Use 'both'.")
         if rows is not None:
             predictions = {"federated": best.independent, "kept": best.kept} if best else {"federated": rows.predicted}
             if np.isfinite(predictions["federated"]).all():

@@ -78,7 +78,8 @@ def description(trainer: Trainer) -> dict[str, Any]:
     has_global = is_averaged and not strategy.federation.policy.own_parameters
     if strategy.evaluate != "personal" and (is_averaged if strategy.evaluate == "consensus" else has_global):
         return {}
-    column = getattr(trainer.datamodule, "client_column", None)  # type: ignore[attr-defined]
+    # Clients without ids hold several sites each, so a site's name must not be taken for a client's number.
+    column = getattr(vars(trainer)["datamodule"], "client_column", None) if strategy.federation.data.ids else None
     return {"column": column, "has_global": bool(has_global)}
 
 
