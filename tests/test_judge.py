@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import lightning.pytorch as pl
+import numpy as np
 import pytest
 import torch
 from federations import silent_trainer
@@ -15,7 +16,9 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset, random_split
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import DigitsDataModule
 from lightning_fed.merging import Judge, average, greedy_soup, learned_soup
+from lightning_fed.merging.soups import loss_of_weights
 from lightning_fed.modules.diffusion import DiffusionTraining, FDistill
+from lightning_fed.second_pass import training_loss
 
 
 def points(count: int, seed: int) -> TensorDataset:
@@ -191,3 +194,24 @@ def test_weights_of_different_meaning_are_not_merged(tmp_path: Any) -> None:
     judge = Judge(module, DigitsDataModule(1, pixels="symmetric"), "val/loss", "min")
     with pytest.raises(ValueError, match="network has parametrisation='edm', but this network has 'flow'"):
         greedy_soup([tmp_path / "edm.ckpt"] * 2, judge)
+
+
+def test_a_judge_keeps_frozen_statistics():
+    module = Sorts()
+    module.net[1].eval()
+    Judge(module, Points()).measure(Sorts().state_dict())
+    assert torch.equal(module.net[1].running_var, torch.ones(16))
+
+
+def test_the_slopes_of_a_soup_include_statistics_and_weight_a_short_batch_less():
+    class Uneven(Points):
+        def val_dataloader(self):
+            return DataLoader(self.samples(64, 2), 63)
+
+    models, w, found = [Sorts().state_dict() for _ in range(2)], np.array([0.5, 0.5]), []
+    models[1]["net.1.running_mean"] += 1
+    for data in (Points(), Uneven()):
+        with loss_of_weights(models, Judge(Sorts(), data), training_loss) as f:
+            assert f(w)[1] == pytest.approx([(f(w + e)[0] - f(w - e)[0]) / 2e-3 for e in np.eye(2) / 1e3], abs=2e-3)
+            found.append(f(w)[0])
+    assert found[1] == pytest.approx(found[0])

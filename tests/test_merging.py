@@ -430,3 +430,9 @@ def test_a_judge_names_the_metrics_that_there_are() -> None:
 def test_models_may_have_sparse_buffers() -> None:
     models = [{"graph": (scale * torch.eye(3)).to_sparse()} for scale in (1, 3)]
     assert torch.equal(average(models, uniform_soup(models))["graph"].to_dense(), 2 * torch.eye(3))
+
+
+@pytest.mark.parametrize("second", [1.0, -1.0])
+def test_adding_adapters_keeps_their_base(second):
+    model = {f"layer.{name}.weight": torch.eye(2) for name in ("base_layer", "lora_A.default", "lora_B.default")}
+    assert torch.equal(merge_adapters([model, model], {0: 1.0, 1: second})["layer.base_layer.weight"], torch.eye(2))

@@ -37,6 +37,8 @@ class Memorization(TwoSamples):
     def compute(self) -> Tensor:
         """The fraction of memorized samples, a float64 scalar."""
         real, fake = self.both(least=2)
+        if not (real.isfinite().all() and fake.isfinite().all()):
+            return real.new_full((), torch.nan)
         nearest = [squares.topk(2, largest=False).values for _, squares in squared_distances(fake, real)]
         first, second = torch.cat(nearest).T
         return (first < NEAR**2 * second).double().mean()

@@ -119,7 +119,7 @@ class TwoSamples(GeneratorMetric):
 
     def kept(self, rows: Tensor) -> Tensor:
         """What is kept of samples ``[B, d]``, of which all have the same d: one row each."""
-        return rows if rows.dtype == torch.float64 else rows.float()
+        return rows.to(torch.float64 if rows.dtype == torch.float64 else torch.float32, copy=True)
 
     def reset(self) -> None:
         super().reset()

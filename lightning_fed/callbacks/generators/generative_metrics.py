@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torchmetrics import MeanMetric, Metric
 from torchmetrics.image.fid import FrechetInceptionDistance
 
-from lightning_fed._lightning import Callback, LightningModule, Trainer, is_overridden, rank_zero_info
+from lightning_fed._lightning import Callback, LightningModule, Trainer, is_overridden, rank_zero_info, rank_zero_warn
 from lightning_fed.callbacks.figures import figure_directory, new_figure, or_placeholder, save_figure, writes_files
 from lightning_fed.callbacks.generators.drawn_samples import (
     diffusion_module,
@@ -156,6 +156,8 @@ class GenerativeMetrics(Callback):
         check_kinds((list, tuple), **given(measures=measures))
         if measures is not None and (not measures or set(measures) - set(get_args(Measure))):
             raise ValueError(f"measures={measures}: choose one or more of {', '.join(get_args(Measure))}.")
+        if max_batches is not None and "memorized" in (measures or get_args(Measure)):
+            rank_zero_warn("'memorized' misses copies of samples outside max_batches. Set it to None to find all.")
         if num < 2 and "frechet_distance" in (measures or get_args(Measure)):
             raise ValueError(
                 f"num={num}: 'frechet_distance' cannot estimate a covariance from one sample. Set num to at least 2."

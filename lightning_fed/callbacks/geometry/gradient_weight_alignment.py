@@ -63,6 +63,8 @@ class GradientWeightAlignment(ClassifierMonitor):
     def measure(self, trainer: Trainer, module: LightningModule, losses: list[Loss]) -> Measured:
         found = [pulled_by(loss, module, self.head) for loss in losses]
         cosines = torch.cat([alignment(each.layer.weight, each.features, each.pull) for each in found])  # type: ignore[arg-type]
+        is_counted = torch.cat([each.pull.ne(0).any(dim=-1).flatten() for each in found])  # unlike an ignored label
+        cosines = cosines[is_counted.to(cosines.device)] if is_counted.any() else cosines
         quantiles = {name: float(cosines.quantile(share)) for name, share in QUANTILES.items()}
         return Measured({"mean": float(cosines.mean()), **quantiles})
 

@@ -17,6 +17,7 @@ from lightning_fed.callbacks.versioned import VersionedCallback
 from lightning_fed.checks import check_choice, check_counts, check_names, check_numbers, given
 from lightning_fed.federation.steps.hooks_in_use import EntrywiseCallback
 from lightning_fed.federation.strategy import FederatedStrategy
+from lightning_fed.module_state.precision import state_dtype
 
 STATE = "grokfast"  # the filter's place among a client's optimizer state
 
@@ -115,7 +116,10 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.check_optimizers(trainer)
-        self._names = {parameter: name for name, parameter in pl_module.named_parameters()}
+        names = {parameter: name for name, parameter in pl_module.named_parameters()}
+        if self._names and self._names.keys().isdisjoint(names) and trainer.ckpt_path is None:  # another model's state
+            self.is_stopped, self._parts = False, {}
+        self._names = names
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer) -> None:
         if self.lamb == 0 or has_overflowed(trainer, optimizer):
@@ -150,8 +154,8 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
             begun = torch.zeros_like(g) if length else g.clone()
             ring = [torch.zeros_like(g) for _ in range(length)]
             part = memory[name] = {"count": 0, "slow": begun, "ring": ring}
-        if part["slow"].device != g.device or part["slow"].dtype != g.dtype:  # read before the module had moved
-            part["slow"] = part["slow"].to(g)
+        if part["slow"].device != g.device or part["slow"].dtype != state_dtype(g):  # as after loading
+            part["slow"] = part["slow"].to(g.device, state_dtype(g))
             part["ring"] = [earlier.to(g) for earlier in part["ring"]]
         return part
 
@@ -160,7 +164,7 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
         """Take the gradients g into the averages."""
         slow = [part["slow"] for part in parts]
         if self.filter == "ema":
-            torch._foreach_lerp_(slow, found, 1 - self.alpha)  # alpha h + (1 - alpha) g
+            torch._foreach_lerp_(slow, [*map(Tensor.type_as, found, slow)], 1 - self.alpha)  # alpha h + (1 - alpha) g
         else:
             oldest = [part["ring"][part["count"] % self.window] for part in parts]
             torch._foreach_add_(slow, found, alpha=1 / self.window)

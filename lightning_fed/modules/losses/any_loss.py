@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import torch
 from torch import Tensor, nn
+from torch._C._functorch import is_functorch_wrapped_tensor
 from torch.nn.functional import binary_cross_entropy_with_logits
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_flags, check_numbers
 from lightning_fed.modules.losses.logits import precise
 
@@ -114,6 +116,8 @@ def binary_inputs(logits: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
             f"logits {list(logits.shape)} and labels {list(target.shape)} must be [B], [B, 1] or [B, 2], and [B]: "
             "these losses support two classes. For more classes, use BalancedSoftmax."
         )
+    if target.is_cpu and not is_functorch_wrapped_tensor(target) and ((target < 0) | (target > 1)).any():
+        rank_zero_warn("This loss is wrong for labels outside [0, 1]. Map the two classes to 0 and 1.")
     logits = precise(logits)
     return logits, target.to(logits.dtype)
 

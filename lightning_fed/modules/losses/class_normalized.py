@@ -9,6 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from lightning_fed.module_state.precision import state_dtype
 from lightning_fed.modules.losses.logits import checked_logits
 
 
@@ -40,6 +41,8 @@ class ClassNormalizedLoss(nn.Module):
             of_class = F.cross_entropy(logits[target == label], target[target == label])
             gradients = torch.autograd.grad(of_class, trained, retain_graph=True, allow_unused=True)
             length = nn.utils.get_total_norm([gradient for gradient in gradients if gradient is not None])
-            votes.append(of_class / length.clamp(min=torch.finfo(length.dtype).tiny))
+            # The squares of a well-fitted class's gradient underflow, so that its norm is 0 although it is not.
+            least = max(torch.finfo(length.dtype).tiny, 1e4 * torch.finfo(state_dtype(length)).tiny ** 0.5)
+            votes.append(of_class / length.clamp(min=least))
         vote = torch.stack(votes).mean()
         return vote + (F.cross_entropy(logits, target) - vote).detach()

@@ -10,6 +10,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_counts, check_numbers, check_pairs, given
 
 LARGEST_LOGIT = 10.0
@@ -76,6 +77,14 @@ class DensityRatio(nn.Module):
         seen = torch.lerp(batch_means, self.bin_means, self.rate)
         self.bin_means.copy_(torch.where(counts > 0, seen, self.bin_means))
         return r / (self.bin_means[index] + EPSILON)
+
+    def _warn_of_small_batch(self, size: int) -> None:
+        """A sample that is alone in its bin is divided by itself."""
+        if size == 1 or (not self.rate and size < 2 * self.bins):
+            rank_zero_warn(
+                f"Density ratios are normalized over {size} samples, whatever accumulate is, so the divergence acts "
+                "much like reverse_kl. Use larger batches, or ratio={'rate': 0.9} with at least 2 samples."
+            )
 
     def clipped(self, logits: Tensor) -> Tensor:
         """``exp(logits)`` in bounds, ``[B]``; those out of bounds are counted."""

@@ -304,11 +304,15 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
     ) -> StudentBatch:
         """The student's samples with their density ratios, normalised twice."""
         logits = logits if self.objective.differentiates_ratio else logits.detach()
-        divergence = self.divergence if self.steps_done >= self.ratio_warmup else ReverseKL()
+        # A client that is rarely sampled has taken fewer steps than the model.
+        of_model = self.global_step // self.student_every if self._trainer and self.is_federated else 0
+        divergence = self.divergence if max(self.steps_done, of_model) >= self.ratio_warmup else ReverseKL()
         if divergence.is_unweighted:
             ratio = self.ratio.clipped(logits)
             scale = ratio.new_ones(())
         else:
+            if self.steps_done == self.ratio_warmup:
+                self.ratio._warn_of_small_batch(int(self.sum_over_replicas(torch.tensor(len(x), device=x.device))))
             positions = karras_positions(sigma, self.sigma_min, self.sigma_max)
             ratio = self.ratio(logits, positions, self.sum_over_replicas)
             scale = self.ratio.scale_of(divergence.h(ratio), self.sum_over_replicas)

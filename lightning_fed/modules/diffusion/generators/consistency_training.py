@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import RAdam
 
-from lightning_fed._lightning import OptimizerLRScheduler
+from lightning_fed._lightning import OptimizerLRScheduler, rank_zero_warn
 from lightning_fed.checks import check_counts, check_numbers, check_pairs, given
 from lightning_fed.compat.api.deprecation import renamed
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition
@@ -133,6 +133,11 @@ class ConsistencyTraining(TaughtGenerator):
 
     def on_fit_start(self) -> None:
         super().on_fit_start()
+        if self.teacher is None and self.trainer.precision.startswith("bf16"):
+            rank_zero_warn(
+                "The loss is a difference of two close outputs, which bfloat16 can distort on fine discretizations. "
+                "If late training degrades, use precision='32-true'."
+            )
         self._planned_steps = self._plan()
 
     def _plan(self) -> int:
