@@ -203,6 +203,7 @@ def checks_for(p, rng=None):
         applies["sites"] = applies["tolerant_sites"] = applies["masked"] = False
     if p.get("precision") == "bf16-true":  # where only exact comparisons tell anything
         applies = {name: applies[name] for name in ("runs", "schedule", "resume", "observers")}
+        applies["observers"] = "averaging" not in p  # Lightning rounds its float32 average in each validation
     return [name for name in applies if applies[name] and (rng is None or rng.random() < SAMPLED.get(name, 1))]
 
 

@@ -162,7 +162,9 @@ class RankChecks:
             for record in (run, usual):
                 record.validations = [each._replace(place=each.place[0]) for each in record.validations]
         with unless_warned(usual, *of_unequal_steps(p), UNEQUAL_WRITES), unless_warned(run, *OF_FAULT_TOLERANCE):
-            self.same_as(usual, run, 1e-6)
+            compare_weights(run, usual.weights, 1e-6)
+            with unless_warned(run, "With on_peer_loss='drop', a fractional"):
+                self.same_as(usual, run, 1e-6)
             if "sites" not in p:
                 own = [name for name in run.weights if name.startswith("statistics.") and "early_stopping" in p]
                 compare_weights(other, without(run.weights, *own), 1e-6)  # not averaged, and ranks stop a round apart

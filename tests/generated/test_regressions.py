@@ -28,6 +28,10 @@ FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "ca
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 PROGRAMS = {
+    "trying an optimizer draws no random numbers": (
+        "vectorized",
+        {"strategy": "fedavg", "draws": True, "noisy_update": True},
+    ),
     "a mixture's extra passes install a hook once": (
         "resume",
         {"strategy": "fedrc", "lazy_hook": True, "save": "step"},

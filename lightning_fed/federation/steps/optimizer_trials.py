@@ -12,6 +12,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lightning_fed._lightning import isolate_rng
+
 
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
@@ -69,6 +71,7 @@ def are_close(weights: Tensor, others: Tensor) -> bool:
     return torch.allclose(weights, others, rtol=1e-3, atol=1e-4)
 
 
+@isolate_rng(include_cuda=False)
 def is_elementwise(optimizer: Optimizer) -> bool:
     """Whether stepping a matrix gives the same result as stepping its halves, as sharding does."""
     templates = [[torch.empty(6, 5, dtype=torch.float32, device="cpu")] for _ in optimizer.param_groups]
@@ -79,6 +82,7 @@ def is_elementwise(optimizer: Optimizer) -> bool:
     return are_close(torch.cat(parameters_of(whole)), torch.cat(parameters_of(halves)))
 
 
+@isolate_rng(include_cuda=False)
 def stacking_problem(optimizer: Optimizer) -> str | None:
     """Why stepping two clients' stacked parameters differs from stepping each client, as with LAMB; else None."""
     templates = [
