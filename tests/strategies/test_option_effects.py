@@ -10,6 +10,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, ExponentialLR
 from torch.utils.data import DataLoader
 
 import lightning_fed as fed
+from lightning_fed.federation.steps.rules import Proximal
 
 X = torch.randn(80, 8, generator=torch.Generator().manual_seed(0))
 WITH_CONTROLS = fed.ScaffoldStrategy, fed.ScaffoldMStrategy, fed.FedMoSWAStrategy
@@ -58,14 +59,29 @@ def test_an_asynchronous_server_steps_its_scheduler_once_per_round():
     ("kind", "options", "settings", "words"),
     [
         (fed.FALDStrategy, {}, {"gradient_clip_val": 1.0}, "clips FA-LD's noise"),
+        (fed.FedHyperSLStrategy, {}, {"gradient_clip_val": 1.0}, "learned rate"),
+        (fed.FedAMDStrategy, {"local_rule": Proximal(0.1, lambda: 0)}, {}, "accumulates the term"),
         (fed.DADAOStrategy, {}, {"precision": "bf16-true"}, "half precision rounds"),
         (fed.FedAvgStrategy, {"max_update_norm": 0.1}, {"precision": "bf16-true"}, "most of a clipped update"),
         *(
             (kind, {"robust": fed.CoordinateMedian(), "weighting": "uniform"}, {}, "outside the robust aggregator")
-            for kind in (fed.FedLDStrategy, fed.FedExPStrategy, fed.FedVARPStrategy, fed.MIFAStrategy)
+            for kind in (
+                fed.FedLDStrategy,
+                fed.FedExPStrategy,
+                fed.FedVARPStrategy,
+                fed.FedDynStrategy,
+                *WITH_CONTROLS[:2],
+            )
         ),
     ],
 )
 def test_an_option_that_cannot_work_warns(kind, options, settings, words):
     with pytest.warns(UserWarning, match=words):
         weight_after(kind(num_clients=5, **options), **settings)
+
+
+def test_fedau_does_not_count_held_out_clients():
+    weights = [
+        weight_after(fed.DittoStrategy(num_clients=4, new_clients=2, weighting=w)) for w in (fed.FedAU(), "uniform")
+    ]
+    torch.testing.assert_close(*weights)

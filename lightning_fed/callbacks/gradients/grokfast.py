@@ -116,7 +116,7 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.check_optimizers(trainer)
-        names = {parameter: name for name, parameter in pl_module.named_parameters()}
+        names: dict[Tensor, str] = {parameter: name for name, parameter in pl_module.named_parameters()}
         if self._names and self._names.keys().isdisjoint(names) and trainer.ckpt_path is None:  # another model's state
             self.is_stopped, self._parts = False, {}
         self._names = names

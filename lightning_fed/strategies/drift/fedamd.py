@@ -7,6 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.algorithm import Local
 from lightning_fed.federation.checks.settings import listed_rules
@@ -62,6 +63,11 @@ class FedAMDStrategy(ServerStrategy):
         warn_if_stale(self, self.anchors)
         self.v = self.x.new_tensor(self.miners[exchange.present]) * self.G
         self.last_y = self.x.expand_as(self.v).clone()
+
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        if any(rule.corrects for rule in self.local_rules):
+            rank_zero_warn("FedAMD accumulates the term of a local_rule over a round's steps. Move it into the loss.")
 
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
         mines = g.new_tensor(self.miners[[*local.clients]])

@@ -18,7 +18,7 @@ class FedLDStrategy(ServerStrategy):
     :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
-    needs_uniform_weights = looks_at_updates = _bypasses_robust = True
+    needs_uniform_weights = looks_at_updates = True
 
     def server_step(self, rows: Tensor) -> None:
         x = self.upload(rows)

@@ -39,10 +39,10 @@ def check_options(strategy: Any, is_sampled: bool) -> None:
     weighting, privacy, server_optimizer = strategy.weighting, strategy.privacy, strategy.server_optimizer
     if privacy is not None:
         privacy.check_algorithm(type(strategy).__name__, strategy.declares("is_plain_average"), is_sampled)
-    if strategy.robust is not None and strategy._bypasses_robust:
+    if strategy.robust is not None and (strategy.looks_at_updates or strategy.client_means):
         rank_zero_warn(
             f"{type(strategy).__name__} also uses the clients' messages outside the robust aggregator, so one "
-            "Byzantine client can still ruin the model. Use FedAvgStrategy with robust."
+            "Byzantine client can ruin the model, or training can stall without any. Use FedAvgStrategy with robust."
         )
     if strategy.sample_privacy is not None:
         load("sample_privacy.checks").reject(
@@ -54,6 +54,11 @@ def check_options(strategy: Any, is_sampled: bool) -> None:
             raise ValueError(f"weighting={weighting!r} may read whole models: use a name, or set shard_client=False.")
         if server_optimizer:
             load("sharding.module").check_optimizers([server_optimizer([torch.zeros(1, requires_grad=True)])])
+
+
+def warn_of_clipping(strategy: Any) -> None:
+    if (what := strategy._in_gradient) and strategy.lightning_module.trainer.gradient_clip_val:
+        rank_zero_warn(f"gradient_clip_val also clips {what}, which is applied to the gradient. Remove it.")
 
 
 def check_plain_steps(strategy: Any) -> None:

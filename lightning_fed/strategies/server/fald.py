@@ -8,7 +8,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_numbers
 from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.algorithm import Local
@@ -31,7 +30,7 @@ class FALDStrategy(ServerStrategy):
         **server: see :class:`~lightning_fed.strategies.server.server.ServerStrategy`.
     """
 
-    needs_plain_steps = True
+    needs_plain_steps, _in_gradient = True, "FA-LD's noise"
     supports_secure_aggregation = True
 
     def __init__(self, correlation: float = 0.0, temperature: float = 1.0, **server: Any) -> None:
@@ -49,11 +48,6 @@ class FALDStrategy(ServerStrategy):
         """The constraints that the compatibility check applies to the options."""
         needs = {"full_participation": "the samples would follow a different distribution"}
         return [OptionConstraints(type(self).__name__, needs=needs), *super().option_constraints()]
-
-    def on_train_start(self) -> None:
-        super().on_train_start()
-        if self.temperature and self._connected_module.trainer.gradient_clip_val:
-            rank_zero_warn("gradient_clip_val also clips FA-LD's noise, so the samples vary far too little. Remove it.")
 
     def correct(self, g: Tensor, y: Tensor, local: Local) -> None:
         rho, n = self.correlation, sum(map(len, self.shards))

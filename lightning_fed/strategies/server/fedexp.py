@@ -26,7 +26,7 @@ class FedExPStrategy(ServerStrategy):
 
     shared = ("last",)
     client_means: ClassVar[Mapping[str, str]] = {}
-    looks_at_updates = _bypasses_robust = True
+    looks_at_updates = True
     last: Tensor
 
     def __init__(self, eps: float = 1e-3, **server: Any) -> None:

@@ -23,6 +23,7 @@ class FedHyperSLStrategy(ServerStrategy):
     a: float
     D: Tensor
     supports_secure_aggregation = True
+    _in_gradient = "FedHyper's learned rate"
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         return 0.0 if name == "a" else zeros
@@ -51,6 +52,7 @@ class FedHyperCLStrategy(ServerStrategy):
     b: Tensor
     u: Tensor
     supports_secure_aggregation = True
+    _in_gradient = "FedHyper's learned rate"
 
     def initial_state(self, name: str, zeros: Tensor) -> Any:
         return zeros.new_ones(1) if name == "b" else zeros

@@ -18,7 +18,7 @@ class FedVARPStrategy(ServerStrategy):
 
     shared, own = ("u",), ("u_i",)
     client_means: ClassVar[Mapping[str, str]] = {"u": "u_i"}
-    needs_uniform_weights = _bypasses_robust = True
+    needs_uniform_weights = True
     u: Tensor
     u_i: Tensor
 

@@ -92,7 +92,7 @@ class ServerStrategy(LocalWorkMixin):
     needs_plain_steps: ClassVar[bool] = False
     allows_momentum: ClassVar[bool] = False
     looks_at_updates: ClassVar[bool] = False
-    _bypasses_robust = False
+    _in_gradient: ClassVar[str] = ""  # what `correct` applies to the gradient, and clipping must not touch
     may_skip_updates: ClassVar[bool] = False
     is_plain_average: ClassVar[bool] = False
     supports_secure_aggregation: ClassVar[bool | Literal["equal_steps"]] = False
@@ -381,6 +381,7 @@ class ServerStrategy(LocalWorkMixin):
     @override
     def on_train_start(self) -> None:
         super().on_train_start()
+        checks.warn_of_clipping(self)
         if self.federation.joint_index:  # a resumed round does not start again
             self.client_weights.check_data(self.federation)
 

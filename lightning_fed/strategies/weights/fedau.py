@@ -29,7 +29,7 @@ class FedAU(ClientWeights):
 
     def of(self, contributors: np.ndarray, federation: Federation) -> np.ndarray:
         gaps, counts, means = self.history
-        weights = np.where(counts > 0, means, 1.0)[contributors] / federation.num_clients  # before this round counts
+        weights = np.where(counts > 0, means, 1.0)[contributors] / federation.num_trained  # before this round counts
         gaps += 1
         ended = gaps == self.cutoff
         ended[contributors] = True
