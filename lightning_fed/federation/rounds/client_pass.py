@@ -71,9 +71,8 @@ def mean_over(batches: Iterable[tuple[Any, int]], expected: int, module: Lightni
             found, skipped = None, error
         if found is None:
             continue
-        value = torch.as_tensor(found).detach()
-        value = (value.to(state_dtype(value)) if value.is_floating_point() else value) * (size / expected)
-        total, count = value if total is None else total + value, count + size
+        value = torch.as_tensor(found).detach() * (size / expected)
+        total, count = value.to(state_dtype(value)) if total is None else total + value, count + size
     if total is None:
         raise skipped
-    return total * (expected / count)
+    return (total * (expected / count)).to(value.dtype)

@@ -20,7 +20,7 @@ from lightning_fed.federation.algorithm import Algorithm
 from lightning_fed.federation.exchange.exchange import Exchange
 from lightning_fed.federation.exchange.process_groups import communication_device
 from lightning_fed.federation.federation import Federation
-from lightning_fed.federation.rounds.equal_buffers import parts_of, undo_rounding
+from lightning_fed.federation.rounds.equal_buffers import exact_mean
 from lightning_fed.federation.rounds.spectral_norms import settle_norms, was_settled
 from lightning_fed.module_state.precision import state_dtype
 
@@ -87,16 +87,7 @@ class Consensus:
         if bank.num_shared < bank.rows.width:
             own = self._personal_mean(bank.rows.matrix[:, bank.num_shared :])
             model = torch.cat([model.to(own), own])
-        federation, buffers = self.federation, self._buffers(rows := bank.buffers.matrix)
-        is_mean = federation.policy.float_buffers == "local" or not federation.algorithm._averaged_buffers()
-        if (
-            is_mean
-            and len(rows)
-            and not federation.algorithm.hides_clients
-            and (first := parts_of(federation, rows[0]))
-        ):
-            undo_rounding(federation, buffers := buffers.clone(), first, None)
-        return model, buffers
+        return model, exact_mean(self.federation, self._buffers(bank.buffers.matrix))
 
     def _reduce(self, function: Callable[[Tensor, Exchange], Tensor], rows: Tensor) -> Tensor:
         return function(rows, self.federation.exchange)

@@ -38,3 +38,12 @@ def undo_rounding(federation: Federation, means: Tensor, originals: list[Tensor]
             nearest = mean.clamp(original.minimum(sent), original.maximum(sent))
         is_rounded = torch.isclose(mean, nearest, tolerance, 0.0, equal_nan=True).all(dim=-1, keepdim=True)
         mean.copy_(original.where(is_rounded, mean))
+
+
+def exact_mean(federation: Federation, buffers: Tensor) -> Tensor:
+    """The same for the consensus model's buffers ``[B]``, if they are the mean of the clients' present ones."""
+    algorithm, rows = federation.algorithm, federation.bank.buffers.matrix
+    is_mean = federation.policy.float_buffers == "local" or not algorithm._averaged_buffers()
+    if is_mean and len(rows) and not algorithm.hides_clients and (first := parts_of(federation, rows[0])):
+        undo_rounding(federation, buffers := buffers.clone(), first, None)
+    return buffers

@@ -81,16 +81,12 @@ class MixtureStrategy(ClusteredStrategy):
     def read(self, batch: Any, step: Callable[[], Any] | None, model: Mapping[str, Tensor]) -> Tap:
         """A model's features and logits on a minibatch, in evaluation mode."""
         module, state = self._connected_module, Snapshot()
-        counters = {name: each for name, each in module.named_buffers() if not each.is_floating_point()}
-        if (
-            not self.bank.rows.is_stacked
-        ):  # a vectorized step changes only buffers, of which it gets copies, and metrics
+        if self.bank.rows.is_stacked:  # a vectorized step changes only metrics, and buffers, of which it gets copies
+            model = {**{name: each for name, each in module.named_buffers() if each.dtype == torch.int64}, **model}
+        else:
             state.add(module)
         try:
-            with (
-                without_metrics(module, self.bank.own.hooks.repeated_pass()),
-                substituted(module, {**counters, **model}),
-            ):
+            with without_metrics(module, self.bank.own.hooks.repeated_pass()), substituted(module, model):
                 return self.head.read(module, batch, step=step)
         finally:
             state.restore()

@@ -25,7 +25,7 @@ class ScaffoldMStrategy(ServerStrategy):
     """
 
     shared, own, sent_down = ("c", "v"), ("c_i",), ("x", "v")
-    needs_uniform_weights = needs_plain_steps = True
+    _sums_controls = needs_uniform_weights = needs_plain_steps = True
     c: Tensor
     v: Tensor
     c_i: Tensor

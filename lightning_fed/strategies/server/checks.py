@@ -39,7 +39,7 @@ def check_options(strategy: Any, is_sampled: bool) -> None:
     weighting, privacy, server_optimizer = strategy.weighting, strategy.privacy, strategy.server_optimizer
     if privacy is not None:
         privacy.check_algorithm(type(strategy).__name__, strategy.declares("is_plain_average"), is_sampled)
-    if strategy.robust is not None and (strategy.looks_at_updates or strategy.client_means):
+    if strategy.robust is not None and (strategy.looks_at_updates or strategy.client_means or strategy._sums_controls):
         rank_zero_warn(
             f"{type(strategy).__name__} also uses the clients' messages outside the robust aggregator, so one "
             "Byzantine client can ruin the model, or training can stall without any. Use FedAvgStrategy with robust."

@@ -65,7 +65,7 @@ class FedCE(ClientWeights):
             mean = federation.exchange.mean(federation.rows, self.history[0]).to(mean)
         others = (mean - p * federation.rows) / (1 - p).clamp(min=1e-6)
         losses = strategy.each_client(training_loss, others)
-        self.history[3] = federation.exchange.gather_rows(losses.cpu().numpy())
+        self.history[3] = federation.exchange.gather_rows(losses.cpu().double().numpy())
 
 
 def cosines_with_others(products: np.ndarray, weights: np.ndarray) -> np.ndarray:
