@@ -100,9 +100,9 @@ def test_scaffold_accumulates_the_clipped_changes():
             for i in problem.cohort(round):
                 y = problem.local_sgd(x, i, round, lambda g, _, shift=mean - c[i]: g + shift)
                 change = (x - y) / (len(problem.minibatches(i, round)) * problem.rates) - mean
-                update, change = np.split(clipped(np.concatenate([y - x, change]), MAX_NORM), 2)
-                c[i] += change
-                updates.append(update)
+                factor = min(1, MAX_NORM / np.linalg.norm(y - x))
+                c[i] += factor * change
+                updates.append(factor * (y - x))
             found.append(x := x + np.mean(updates, axis=0))
         return np.stack(found)
 
