@@ -328,7 +328,7 @@ class Algorithm(ABC):
 
     def consensus(self, rows: Tensor, exchange: Exchange) -> Tensor:
         """The model that is evaluated and exported, ``[P]``: by default the mean of all clients' rows."""
-        return exchange.mean(rows)
+        return rows[0].clone() if self.one_model else exchange.mean(rows)
 
     def consensus_buffers(self, buffers: Tensor, exchange: Exchange) -> Tensor:
         """The float buffers of that model, ``[B]``."""

@@ -78,8 +78,5 @@ class EControlStrategy(ErrorFeedbackStrategy):
             self.require_finite(self.federation.rows[0])
         return super().lightning_module_state_dict()
 
-    def consensus(self, rows: Tensor, exchange: Exchange) -> Tensor:
-        return rows[0].clone() if self.one_model else super().consensus(rows, exchange)
-
     def overwrite(self, changed: Tensor, model: Tensor) -> None:
         """Do nothing: there are no model copies to update besides the client models."""
