@@ -27,7 +27,13 @@ SKIPS = {"strategy": "fedavg", "data": "loaders", "shuffle": True, "seed": 19, "
 FINE_TUNED_SAM = {"strategy": "fedavg", "accumulate_grad_batches": 3, "sam": "callback", "finetuning": True}
 NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
+COUNTS_STEPS = {"accumulate_grad_batches": 2, "teacher": True, "updates_teacher": True}
 PROGRAMS = {
+    "EControl's model changes in every step, also with personal parameters": (
+        "schedule",
+        {"strategy": "econtrol", "own_parameters": "*head.bias", "accumulate_grad_batches": 3}
+        | {"val_check_interval": 2, "early_stopping": True},
+    ),
     "trying an optimizer draws no random numbers": (
         "vectorized",
         {"strategy": "fedavg", "draws": True, "noisy_update": True},
@@ -824,6 +830,8 @@ def test_two_ranks_say_what_they_cannot_do(worker, program, words):
         ),
         ({"decays_in_step": True, "skips": True}, "Clients end a step", True),
         ({"rate_by_loss": True}, "Clients end a step", True),
+        (COUNTS_STEPS | {"unequal": 68}, "while this client was idle", True),
+        (COUNTS_STEPS, "while this client was idle", False),
         (UNEQUAL | {"decays_in_step": True}, "Clients end a step", False),
         *(
             (BY_HAND | {key: True, "sam": "callback"}, "Clients end a step", False)

@@ -14,10 +14,9 @@ from lightning_fed._lightning.patches import Patches
 from lightning_fed.module_state.shared_values import is_users
 
 
-def watch_step_reads(trainer: Trainer, report: Callable[[str], None], patches: Patches) -> None:
-    """After the first training batch in which user code reads ``global_step``, report the name of its function."""
+def on_step_read(trainer: Trainer, notify: Callable[[str], None], patches: Patches) -> None:
+    """Pass on the name of each user function that reads ``global_step``."""
     base: Any = type(trainer)
-    own, readers, loop = patches.enter_context(Patches()), list[str](), trainer.fit_loop.epoch_loop
 
     def global_step(self: Trainer) -> Any:
         if torch.compiler.is_compiling():
@@ -25,10 +24,20 @@ def watch_step_reads(trainer: Trainer, report: Callable[[str], None], patches: P
         frame = sys._getframe(1)
         while frame.f_code.co_name == "global_step" and frame.f_back:  # the module's property, or another watcher's
             frame = frame.f_back
-        is_in_batch = self.training and loop.batch_progress.total.ready > loop.batch_progress.total.completed
-        if is_in_batch and not readers and is_users(frame.f_globals.get("__name__", "")):
-            readers.append(frame.f_code.co_name)
+        if is_users(frame.f_globals.get("__name__", "")):
+            notify(frame.f_code.co_name)
         return base.global_step.fget(self)
+
+    patches.override(trainer, global_step=property(global_step))
+
+
+def watch_step_reads(trainer: Trainer, report: Callable[[str], None], patches: Patches) -> None:
+    """After the first training batch in which user code reads ``global_step``, report the name of its function."""
+    own, readers, loop = patches.enter_context(Patches()), list[str](), trainer.fit_loop.epoch_loop
+
+    def note(reader: str) -> None:
+        if not readers and trainer.training and loop.batch_progress.total.ready > loop.batch_progress.total.completed:
+            readers.append(reader)
 
     def after_batch(on_advance_end: Callable[..., None], *args: Any) -> None:
         if readers and readers[0]:
@@ -37,7 +46,7 @@ def watch_step_reads(trainer: Trainer, report: Callable[[str], None], patches: P
             own.close()
         on_advance_end(*args)
 
-    own.override(trainer, global_step=property(global_step))
+    on_step_read(trainer, note, own)
     own.wrap(loop, "on_advance_end", after_batch)
 
 
