@@ -203,6 +203,16 @@ def test_a_judge_keeps_frozen_statistics():
     assert torch.equal(module.net[1].running_var, torch.ones(16))
 
 
+@pytest.mark.parametrize("steps", [0, 3])
+def test_a_judge_recomputes_pretrained_statistics_only_if_training_has_updated_them(steps):
+    module, trained, x = Sorts(), Sorts(), points(8, 0).tensors[0] + 9
+    for each in (module, trained, *[trained] * steps):
+        each.net(x)
+    module.net.eval()
+    Judge(module, Points()).measure(trained.state_dict())
+    assert torch.equal(module.net[1].running_mean, trained.net[1].running_mean) == (not steps)
+
+
 def test_the_slopes_of_a_soup_include_statistics_and_weight_a_short_batch_less():
     class Uneven(Points):
         def val_dataloader(self):

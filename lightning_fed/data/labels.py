@@ -42,7 +42,8 @@ def labels_of(dataset: Dataset[Any]) -> np.ndarray:
             if are_outdated(labels, dataset):
                 warnings.warn(
                     f"Classes are read from {name}.{attribute}, but the dataset has another length, or its "
-                    "target_transform merges classes. Assign the samples' actual labels to that attribute.",
+                    "target_transform merges classes. Assign the samples' actual labels to that attribute, and remove "
+                    "the transform.",
                     stacklevel=1,
                 )
             return labels

@@ -10,6 +10,7 @@ from typing import Any, Literal
 import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.parameter import is_lazy
 
 from lightning_fed._lightning import Callback, LightningDataModule, LightningModule, Trainer, is_overridden, isolate_rng
 from lightning_fed._lightning.patches import Patches
@@ -63,6 +64,8 @@ class Judge:
         data.prepare_data()
         data.setup("fit")
         module.configure_model()
+        layers: list[Any] = [layer for layer in module.modules() if has_statistics(layer)]
+        self._pretrained = {layer: int(layer.num_batches_tracked) for layer in layers if is_pretrained(layer)}
 
     @property
     def device(self) -> torch.device:
@@ -91,13 +94,19 @@ class Judge:
         """
         self.load(model)
         if any(has_statistics(layer) for layer in self.module.modules()):
-            with new_statistics(self.module):
+            with new_statistics(self._trained_layers()):
                 self._validate_on_training_data()
         self._validate()
         metrics = self.trainer.callback_metrics
         if self.metric not in metrics:
             raise ValueError(f"metric={self.metric!r} is not logged in validation, but {sorted(metrics)} are.")
         return float(metrics[self.metric])
+
+    def _trained_layers(self) -> list[Any]:
+        """BatchNorm in evaluation mode is frozen, unless the loaded model has updated its pretrained statistics."""
+        updated = {layer for layer, count in self._pretrained.items() if layer.num_batches_tracked > count}
+        layers = filter(has_statistics, self.module.modules())
+        return [layer for layer in layers if layer.training or not self.module.training or layer in updated]
 
     def _validate_on_training_data(self) -> None:
         try:
@@ -141,19 +150,18 @@ def has_statistics(layer: nn.Module) -> bool:
     return isinstance(layer, _BatchNorm) and layer.track_running_stats
 
 
+def is_pretrained(layer: Any) -> bool:
+    return not (is_lazy(layer.running_mean) or layer.running_mean.is_meta) and bool(layer.running_mean.any())
+
+
 def begin_to_count(layer: nn.Module, arguments: Any) -> None:
     """Which a Trainer has put into evaluation mode."""
     layer.train()
 
 
 @contextmanager
-def new_statistics(module: nn.Module) -> Iterator[None]:
-    """What passes inside replaces BatchNorm's statistics by the means over all batches.
-
-    Layers that nothing passes keep theirs, as do those that a module in training mode keeps in evaluation mode.
-    """
-    layers: list[Any] = [layer for layer in module.modules() if has_statistics(layer)]
-    layers = [layer for layer in layers if layer.training or not module.training]
+def new_statistics(layers: list[Any]) -> Iterator[None]:
+    """What passes inside replaces the layers' statistics by the means over all batches; unused ones keep theirs."""
     before = [(layer.momentum, {name: value.clone() for name, value in layer._buffers.items()}) for layer in layers]
     hooks = [layer.register_forward_pre_hook(begin_to_count) for layer in layers]
     for layer in layers:

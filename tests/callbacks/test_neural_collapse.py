@@ -23,6 +23,7 @@ from lightning_fed import DFedSAMStrategy, GossipStrategy
 from lightning_fed.callbacks import NeuralCollapseMonitor
 from lightning_fed.callbacks.geometry.feature_pass import undisturbed
 from lightning_fed.callbacks.geometry.neural_collapse_plots import draw_means, snapshot_of
+from lightning_fed.data import ClientLoaders
 from lightning_fed.metrics import NearestCentreAgreement, NeuralCollapse, WassersteinUniformity
 
 
@@ -88,6 +89,27 @@ def test_a_few_batches_are_spread_over_a_data_set_that_is_sorted_by_class() -> N
     trainer = fit(NeuralCollapseMonitor(plots=False, max_batches=2), data=loaders(by_class, 10))
     every_third = TensorDataset(*(tensor[::3] for tensor in by_class.tensors))
     assert metrics_of(trainer) == pytest.approx(by_hand(trainer.lightning_module, every_third), rel=1e-4)
+
+
+def test_a_stride_that_misses_classes_warns():
+    in_turn = TensorDataset(samples(60).tensors[0], torch.arange(60) % CLASSES)
+    with pytest.warns(UserWarning, match=r"classes \[1, 3\]"):
+        fit(NeuralCollapseMonitor(plots=False, max_batches=3), data=loaders(in_turn, 10), max_epochs=1)
+
+
+def test_samples_that_clients_load_singly_are_not_stacked():
+    class Pooling(Classifier):
+        def forward(self, x):
+            return super().forward(x.mean(dim=1))
+
+    ragged = [(x.expand(length + 1, -1), y) for length, (x, y) in enumerate(samples(24))]
+    data = ClientLoaders([DataLoader(ragged[:12]), DataLoader(ragged[12:])])
+    with pytest.warns(UserWarning, match="does not apply to clients' loaders of single samples"):
+        monitor = NeuralCollapseMonitor(plots=False, batch_size=8)
+        trainer = fit(
+            monitor, GossipStrategy(num_clients=2), data=[data], module=lambda: Pooling().eval(), max_epochs=1
+        )
+    assert metrics_of(trainer)["nc/nc1"] > 0
 
 
 class Stream(IterableDataset[Any]):

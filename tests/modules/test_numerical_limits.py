@@ -60,6 +60,9 @@ def test_grokfast_starts_anew_for_another_model():
     for module in (Slope(), Slope()):
         silent_trainer("auto", max_steps=1, callbacks=callback).fit(module)
         assert module.gradient == 3 * 1.125
+    callback.load_state_dict(callback.state_dict())  # which has stopped filtering
+    silent_trainer("auto", max_steps=1, callbacks=callback).fit(module := Slope())
+    assert module.gradient == 1.125
 
 
 @pytest.mark.parametrize("filter", ["ema", "ma"])

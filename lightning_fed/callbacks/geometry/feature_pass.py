@@ -78,7 +78,7 @@ def samples_of(trainer: Trainer, data: str, batch_size: int | None = None, max_b
     loader = training_loader(trainer) if data == "train" else validation_loader(trainer)
     if isinstance(loader, PlanLoader):
         return Samples(loader.hosted_minibatches(max_batches, batch_size), True, max_batches)
-    if isinstance(loader, HostedLoaders) and max_batches is not None:
+    if isinstance(loader, HostedLoaders) and (max_batches or batch_size):
         loader = first_of_each(loader, batch_size, max_batches)
     if isinstance(loader, Iterator) and hasattr(loader, "__len__"):  # it restarts itself, and training is reading it
         with suppress(TypeError):
@@ -112,7 +112,7 @@ def samples_of(trainer: Trainer, data: str, batch_size: int | None = None, max_b
     return Samples(own, shared, max_batches, indices)
 
 
-def first_of_each(hosted: HostedLoaders, batch_size: int | None, limit: int) -> HostedMinibatches:
+def first_of_each(hosted: HostedLoaders, batch_size: int | None, limit: int | None) -> HostedMinibatches:
     loaders = {client: rebatched(each, batch_size) for client, each in hosted.loaders.items()}
 
     def read(client: int) -> Any:

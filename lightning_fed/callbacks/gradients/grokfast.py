@@ -100,7 +100,7 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
         self.filter, self.alpha, self.lamb, self.window = filter, alpha, lamb, window
         self.warmup = warmup if warmup is not None else window if filter == "ma" else 1
         self.stop_step, self.stop_monitor, self.stop_threshold = stop_step, stop_monitor, stop_threshold
-        self.is_stopped = False
+        self.is_stopped = self._is_loaded = False
         self._parts: dict[str, SlowPart] = {}
         self._names: dict[Tensor, str] = {}
 
@@ -117,9 +117,9 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.check_optimizers(trainer)
         names: dict[Tensor, str] = {parameter: name for name, parameter in pl_module.named_parameters()}
-        if self._names and self._names.keys().isdisjoint(names) and trainer.ckpt_path is None:  # another model's state
+        if self._names and self._names.keys().isdisjoint(names) and not self._is_loaded:  # another model's state
             self.is_stopped, self._parts = False, {}
-        self._names = names
+        self._names, self._is_loaded = names, False
 
     def on_before_optimizer_step(self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer) -> None:
         if self.lamb == 0 or has_overflowed(trainer, optimizer):
@@ -205,3 +205,4 @@ class Grokfast(GradientCallback, EntrywiseCallback, VersionedCallback):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self.is_stopped, self._parts = state_dict["is_stopped"], state_dict["parts"]
+        self._is_loaded = True

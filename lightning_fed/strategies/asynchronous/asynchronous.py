@@ -18,6 +18,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from lightning_fed._lightning import rank_zero_warn
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.constraints import OptionConstraints
 from lightning_fed.federation.algorithm import Arrival, RoundFacts
 from lightning_fed.federation.checks.settings import check_undecided
@@ -159,7 +160,7 @@ class AsynchronousStrategy(ServerStrategy):
 
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         super().setup_algorithm(rows, exchange)
-        self.timeline, self.server._steps_are_rounds = self.new_timeline(), False
+        self.timeline = self.new_timeline()
 
     def start_round(self, rows: Tensor, buffers: Tensor, exchange: Exchange) -> None:
         """Restore each client's starting model, which may be stale."""
@@ -196,7 +197,7 @@ class AsynchronousStrategy(ServerStrategy):
         for moment in self.timeline.moments(self.round):
             self.moment = moment
             if (len(self.arrived) or (self._buffers_updates and moment.is_step)) and not moment.is_midway:
-                with self._step_check.watch(self.server, self.round):
+                with self._step_check.watch(self.server, self.round), Patch(self.server, "_steps_are_rounds", False):
                     self.server_step(messages)
             slots = self._slots()
             self.start[slots] = self.go_on(rows[slots]).to(self.start)

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, WeightedRandomSampler
 
-from lightning_fed._lightning import CombinedLoader, sized_len
+from lightning_fed._lightning import CombinedLoader, rank_zero_warn, sized_len
 from lightning_fed.data.client_loaders import minibatches
 
 CPU = torch.device("cpu")
@@ -122,6 +122,12 @@ def replaced(loader: DataLoader[Any], **attributes: Any) -> DataLoader[Any]:
 def rebatched(loader: Any, batch_size: int | None) -> Any:
     """A copy with another batch size, or the loader itself if it forms its minibatches in its own way."""
     if not (batch_size and type(loader) is DataLoader and is_map_style(loader) and loader.batch_size):
+        return loader
+    if loader.batch_size == 1 < batch_size:
+        rank_zero_warn(
+            f"A monitor's batch_size={batch_size} does not apply to clients' loaders of single samples, which may "
+            "differ in shape. To measure on more samples, increase its number of batches."
+        )
         return loader
     return replaced(loader, batch_size=batch_size, batch_sampler=BatchSampler(loader.sampler, batch_size, False))
 
