@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._python_dispatch import _disable_current_modes
 
 from lightning_fed._lightning import LightningModule, rank_zero_warn
 from lightning_fed._lightning.patches import Patch
@@ -64,7 +65,8 @@ class GrowingRows:
             return
         # All clients of a joint step need masks of the same layers. Substitutes are gone before the backward pass.
         if not (all(map(local.flags.is_hidden, names)) if local.has_context else self._has_substitutes()):
-            self._grow(names, {})
+            with _disable_current_modes():  # they watch the user's operations
+                self._grow(names, {})
             local.show_context()
 
     def _has_substitutes(self) -> bool:

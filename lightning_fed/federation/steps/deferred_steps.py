@@ -122,8 +122,7 @@ class UseGuard(TorchDispatchMode):
 
     def __init__(self, parameters: Sequence[Tensor], refuse: Callable[[Tensor], None]) -> None:
         super().__init__()
-        self._spans = [(each, each.data_ptr(), each.data_ptr() + each.nbytes) for each in parameters]
-        self._refuse = refuse
+        self._parameters, self._refuse = parameters, refuse
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = func.overloadpacket.__name__
@@ -137,6 +136,7 @@ class UseGuard(TorchDispatchMode):
         """The engine's own views of a whole row reach beyond any one parameter, and so pass."""
         first = tensor.data_ptr()
         last = first + tensor.element_size() * sum((size - 1) * by for size, by in zip(tensor.shape, tensor.stride()))
-        for parameter, start, stop in self._spans if tensor.numel() else ():
-            if start <= first and last < stop and tensor.device == parameter.device:
+        for parameter in self._parameters if tensor.numel() else ():
+            start = parameter.data_ptr()  # which changes when a layer is unfrozen
+            if start <= first and last < start + parameter.nbytes and tensor.device == parameter.device:
                 self._refuse(parameter)
