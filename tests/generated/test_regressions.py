@@ -29,6 +29,19 @@ NEW_CLIENT = {"strategy": "fedper", "new_clients": 1, "ramp": True}
 FINE_TUNED_TWICE = {"save": "shorter_fit", "personalize_every": "end", "ramp": True}
 COUNTS_STEPS = {"accumulate_grad_batches": 2, "teacher": True, "updates_teacher": True}
 PROGRAMS = {
+    "unfreezing between EControl's deferred steps": (
+        "runs",
+        {"strategy": "econtrol", "encoder": "unfrozen_later", "two_optimizers": "together", "thaws": True}
+        | {"precision": "bf16-true", "layer": "prelu"},
+    ),
+    "workers load the first cohort of a rule": (
+        "rewritten",
+        {"strategy": "fedavg", "participation": True, "scheduler": "one_cycle", "rewrite": "workers"},
+    ),
+    "a cohort rule waits for the optimizers": (
+        "resume",
+        {"strategy": "fedavg", "unequal": 38, "participation": True, "scheduler": "one_cycle", "reads_moments": True},
+    ),
     "EControl's model changes in every step, also with personal parameters": (
         "schedule",
         {"strategy": "econtrol", "own_parameters": "*head.bias", "accumulate_grad_batches": 3}

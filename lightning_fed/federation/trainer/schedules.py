@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from lightning_fed._lightning import Trainer, rank_zero_warn
+from lightning_fed._lightning.patches import Patch
 from lightning_fed.federation.checks.optimization_warnings import watch_steps
 from lightning_fed.federation.checks.schedule_warnings import watch_schedules
 from lightning_fed.federation.federation import Federation
@@ -23,10 +24,15 @@ def adapt_schedules(trainer: Trainer, fit: Fit) -> None:
     federation, loop = fit.federation, trainer.fit_loop.epoch_loop
     count = cache(lambda sampler, epochs: count_steps(federation, epochs))  # a reloaded loader has a new sampler
     is_sized = False
+    postponed: Any = None  # a fetcher that was given no steps
 
     def estimate(self: Trainer) -> int | float:
-        nonlocal is_sized
+        nonlocal is_sized, postponed
         is_sized = True
+        if federation.participation.looks and len(federation.turns) and self.fit_loop._combined_loader is None:
+            with Patch(federation.position, "turns", federation.turns[:0]):
+                self.fit_loop.setup_data()  # the rule would call training_step before the optimizers exist
+            postponed = self.fit_loop._data_fetcher
         steps: int | float = base.estimated_stepping_batches.fget(self)  # this also loads the training data
         if not len(federation.turns) and self.num_training_batches == float("inf"):
             self.fit_loop._combined_loader = None  # in `setup` it prefetched nothing, so the fit must load it again
@@ -37,6 +43,8 @@ def adapt_schedules(trainer: Trainer, fit: Fit) -> None:
 
     def start(on_run_start: Callable[[], None]) -> None:
         nonlocal is_sized
+        if postponed is not None and postponed is trainer.fit_loop._data_fetcher:
+            iter(postponed)
         on_run_start()
         by_user = is_sized
         watch_schedules(federation, trainer, lambda: is_sized, fit.patches)
