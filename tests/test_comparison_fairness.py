@@ -230,3 +230,19 @@ def test_runs_of_edited_code_are_reused_with_a_warning(started: list[str], monke
     assert len(started) == 1
     compare(BASE, **settings, overwrite=True)
     assert len(started) == 2
+
+
+@pytest.mark.parametrize("source", ["sites/a/?.xlsx", "sites/[ab]/1.xlsx", "sites/*", "sites/a/1.xlsx#May", "linked"])
+@pytest.mark.usefixtures("in_tmp_path")
+def test_inputs_are_found_as_the_readers_find_them(source: str) -> None:
+    run, file = Path("run"), Path("sites/a/1.xlsx")
+    for folder in (run, file.parent, Path("linked")):
+        folder.mkdir(parents=True)
+    Path("linked/a").symlink_to(file.parent.absolute())
+    file.write_text("one")
+    config = {"data": {"init_args": {"train": source, "columns": "*", "prompt": "why? " * 100}}}
+    run.joinpath("config.yaml").write_text(yaml.safe_dump(config))
+    inputs.record_inputs(run)
+    assert inputs.changed_inputs(run) == []
+    file.write_text("three")
+    assert inputs.changed_inputs(run) == [source.replace("linked", "linked/a")]

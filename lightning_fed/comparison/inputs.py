@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 import hashlib
 import os
 import re
@@ -15,6 +14,7 @@ from types import ModuleType
 from typing import Any, Literal
 
 from lightning_fed.compat.storage.records import read_record, write_record
+from lightning_fed.files.table_paths import matching_paths
 
 INPUTS = "inputs.json"
 # Larger inputs are compared by size and modification time instead of content.
@@ -44,8 +44,7 @@ def imported_files() -> Iterator[Path]:
 def changed_inputs(folder: Path, kind: Literal["files", "code"] = "files") -> list[str]:
     """The inputs that have changed since the run in a folder began."""
     stored = read_record(folder / INPUTS).get(kind, {}) if folder.joinpath(INPUTS).exists() else {}
-    present = [path for path in stored if os.path.exists(path) or matching_files(Path(path))]
-    return [path for path in present if fingerprint(Path(path)) != stored[path]]
+    return [path for path in stored if matching_paths(Path(path)) and fingerprint(Path(path)) != stored[path]]
 
 
 def input_paths(config: dict[str, Any], folder: Path) -> Iterator[Path]:
@@ -55,18 +54,21 @@ def input_paths(config: dict[str, Any], folder: Path) -> Iterator[Path]:
     is_download = data.get("class_path") == "lightning_fed.data.VisionDataModule"  # other datasets share its root
     data = {**data.get("init_args", {}), "root": None} if is_download else data
     parts = [config.get("model"), data, config.get("ckpt_path")]
+    of_data = {text for text in strings_in(data) if text.strip("*?/")}  # bare wildcards select columns or the like
+
+    def is_input(path: Path) -> bool:
+        place = path.resolve()
+        is_output = output.is_relative_to(place) or place.is_relative_to(output)
+        return not is_output and (os.path.isfile(path) or os.path.isdir(path))
+
     for text in dict.fromkeys(strings_in([*parts, trainer.get("strategy"), trainer.get("callbacks")])):
         path = Path(os.path.expanduser(text))
-        if text and (os.path.isfile(path) or os.path.isdir(path)):
-            place = path.resolve()
-            if not (output.is_relative_to(place) or place.is_relative_to(output)):
-                yield path
-        elif "*" in text and text in strings_in(data) and matching_files(path):
+        found = matching_paths(path) if text and (text in of_data or os.path.exists(path)) else []
+        if found and all(map(is_input, found)):
             yield path
-
-
-def matching_files(pattern: Path) -> list[Path]:
-    return [Path(each) for each in sorted(glob.glob(str(pattern), recursive=True)) if os.path.isfile(each)]
+            # A folder's fingerprint does not follow links to other folders, but the readers do.
+            below = (entry for each in found for entry in each.rglob("[!.]*"))
+            yield from (entry for entry in below if entry.is_symlink() and os.path.isdir(entry) and is_input(entry))
 
 
 def strings_in(setting: Any) -> Iterator[str]:
@@ -80,8 +82,8 @@ def strings_in(setting: Any) -> Iterator[str]:
 
 
 def fingerprint(path: Path) -> str:
-    """A hash of a file, or of the visible files in a folder and their names."""
-    found = [path] if path.is_file() else visible_files(path) if path.is_dir() else matching_files(path)
+    """A hash of a file, or of the visible files of a folder or pattern and their names."""
+    found = (file for each in matching_paths(path) for file in ([each] if each.is_file() else visible_files(each)))
     files = {file: file.stat() for file in found}
     is_small = sum(stat.st_size for stat in files.values()) <= MAX_HASHED_BYTES
     digest = hashlib.sha256()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import glob
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import unquote
@@ -25,10 +26,16 @@ def find_files(path: Path, where: str) -> list[Path]:
         return [path]
     if not glob.has_magic(str(path)):
         raise ValueError(f"{where} does not exist. Give the path of a CSV, Excel, Parquet or JSON Lines file.")
-    found = [each for each in map(Path, sorted(glob.glob(str(path), recursive=True))) if not _is_auxiliary(each)]
-    if not found:
+    if not (found := matching_paths(path)):
         raise ValueError(f"{where} matches no file. Check the pattern and the working directory.")
     return [*dict.fromkeys(file for each in found for file in find_files(each, where))]
+
+
+def matching_paths(path: Path) -> list[Path]:
+    """The files and folders that a path stands for: itself, the workbook of a sheet, or the matches of a pattern."""
+    if os.path.exists(file := split_sheet(path)[0]):
+        return [file]
+    return [each for each in map(Path, sorted(glob.glob(str(path), recursive=True))) if not _is_auxiliary(each)]
 
 
 def _is_auxiliary(path: Path) -> bool:
