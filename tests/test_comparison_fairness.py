@@ -246,3 +246,11 @@ def test_inputs_are_found_as_the_readers_find_them(source: str) -> None:
     assert inputs.changed_inputs(run) == []
     file.write_text("three")
     assert inputs.changed_inputs(run) == [source.replace("linked", "linked/a")]
+
+
+def test_stored_results_give_the_same_table(tmp_path: Path) -> None:
+    personal, common = histories([0.5], [0.4])
+    personal.columns["m/clients_std"] = np.array([0.2])
+    results = Results({"personal": [personal], "common": [common], "bad": histories([np.nan])}, "m", "max")
+    results.write(tmp_path)
+    assert Results.read(tmp_path).table() == results.table()

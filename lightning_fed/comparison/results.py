@@ -97,7 +97,12 @@ class Results:
         for row in read_rows(folder / NUMBERS):
             of_run = runs.setdefault(from_csv(row.pop("variant")), {}).setdefault(row.pop("run"), [])
             of_run.append({from_csv(name): value for name, value in row.items()})
-        histories = {variant: [*map(History.of_rows, of_variant.values())] for variant, of_variant in runs.items()}
+
+        def history(rows: list[dict[str, str]]) -> History:
+            names = [name for name in rows[0] if any(row[name] for row in rows)]  # empty columns are other runs'
+            return History.of_rows([{name: row[name] for name in names} for row in rows])
+
+        histories = {variant: [*map(history, of_variant.values())] for variant, of_variant in runs.items()}
         return cls(histories, **settings)
 
     def ends(self, variant: str) -> np.ndarray:
