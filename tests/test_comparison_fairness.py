@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from importlib import import_module
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -254,3 +255,10 @@ def test_stored_results_give_the_same_table(tmp_path: Path) -> None:
     results = Results({"personal": [personal], "common": [common], "bad": histories([np.nan])}, "m", "max")
     results.write(tmp_path)
     assert Results.read(tmp_path).table() == results.table()
+
+
+@pytest.mark.parametrize("steps", ["local_steps", "init_args.local_steps"])
+def test_a_strategys_name_and_options_combine_in_any_order(steps: str) -> None:
+    changes = {"strategy": "fedprox", "strategy.mu": 0.7, f"strategy.{steps}": 3}
+    for order in permutations(changes.items()):
+        assert nested(dict(order))["strategy"] == {"class_path": "fedprox", "init_args": {"mu": 0.7, "local_steps": 3}}

@@ -19,6 +19,7 @@ from lightning_fed.configuration.num_clients import share_num_clients
 from lightning_fed.configuration.strategy_names import strategy_config
 
 Config = dict[str, Any]
+CLASS_KEYS = ("class_path", "init_args", "dict_kwargs")
 
 BASELINES: dict[str, Config] = {
     "centralized": {"trainer": {"strategy": "auto", "devices": 1}},
@@ -131,12 +132,21 @@ def merged(one: Config, other: Config) -> Config:
         if isinstance(name, str) and name != "auto" and isinstance(options, dict) and "class_path" not in options:
             other = {**other, "strategy": {"class_path": name, "init_args": options.get("init_args", options)}}
             one = {**one, "strategy": None}
+    strategies = [each["strategy"] for each in (one, other) if isinstance(each.get("strategy"), dict)]
+    if len(strategies) == 2 and any(each.keys() & CLASS_KEYS for each in strategies):
+        one, other = ({**each, "strategy": with_init_args(each["strategy"])} for each in (one, other))
     both = {
         key: merged(one[key], other[key])
         for key in one.keys() & other.keys()
         if isinstance(one[key], dict) and isinstance(other[key], dict)
     }
     return {**one, **other, **both}
+
+
+def with_init_args(part: Config) -> Config:
+    """``{"mu": 1}`` as ``{"init_args": {"mu": 1}}``."""
+    options = {key: value for key, value in part.items() if key not in CLASS_KEYS}
+    return merged({key: part[key] for key in CLASS_KEYS if key in part}, {"init_args": options}) if options else part
 
 
 def config_of_run(config: Config, folder: Path, seed: int, budget: Mapping[str, float]) -> Config:
