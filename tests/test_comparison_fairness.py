@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import os
+import warnings
 from contextlib import suppress
 from importlib import import_module
 from itertools import permutations
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -262,3 +265,16 @@ def test_a_strategys_name_and_options_combine_in_any_order(steps: str) -> None:
     changes = {"strategy": "fedprox", "strategy.mu": 0.7, f"strategy.{steps}": 3}
     for order in permutations(changes.items()):
         assert nested(dict(order))["strategy"] == {"class_path": "fedprox", "init_args": {"mu": 0.7, "local_steps": 3}}
+
+
+def warnings_before_runs(base: dict[str, Any], variant: dict[str, Any], **settings: Any) -> str:
+    stop = patch("lightning_fed.comparison.comparison.variant_folders", side_effect=InterruptedError)
+    with stop, warnings.catch_warnings(record=True) as caught, pytest.raises(InterruptedError):
+        warnings.simplefilter("always")
+        compare([BASE, json.dumps(base)], {"A": variant}, **settings)
+    return " ".join(str(each.message) for each in caught if "'A'" in str(each.message))
+
+
+@pytest.mark.integration
+def test_a_base_that_resumes_a_checkpoint_warns() -> None:
+    assert "resume ckpt_path='earlier.ckpt'" in warnings_before_runs({"ckpt_path": "earlier.ckpt"}, {})

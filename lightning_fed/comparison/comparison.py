@@ -23,7 +23,7 @@ from lightning_fed.comparison.names import variant_folders
 from lightning_fed.comparison.record import MISFIT
 from lightning_fed.comparison.results import SETTINGS, History, Results, as_markdown
 from lightning_fed.comparison.runs import DONE, Run, failure_of, run_all
-from lightning_fed.comparison.variants import Variant, read_variant, warn_of_mixed_evaluation
+from lightning_fed.comparison.variants import Variant, read_variant, warn_of_checkpoint, warn_of_mixed_evaluation
 from lightning_fed.comparison.wandb_runs import wandb_loggers
 from lightning_fed.comparison.workers import Workers
 from lightning_fed.compat.storage.records import check_folder, mark_folder, read_record
@@ -98,6 +98,7 @@ def compare(
         for name, changed in changes.items()
     }
     warn_of_mixed_evaluation(candidates)
+    warn_of_checkpoint(candidates)
     folders = variant_folders(folder, changes)
     first = next(iter(candidates))
     if not any(folders[first].rglob(DONE)):  # else its results are checked

@@ -56,6 +56,15 @@ def warn_of_mixed_evaluation(variants: Mapping[str, Sequence[Variant]]) -> None:
         )
 
 
+def warn_of_checkpoint(variants: Mapping[str, Sequence[Variant]]) -> None:
+    """Warn if runs continue a checkpoint, as they do with the ``config.yaml`` of a resumed run."""
+    if names := [name for name, (first, *_) in variants.items() if first.config.get("ckpt_path") not in (None, "last")]:
+        rank_zero_warn(
+            f"All runs of {names} resume ckpt_path={variants[names[0]][0].config['ckpt_path']!r}, whose weights and "
+            "hyperparameters replace those of the seeds, the variants and the grid. To train anew, set ckpt_path: null."
+        )
+
+
 def check_end(name: str, config: Config, strategy: FederatedStrategy | None, budget: Mapping[str, float]) -> None:
     """Raise a ValueError unless the budget ends the run, or for a baseline or without a budget, the config."""
     limits, trainer = spendable(budget, strategy), config["trainer"]
