@@ -278,3 +278,22 @@ def warnings_before_runs(base: dict[str, Any], variant: dict[str, Any], **settin
 @pytest.mark.integration
 def test_a_base_that_resumes_a_checkpoint_warns() -> None:
     assert "resume ckpt_path='earlier.ckpt'" in warnings_before_runs({"ckpt_path": "earlier.ckpt"}, {})
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("options", "strategy", "grid", "words"),
+    [
+        ({"evaluate": "consensus"}, "ditto", {}, "evaluate='consensus' instead of 'personal'"),
+        ({"mu": 0.1}, "fedavg", {}, "mu=0.1 instead of 0"),
+        ({"local_steps": 3}, "FedAvgStrategy", {}, "'local_steps'"),
+        ({}, "scaffold", {"trainer.strategy.local_steps": [3]}, "not tuned over ['local_steps']"),
+        ({}, {"class_path": "scaffold"}, {"trainer.strategy.local_steps": [3]}, ""),
+        ({"local_steps": 3}, "ditto", {}, ""),
+        ({"mu": 0.5}, "fedprox", {}, ""),
+    ],
+)
+def test_unexpected_options_of_a_named_strategy_warn(options: Any, strategy: Any, grid: Any, words: str) -> None:
+    base = {"trainer": {"strategy": {"init_args": options}}}
+    text = warnings_before_runs(base, {"trainer.strategy": strategy}, grid=grid)
+    assert words in text and bool(text) == bool(words)

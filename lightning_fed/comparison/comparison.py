@@ -23,6 +23,7 @@ from lightning_fed.comparison.names import variant_folders
 from lightning_fed.comparison.record import MISFIT
 from lightning_fed.comparison.results import SETTINGS, History, Results, as_markdown
 from lightning_fed.comparison.runs import DONE, Run, failure_of, run_all
+from lightning_fed.comparison.strategy_options import warn_of_strategy_options
 from lightning_fed.comparison.variants import Variant, read_variant, warn_of_checkpoint, warn_of_mixed_evaluation
 from lightning_fed.comparison.wandb_runs import wandb_loggers
 from lightning_fed.comparison.workers import Workers
@@ -99,6 +100,8 @@ def compare(
     }
     warn_of_mixed_evaluation(candidates)
     warn_of_checkpoint(candidates)
+    at_first = {name: at_point(changed, points[name][0], grids[name]) for name, changed in changes.items()}
+    warn_of_strategy_options(files, at_first, candidates, grid or {})
     folders = variant_folders(folder, changes)
     first = next(iter(candidates))
     if not any(folders[first].rglob(DONE)):  # else its results are checked
