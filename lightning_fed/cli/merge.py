@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from pathlib import Path
 
 import torch
@@ -107,7 +108,7 @@ def _merge(options: argparse.Namespace) -> None:
     if judge is not None:
         print(f"{options.metric + ':':<13}{judge.measure(state):.4f}")
         new = judge.module.state_dict()  # BatchNorm's statistics
-        state.update({name: new.get(name, value).clone() for name, value in state.items()})
+        state.update({name: deepcopy(new.get(name, value)) for name, value in state.items()})
     elif any(name.endswith("running_var") for name in state):
         print(f"{'BatchNorm:':<13}statistics were averaged; pass --config to recompute them")
     for name, weight in weights.items():

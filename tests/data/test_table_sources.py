@@ -16,12 +16,13 @@ import torch
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from lightning_fed import AvailabilityTrace
-from lightning_fed.cli import FederatedCLI
+from lightning_fed.cli import FederatedCLI, merge
 from lightning_fed.data import ClientDataModule, labels_of
 from lightning_fed.data.labels import labels_in_batches
 from lightning_fed.files.columns import read_numbers
 from lightning_fed.files.numbers import NumberFormat
 from lightning_fed.files.table_formats import as_table
+from lightning_fed.modules import TabularModel
 from lightning_fed.partition import ByAttribute, ByColumn
 
 pytestmark = pytest.mark.usefixtures("in_tmp_path")
@@ -197,3 +198,15 @@ def test_a_data_module_that_was_pickled_without_table_options_validates():
     data = ClientDataModule(TensorDataset(torch.zeros(8, 3)), num_clients=2, client_eval_split=0.25)
     del data._validates_by_id, data._drop_missing, data.counts_clients
     assert len(data.val_dataloader().dataset) == 2
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:LightningCLI's args parameter")
+def test_the_clients_of_a_table_merge_with_validation_data():
+    rows = written("site,x,y\n" + "".join(f"{'ab'[k % 2]},{k / 7},{'pq'[k > 20]}\n" for k in range(40)))
+    options = f"--data.train={rows} --data.client_column=site --model.target=y --trainer.max_epochs=1"
+    FederatedCLI(["fit", "--config=table.yaml", "--trainer.callbacks=[]", *options.split()])
+    (checkpoint,) = Path("runs/table/version_0/checkpoints").glob("*.ckpt")
+    merge.main([f"--checkpoints={checkpoint}", "--config=runs/table/version_0/config.yaml", "--out=soup.ckpt"])
+    fitted, merged = (TabularModel.load_from_checkpoint(path).predict(rows) for path in (checkpoint, "soup.ckpt"))
+    pd.testing.assert_frame_equal(merged, fitted, atol=1e-5)
