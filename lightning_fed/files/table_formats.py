@@ -36,6 +36,11 @@ from lightning_fed.files.values import is_path_list
 from lightning_fed.files.workbooks import EXCEL_SUFFIXES, Cells, read_sheet, split_sheet
 
 LONG_ROW, LONG_ROWS = 800, 10  # the search for the header ends when rows of so many characters lead by so many
+SKIPPED_ROW = "a row that begins with # is skipped as a comment. If it is a sample, put another column first."
+JOINED_ROWS = (
+    "a field that begins with a quotation mark takes in the following rows. If the mark is part of the text, pass "
+    "pandas.read_table(path, quoting=csv.QUOTE_NONE) instead of the file."
+)
 Columns = dict[str, pa.ChunkedArray]
 
 
@@ -183,10 +188,15 @@ def read_parquet(path: Path, where: str) -> Table:
 def _read_csv(lines: Lines) -> Table:
     where = lines.where
     separator, header = _find_header(lines)
+    skipped, joined = [], []
 
     def is_data(row: Row) -> bool:
         if _is_comment(row):
+            if row.width >= len(header.fields) and _may_be_sample(row):
+                skipped.append(row.line)
             return False
+        if separator == "\t" and any(0 < each.count("\n") * (row.width - 1) == each.count("\t") for each in row.fields):
+            joined.append(row.line)
         check_width(row, header, where)
         if row.width < len(header.fields):
             raise ValueError(
@@ -196,6 +206,8 @@ def _read_csv(lines: Lines) -> Table:
         return True
 
     columns, numbers = read_columns(lines, separator, header, is_data)
+    _warn_of_lines(where, skipped, SKIPPED_ROW)
+    _warn_of_lines(where, joined, JOINED_ROWS)
     table = Table(_by_name(header.fields, columns, f"{where}, line {header.line}"), where, numbers, separator)
     first = columns[0][-1].as_py()
     if (
@@ -209,6 +221,15 @@ def _read_csv(lines: Lines) -> Table:
 def _is_comment(row: Row) -> bool:
     """A row that begins with an id such as ``#12`` is not one."""
     return row.is_comment and (len(row.fields) == 1 or row.fields[0].startswith("# "))
+
+
+def _may_be_sample(comment: Row) -> bool:
+    return len(comment.fields) > 1 or bool(comment.fields[0][1:2].strip())
+
+
+def _warn_of_lines(where: str, lines: Sequence[int], problem: str) -> None:
+    if lines:
+        rank_zero_warn(f"{where}, line {lines[0]}{f' and {len(lines) - 1} more' * (len(lines) > 1)}: {problem}")
 
 
 def _find_header(lines: Lines) -> tuple[str, Row]:

@@ -210,3 +210,21 @@ def test_the_clients_of_a_table_merge_with_validation_data():
     merge.main([f"--checkpoints={checkpoint}", "--config=runs/table/version_0/config.yaml", "--out=soup.ckpt"])
     fitted, merged = (TabularModel.load_from_checkpoint(path).predict(rows) for path in (checkpoint, "soup.ckpt"))
     pd.testing.assert_frame_equal(merged, fitted, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ('text,y\na,0\n"# Title\nbody",1\n# note\n#2,\nb,0\n', "line 3 and 1 more: a row that begins with #"),
+        ("text\na\n#tag of the day\nb\n", "line 3: a row that begins with #"),
+        ('text\ty\na\t0\n"b\t1\nc\t0\nd" e\t1\n', "line 3: a field that begins with a quotation mark"),
+    ],
+)
+def test_rows_that_may_be_lost_warn(text, words):
+    with pytest.warns(UserWarning, match=words):
+        assert len(as_table(written(text), "train")) == 2
+
+
+@pytest.mark.filterwarnings("error")
+def test_notes_and_quoted_line_breaks_do_not_warn():
+    assert len(as_table(written('text\ty\n"a\nb"\t0\n# note\t\n#note\nc\t1\n'), "train")) == 2
