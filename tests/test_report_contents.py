@@ -15,7 +15,7 @@ from lightning_fed.callbacks.federation.federation_summary import FederationSumm
 from lightning_fed.callbacks.figures import new_figure, save_figure
 from lightning_fed.comparison.names import variant_folders
 from lightning_fed.comparison.results import History, Results, as_latex, as_markdown
-from lightning_fed.report.plots import Line, curves
+from lightning_fed.report.plots import Line, curves, raster
 from lightning_fed.report.run_folder import RunFolder
 from lightning_fed.report.run_page import client_bars, client_table, federation_sections, results
 
@@ -118,3 +118,9 @@ def test_validation_results_are_listed_by_client_id() -> None:
     clients, crossed, *_ = federation_sections(summary)
     assert clients.table[-1] == ["Bern", "held out", "0.5"]
     assert crossed.plots[0].numbers == [["model of client", "Rome"], ["Oslo", "0.25"], ["Rome", "0.75"]]
+
+
+@pytest.mark.parametrize(("per_column", "unit"), [(1, "rounds"), (3, "spans of 3 rounds")])
+def test_activity_is_counted_in_the_unit_of_its_columns(per_column: int, unit: str) -> None:
+    plot = raster("Activity", np.array([[1, 0, 1]]), ["trained"], per_column, "round", "client")
+    assert plot.numbers == [["client", f"trained, {unit}"], ["0", "2"]]

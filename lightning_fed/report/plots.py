@@ -200,7 +200,8 @@ def raster(
     figure.update_xaxes(showgrid=False).update_yaxes(showgrid=False, autorange="reversed", **ticks_of(ids))
     clients = zip(ids or map(str, range(len(seen))), seen)
     rows = [[client, *(str((row == number).sum()) for number in used)] for client, row in clients]
-    head = [y, *(f"{names[number - 1]}, {x}s" for number in used)]
+    unit = f"{x}s" if per_column == 1 else f"spans of {per_column} {x}s"
+    head = [y, *(f"{names[number - 1]}, {unit}" for number in used)]
     return Plot(title, figure, [head, *(rows[place] for place in spread(len(rows), MOST_ROWS))])
 
 
