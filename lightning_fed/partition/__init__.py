@@ -90,7 +90,8 @@ class Dirichlet(Partitioner):
 
     The default draws *per class over clients*: the samples of class k are cut in proportions ``p_k ~ Dir(alpha 1_N)``
     (Yurochkin et al. 2019; Li et al. 2022), so clients differ in size too, and every sample is used. The whole
-    partition is drawn again until every client has ``min_samples``.
+    partition is drawn again until every client has ``min_samples``. The cuts are rounded down, as in the code of
+    Yurochkin et al., so the last client gets at least one sample of nearly every class.
 
     ``capped=True`` is the split of NIID-Bench and PFLlib: classes are cut in the order of their labels, and a client
     that already has its even share of all samples gets nothing of the later ones. Clients then have more similar sizes
