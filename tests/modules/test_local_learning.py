@@ -301,3 +301,14 @@ def test_auxiliary_networks_may_stay_with_their_clients() -> None:
     of_network = sum(parameter.numel() for parameter in trained.model.parameters())
     of_all = sum(parameter.numel() for parameter in trained.parameters())
     assert sent[0] > sent[1] and sent[0] - sent[1] == 2 * 3 * 4 * (of_all - of_network)
+
+
+def test_the_slow_copy_follows_in_bfloat16() -> None:
+    layers = nn.Sequential(nn.Flatten(), nn.Linear(64, 2), nn.Linear(2, 10))
+    nn.init.ones_(layers[2].weight)
+    trained = LocalLearning(model=layers, auxiliary="momentum", input_shape=(1, 8, 8), lr=0.0)
+    nn.init.constant_(layers[2].weight, 1.5)
+    fit(trained, epochs=10, precision="bf16-true")
+    slow = trained.auxiliary[0].slow
+    assert float(slow.weight.mean()) == pytest.approx(1.5 - 0.5 * 0.995**40, abs=0.015)
+    assert torch.equal(slow.bias, layers[2].bias)

@@ -54,10 +54,23 @@ class MomentumAuxiliary(nn.Module):
         return self.classifier(self.trained(h) + self.slow(h))
 
     @torch.no_grad()
-    def follow(self, following: nn.Module) -> None:
+    def follow(self, following: nn.Module, step: int = 0) -> None:
         """Let the slow copy come nearer to the next block; its buffers are its own."""
         for slow, fast in zip(self.slow.parameters(), following.parameters()):
-            slow.lerp_(fast, 1 - self.momentum)
+            if slow.dtype in (torch.float16, torch.bfloat16):
+                slow.copy_(dithered(slow.float().lerp(fast.float(), 1 - self.momentum), slow.dtype, step))
+            else:
+                slow.lerp_(fast, 1 - self.momentum)
+
+
+def dithered(values: Tensor, dtype: torch.dtype, step: int) -> Tensor:
+    """Round to ``dtype`` without bias over steps; rounding to the nearest value would drop small updates.
+
+    The thresholds are multiples of the golden ratio: evenly spread, and equal on all ranks and after resuming.
+    """
+    limits = torch.finfo(dtype)
+    spacing = limits.eps * values.abs().clamp(min=max(limits.tiny, 1e-30)).log2().floor().exp2()
+    return (values / spacing + step * (1 + 5**0.5) / 2 % 1).floor() * spacing
 
 
 def auxiliary_networks(

@@ -131,4 +131,4 @@ class LocalLearning(ImageClassifier):
         """Let MAN's slow copies follow their blocks: before each optimizer step, as the authors do."""
         for auxiliary, name in zip(self.auxiliary, self.block_names[1:]):
             assert isinstance(auxiliary, MomentumAuxiliary)
-            auxiliary.follow(self.model.get_submodule(name))
+            auxiliary.follow(self.model.get_submodule(name), self.global_step)
