@@ -15,6 +15,7 @@ import torch.nn.functional as F
 from federations import silent_trainer
 from lightning.fabric.utilities.exceptions import MisconfigurationException
 from lightning.pytorch import seed_everything
+from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -312,3 +313,12 @@ def test_the_slow_copy_follows_in_bfloat16() -> None:
     slow = trained.auxiliary[0].slow
     assert float(slow.weight.mean()) == pytest.approx(1.5 - 0.5 * 0.995**40, abs=0.015)
     assert torch.equal(slow.bias, layers[2].bias)
+
+
+@pytest.mark.parametrize("step", [2, 4])
+def test_resuming_from_a_step_keeps_the_decay(step: int, tmp_path: Path) -> None:
+    settings: Any = {"backward_each": True, "lr_decay_per_epoch": 0.5}
+    saver = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2, save_top_k=-1)
+    fit(module("pool", **settings), epochs=1, enable_checkpointing=True, callbacks=[saver])
+    trainer = fit(module("pool", **settings), ckpt_path=tmp_path / f"step={step}.ckpt")
+    assert trainer.optimizers[0].param_groups[0]["lr"] == LR / 4

@@ -95,6 +95,10 @@ class LocalLearning(ImageClassifier):
                 "backward_each=True under DDP is not supported, because DDP expects one backward pass per step: set "
                 "backward_each=False, or use one device."
             )
+        # A run that resumes from an epoch's last batch skips that epoch's end.
+        scheduler = self.lr_schedulers() if self.trainer.ckpt_path and not self.automatic_optimization else None
+        if isinstance(scheduler, LRScheduler) and scheduler.last_epoch == self.current_epoch - 1:
+            scheduler.step()
 
     def training_step(self, batch: Batch, batch_idx: int) -> Tensor | None:  # type: ignore[override]
         images, labels = batch
