@@ -96,8 +96,17 @@ def test_f_distill_warns_if_a_batch_is_too_small_for_its_ratios():
 def test_the_warm_up_of_f_distill_ends_although_clients_are_sampled_rarely():
     module = FDistill(DiffusionTraining(unet_config()), ratio={"warmup": 2}, student_every=2)
     strategy = FedAvgStrategy(num_clients=24, cohort_size=1, local_steps=2, seed=0)
-    silent_trainer(strategy, max_epochs=3).fit(module, batches(96))
+    with pytest.warns(UserWarning, match="normalized over"):
+        silent_trainer(strategy, max_epochs=3).fit(module, batches(96))
     assert (module.ratio.bin_means != 1).any()
+
+
+def test_f_distill_warns_of_a_small_batch_after_resuming(tmp_path):
+    first, resumed = (FDistill(DiffusionTraining(unet_config()), student_every=2) for _ in range(2))
+    (trainer := silent_trainer("auto", max_steps=2)).fit(first, batches())
+    trainer.save_checkpoint(tmp_path / "last.ckpt")
+    with pytest.warns(UserWarning, match="normalized over 4 samples"):
+        silent_trainer("auto", max_steps=3).fit(resumed, batches(), ckpt_path=tmp_path / "last.ckpt")
 
 
 def test_consistency_training_warns_of_bfloat16():

@@ -163,6 +163,7 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
 
     teacher: EDMDenoiser
     discriminator: nn.Module
+    _has_checked_batch = False
 
     def __init__(
         self,
@@ -311,7 +312,8 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
             ratio = self.ratio.clipped(logits)
             scale = ratio.new_ones(())
         else:
-            if self.steps_done == self.ratio_warmup:
+            if not self._has_checked_batch:
+                self._has_checked_batch = True
                 self.ratio._warn_of_small_batch(int(self.sum_over_replicas(torch.tensor(len(x), device=x.device))))
             positions = karras_positions(sigma, self.sigma_min, self.sigma_max)
             ratio = self.ratio(logits, positions, self.sum_over_replicas)
@@ -361,6 +363,7 @@ class FDistill(HoldsFrozen, FewStepGenerator, AlternatingTraining):
 
     def setup(self, stage: str) -> None:
         super().setup(stage)
+        self._has_checked_batch = False
         if stage == "fit" and self._teacher_to_load is not None:
             bring_back(self.teacher, self._teacher_to_load)
             self._teacher_to_load = None
