@@ -136,7 +136,7 @@ class ConsistencyTraining(TaughtGenerator):
         if self.teacher is None and self.trainer.precision.startswith("bf16"):
             rank_zero_warn(
                 "The loss is a difference of two close outputs, which bfloat16 can distort on fine discretizations. "
-                "If late training degrades, use precision='32-true'."
+                "If late training degrades, use precision='32-true', or '16-mixed' on a GPU."
             )
         self._planned_steps = self._plan()
 
