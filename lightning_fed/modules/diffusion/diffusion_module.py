@@ -316,6 +316,9 @@ class DiffusionModule(LightningModule):
             )
         if num_classes is not None:
             self._check_labels(told, len(images), num_classes)
+        is_half = images.dtype in (torch.float16, torch.bfloat16)
+        if is_half and any(weight.dtype == torch.float32 for weight in self.denoiser.parameters()):
+            images = images.float()  # noise and its levels take this type, and would overflow or be rounded
         if not self._has_looked:
             self._has_looked = True
             self._look(images)

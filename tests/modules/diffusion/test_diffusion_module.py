@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import FederatedDataset
-from lightning_fed.modules.diffusion import DiffusionModule, DiffusionTraining, EDMDenoiser, load_denoiser
+from lightning_fed.modules.diffusion import DiffusionModule, DiffusionTraining, EDMDenoiser, FDistill, load_denoiser
 from lightning_fed.modules.diffusion.diffusion_module import CLASS_KEY
 
 
@@ -336,3 +336,15 @@ def test_a_module_of_a_denoiser_object() -> None:
     denoiser = module_of().denoiser
     assert DiffusionTraining(denoiser).denoiser.network is denoiser.network
     assert isinstance(DiffusionTraining(denoiser).denoiser, EDMDenoiser)
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_data_stored_in_half_precision_train_as_in_float32(dtype: torch.dtype) -> None:
+    def trained(data: torch.Tensor) -> dict[str, torch.Tensor]:
+        torch.manual_seed(0)
+        student = FDistill(DiffusionTraining(unet_config(), parametrisation="flow"), divergence="reverse_kl")
+        silent_trainer("auto", max_steps=2).fit(student, DataLoader(data, 2))
+        return student.state_dict()
+
+    stored = torch.linspace(-1, 1, 256).view(4, 1, 8, 8).to(dtype)
+    torch.testing.assert_close(trained(stored), trained(stored.float()), rtol=0, atol=0)
