@@ -5,6 +5,8 @@ Shapes: B = samples, C, H, W = channels, height and width of an image, c, h, w =
 
 from __future__ import annotations
 
+import copy
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -38,8 +40,7 @@ def encode_images(autoencoder: AutoencoderKL, images: Tensor) -> Tensor:
         ValueError: if the autoencoder has no ``scaling_factor``.
     """
     scale, shift = (value.to(images) for value in _scale_and_shift(autoencoder))
-    weights: Any = next(autoencoder.parameters())
-    return (autoencoder.encode(images.to(weights)).latent_dist.sample().to(images) - shift) * scale
+    return (_run(autoencoder, lambda model, x: model.encode(x).latent_dist.sample(), images) - shift) * scale
 
 
 @torch.no_grad()
@@ -50,8 +51,16 @@ def decode_latents(autoencoder: AutoencoderKL, latents: Tensor) -> Tensor:
         ValueError: as :func:`encode_images`.
     """
     scale, shift = (value.to(latents) for value in _scale_and_shift(autoencoder))
-    weights: Any = next(autoencoder.parameters())
-    return autoencoder.decode((latents / scale + shift).to(weights)).sample.to(latents)
+    return _run(autoencoder, lambda model, z: model.decode(z).sample, latents / scale + shift)
+
+
+def _run(autoencoder: Any, call: Callable[[Any, Tensor], Tensor], values: Tensor) -> Tensor:
+    """Run an autoencoder in its own precision, and again in float32 if it overflows in float16, as SDXL's does."""
+    weights = next(autoencoder.parameters())
+    found = call(autoencoder, values.to(weights))
+    if weights.dtype == torch.float16 and not found.isfinite().all():
+        found = call(copy.deepcopy(autoencoder).float(), values.to(weights.device, torch.float32))
+    return found.to(values)
 
 
 def _scale_and_shift(autoencoder: AutoencoderKL) -> tuple[Tensor, Tensor]:

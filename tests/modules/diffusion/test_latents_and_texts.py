@@ -348,3 +348,14 @@ def test_pipelines_that_could_not_draw_the_same(tmp_path: Path) -> None:
         module.to_pipeline(base=small_pipelines.stable_diffusion())
     with pytest.raises(ValueError, match=r"base='.*' cannot be loaded as a pipeline"):
         module.to_pipeline(base=tmp_path)
+
+
+def test_an_autoencoder_that_overflows_in_float16_runs_in_float32() -> None:
+    torch.manual_seed(0)
+    model = diffusers.AutoencoderKL(block_out_channels=(8,), norm_num_groups=4).half()
+    for part in (model.encoder, model.decoder):
+        part.conv_in.weight.data.sign_().mul_(60_000)
+    encoded = encode_images(model, torch.rand(2, 3, 8, 8))
+    decoded = decode_latents(model, encoded)
+    assert model.dtype == torch.float16
+    torch.testing.assert_close(decoded, decode_latents(model.float(), encoded))
