@@ -9,6 +9,7 @@ import diffusers
 import peft
 import pytest
 import torch
+from diffusers.utils import set_weights_and_activate_adapters
 from federations import silent_trainer
 from safetensors.torch import load_file
 from small_denoisers import batches, unet_config
@@ -143,3 +144,14 @@ def test_what_cannot_be_kept_or_saved_is_refused(tmp_path: Path) -> None:
     several = peft.inject_adapter_in_model(peft.LoraConfig(target_modules=LAYERS), adapted(), "second")
     with pytest.raises(ValueError, match=r"has the adapters \['default', 'second'\], but only one can be trained"):
         DiffusionTraining(several)
+
+
+def test_a_checkpoint_keeps_the_weight_of_an_adapter(tmp_path: Path) -> None:
+    network = load_denoiser(unet_config()).network
+    peft.inject_adapter_in_model(peft.LoraConfig(r=2, target_modules=["conv1"], init_lora_weights=False), network)
+    set_weights_and_activate_adapters(network, ["default"], [0.5])
+    module = DiffusionTraining(network, sampling_steps=1)
+    (trainer := silent_trainer("auto", max_steps=1)).fit(module, batches())
+    trainer.save_checkpoint(path := tmp_path / "last.ckpt")
+    for loaded in (DiffusionTraining.load_from_checkpoint(path), DiffusionTraining(str(path), sampling_steps=1)):
+        torch.testing.assert_close(loaded.sample(2, seed=0), module.sample(2, seed=0))

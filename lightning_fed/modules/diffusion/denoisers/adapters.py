@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import json
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from lightning_fed.modules.diffusion.denoisers.sharding import check_not_sharded
 
 # Of a network's configuration, beside what diffusers has there.
 ADAPTER_KEY = "_adapter"
+SCALES_KEY = "_scales"  # in an adapter's setting, if it has been given another weight than 1
 LOADED_BY_DIFFUSERS = {"LORA", "LOKR"}  # from a file of an adapter alone
 
 
@@ -56,7 +58,21 @@ def adapter_setting(network: nn.Module) -> dict[str, Any]:
             "others first."
         )
     # Sets and enumerations, of which checkpoints that load safely know nothing.
-    return {name: json.loads(json.dumps(config.to_dict(), default=sorted)) for name, config in adapters.items()}
+    setting = {name: json.loads(json.dumps(config.to_dict(), default=sorted)) for name, config in adapters.items()}
+    for name, config in setting.items():
+        if scales := changed_scales(network, name, 0.5 if config.get("use_rslora") else 1.0):
+            config[SCALES_KEY] = scales
+    return setting
+
+
+def changed_scales(network: Any, name: str, power: float) -> dict[str, float]:
+    """By layer, the scales of a LoRA adapter that are not ``alpha / r^power``, as after ``set_adapters``."""
+    return {
+        path: float(layer.scaling[name])
+        for path, layer in network.named_modules()
+        if name in getattr(layer, "lora_alpha", ())
+        and not math.isclose(layer.scaling[name], layer.lora_alpha[name] / layer.r[name] ** power)
+    }
 
 
 def plain_adapter(setting: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -81,7 +97,11 @@ def add_adapter(network: nn.Module, setting: Mapping[str, Any]) -> None:
     except ImportError as error:
         raise ValueError("the network was trained with an adapter: install peft to load it.") from error
     for name, config in setting.items():
-        peft.inject_adapter_in_model(peft.PeftConfig.from_peft_type(**config), network, name)
+        arguments = {key: value for key, value in config.items() if key != SCALES_KEY}
+        peft.inject_adapter_in_model(peft.PeftConfig.from_peft_type(**arguments), network, name)
+        for path, scale in config.get(SCALES_KEY, {}).items():
+            layer: Any = network.get_submodule(path)
+            layer.scaling[name] = scale
 
 
 def save_adapter(network: nn.Module, folder: str | Path) -> None:
