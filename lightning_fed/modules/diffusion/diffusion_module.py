@@ -25,6 +25,7 @@ from lightning_fed.modules.diffusion.denoisers.adapters import (
     adapter_setting,
     plain_adapter,
     save_adapter,
+    warn_of_other_weights,
 )
 from lightning_fed.modules.diffusion.denoisers.conditions import Condition, check_text
 from lightning_fed.modules.diffusion.denoisers.denoiser import ONE_STEP_KEY, EDMDenoiser, remember_in
@@ -294,6 +295,7 @@ class DiffusionModule(LightningModule):
         """
         check_not_sharded(self, "save_lora_adapter")
         save_adapter((self.generator if average else self.denoiser).network, folder)
+        warn_of_other_weights(self.denoiser.network)
 
     # ----------------------------------------------------------------------------------------------------- training
 

@@ -155,3 +155,13 @@ def test_a_checkpoint_keeps_the_weight_of_an_adapter(tmp_path: Path) -> None:
     trainer.save_checkpoint(path := tmp_path / "last.ckpt")
     for loaded in (DiffusionTraining.load_from_checkpoint(path), DiffusionTraining(str(path), sampling_steps=1)):
         torch.testing.assert_close(loaded.sample(2, seed=0), module.sample(2, seed=0))
+
+
+@pytest.mark.filterwarnings("error:Weights outside")
+def test_trained_weights_that_an_adapters_file_lacks_are_named(tmp_path: Path) -> None:
+    network = load_denoiser(unet_config()).network
+    peft.inject_adapter_in_model(peft.LoraConfig(r=2, target_modules=["conv1"]), network)
+    DiffusionTraining(network).save_lora_adapter(tmp_path)
+    network.conv_out.requires_grad_(True)
+    with pytest.warns(UserWarning, match="such as conv_out"):
+        DiffusionTraining(network).save_lora_adapter(tmp_path)

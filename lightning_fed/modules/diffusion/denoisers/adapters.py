@@ -17,6 +17,7 @@ from safetensors.torch import load, save_file
 from torch import nn
 from torch._dynamo import OptimizedModule
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.modules.diffusion.denoisers.sharding import check_not_sharded
 
 # Of a network's configuration, beside what diffusers has there.
@@ -129,6 +130,22 @@ def save_adapter(network: nn.Module, folder: str | Path) -> None:
     PeftAdapterMixin.save_lora_adapter(network, folder, adapter_name=names[0])
     if isinstance(network, PeftAdapterMixin):
         name_part(Path(folder, LORA_WEIGHT_NAME_SAFE), "unet" if "UNet" in type(network).__name__ else "transformer")
+
+
+def warn_of_other_weights(network: nn.Module) -> None:
+    """Warn of trained weights that loading the adapter's file would not restore."""
+    from diffusers.loaders.peft import PeftAdapterMixin
+
+    restored = ["lora_", "lokr_"]
+    if not isinstance(network, PeftAdapterMixin):  # peft loads the file, and reads more of it than diffusers
+        (config,) = adapter_setting(network).values()
+        restored += ["modules_to_save"] if config.get("bias", "none") == "none" else ["modules_to_save", "bias"]
+    trained = [name for name, weight in network.named_parameters() if weight.requires_grad]
+    if others := [name for name in trained if not any(part in name for part in restored)]:
+        rank_zero_warn(
+            f"Weights outside the adapter are trained, such as {others[0]}, and diffusers cannot restore them from "
+            "its file. Use save_pretrained."
+        )
 
 
 def name_part(file: Path, part: str) -> None:
