@@ -17,7 +17,14 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_fed import FedAvgStrategy
 from lightning_fed.data import FederatedDataset
-from lightning_fed.modules.diffusion import DiffusionModule, DiffusionTraining, EDMDenoiser, FDistill, load_denoiser
+from lightning_fed.modules.diffusion import (
+    ConsistencyTraining,
+    DiffusionModule,
+    DiffusionTraining,
+    EDMDenoiser,
+    FDistill,
+    load_denoiser,
+)
 from lightning_fed.modules.diffusion.diffusion_module import CLASS_KEY
 
 
@@ -348,3 +355,10 @@ def test_data_stored_in_half_precision_train_as_in_float32(dtype: torch.dtype) -
 
     stored = torch.linspace(-1, 1, 256).view(4, 1, 8, 8).to(dtype)
     torch.testing.assert_close(trained(stored), trained(stored.float()), rtol=0, atol=0)
+
+
+def test_the_average_of_a_new_student_does_not_sample_the_null_class() -> None:
+    config = unet_config(num_class_embeds=3)
+    student = ConsistencyTraining(config, DiffusionTraining(config, label_dropout=0.1))
+    student.average.update_parameters(student.denoiser)
+    assert torch.equal(student.sample(4, seed=0), student.sample(4, [0, 1, 0, 1], seed=0))

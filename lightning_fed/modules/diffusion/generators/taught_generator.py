@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from torch import nn
 
@@ -131,6 +131,8 @@ class TaughtGenerator(HoldsFrozen, FewStepGenerator):
 
     def _hold_teacher(self, teacher: EDMDenoiser) -> None:
         check_like_teacher("network", self.denoiser, teacher)
+        if self.average is not None:  # which must learn of the teacher's null class too
+            check_like_teacher("network", cast(EDMDenoiser, self.average.module), teacher)
         self.hold_frozen("teacher", guided_teacher(teacher, self.guidance))
 
 
