@@ -196,6 +196,11 @@ def network_setting(denoiser: EDMDenoiser) -> dict[str, Any] | None:
 def _network_and_settings(source: Any, setting: str) -> tuple[nn.Module, dict[str, Any]]:
     """The network, and what is known of the noise that it was trained with."""
     if isinstance(source, DiffusionModule):
+        if setting == "teacher" and source.denoiser.augmented_dimensions and not source.generator.augmented_dimensions:
+            rank_zero_warn(
+                "The teacher was trained with augmented_dimensions, but distillation uses Gaussian noise. Train a "
+                "teacher without augmented_dimensions."
+            )
         source = source.generator.copy(boundary=False)
     if isinstance(source, EDMDenoiser):
         return source.network, {name: source.settings[name] for name in DEFAULTS}

@@ -362,3 +362,10 @@ def test_the_average_of_a_new_student_does_not_sample_the_null_class() -> None:
     student = ConsistencyTraining(config, DiffusionTraining(config, label_dropout=0.1))
     student.average.update_parameters(student.denoiser)
     assert torch.equal(student.sample(4, seed=0), student.sample(4, [0, 1, 0, 1], seed=0))
+
+
+def test_an_averaged_teacher_of_heavy_tailed_noise_warns() -> None:
+    teacher = DiffusionTraining(unet_config(), augmented_dimensions=8)
+    teacher.average.update_parameters(teacher.denoiser)
+    with pytest.warns(UserWarning, match="distillation uses Gaussian noise"):
+        FDistill(teacher)
