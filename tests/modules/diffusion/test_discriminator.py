@@ -87,3 +87,14 @@ def test_bad_input() -> None:
         FeatureDiscriminator(Idle(), ["used"])
     with pytest.raises(ValueError, match="does not use all of them"):
         FeatureDiscriminator(Idle(), ["used", "unused"], (1, 4, 4))
+
+
+@pytest.mark.filterwarnings("error:The discriminator reads")
+def test_a_block_that_returns_text_tokens_warns() -> None:
+    widths = dict.fromkeys(["joint_attention_dim", "caption_projection_dim", "pooled_projection_dim"], 8)
+    sizes = {"sample_size": 8, "num_layers": 2, "attention_head_dim": 4, "num_attention_heads": 2}
+    joint = load_denoiser({"_class_name": "SD3Transformer2DModel", **widths, **sizes})
+    with pytest.warns(UserWarning, match="reads the text tokens"):
+        FeatureDiscriminator(joint, ["transformer_blocks.0"])
+    advised = FeatureDiscriminator(joint, ["norm_out", "transformer_blocks.0.norm2"])
+    assert [found.shape[1] for found in advised._try((16, 8, 8))] == [16, 16]

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.nn.functional import softplus
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed._lightning.patches import Patch
 from lightning_fed.checks import check_counts, check_kinds, check_names, given
 from lightning_fed.fsdp import sharded_parts
@@ -24,6 +25,8 @@ from lightning_fed.modules.diffusion.denoisers.denoiser import EDMDenoiser
 LAST_SIDE = 4
 # In a group of GroupNorm, which on a 1 x 1 map normalises over these alone.
 CHANNELS_PER_GROUP = 16
+# Blocks of SD3 and Flux, which return the tokens of the text before those of the image.
+TEXT_FIRST = ("JointTransformerBlock", "FluxTransformerBlock", "FluxSingleTransformerBlock")
 
 
 class _AllSeen(Exception):
@@ -94,6 +97,11 @@ class FeatureDiscriminator(nn.Module):
         # Past nn.Module.__setattr__, which would register it.
         self.__dict__["denoiser"] = denoiser
         self.__dict__["read"] = [submodule(denoiser, layer) for layer in self.layers]
+        if of_text := [name for name, layer in zip(self.layers, self.read) if type(layer).__name__ in TEXT_FIRST]:
+            rank_zero_warn(
+                f"The discriminator reads the text tokens of {of_text}, not the image tokens. Name a layer with "
+                "image tokens, such as 'norm_out' or 'transformer_blocks.0.norm2'."
+            )
         known = getattr(denoiser, "sample_shape", None)
         if None not in (shape, known) and tuple(shape) != known:  # type: ignore[arg-type]
             raise ValueError(f"shape={shape}, but the teacher's network is for images {known}: leave it out.")
