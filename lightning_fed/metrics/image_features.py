@@ -130,7 +130,7 @@ class TimmFeatures(nn.Module):
 
     def forward(self, images: Tensor) -> Tensor:
         large = nn.functional.interpolate(images.float(), self.size, mode="bicubic", antialias=True).clamp(0, 1)
-        features: Tensor = self.network((large - self.mean) / self.std)
+        features: Tensor = self.network.eval()((large - self.mean) / self.std)
         return features
 
 

@@ -394,3 +394,9 @@ def test_two_ranks_with_uneven_batches_measure_what_one_does() -> None:
     for found in run_ranks(2, over_ranks):
         for one, both in zip(alone, found):
             assert both == pytest.approx(one, rel=1e-9)
+
+
+def test_timm_features_ignore_training_mode() -> None:
+    extractor, pictures = TimmFeatures("test_resnet", pretrained=False), torch.rand(2, 3, 8, 8)
+    expected = extractor(pictures)
+    assert torch.equal(extractor.train()(pictures), expected)
