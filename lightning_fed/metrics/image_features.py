@@ -124,9 +124,11 @@ class TimmFeatures(nn.Module):
             raise ValueError(f"name={name!r} is not a timm model: use a name from timm.list_models().")
         self.network = timm.create_model(name, pretrained, num_classes=0).requires_grad_(False).eval()
         known = timm.data.resolve_model_data_config(self.network)
-        self.num_features, self.size = int(self.network.num_features), known["input_size"][1:]
+        self.size = known["input_size"][1:]
         for statistic in ("mean", "std"):
             self.register_buffer(statistic, torch.tensor(known[statistic]).view(-1, 1, 1), persistent=False)
+        # timm's num_features is the width before the hidden layer that some heads have.
+        self.num_features = int(self(torch.zeros(1, *known["input_size"])).shape[1])
 
     def forward(self, images: Tensor) -> Tensor:
         large = nn.functional.interpolate(images.float(), self.size, mode="bicubic", antialias=True).clamp(0, 1)

@@ -400,3 +400,7 @@ def test_timm_features_ignore_training_mode() -> None:
     extractor, pictures = TimmFeatures("test_resnet", pretrained=False), torch.rand(2, 3, 8, 8)
     expected = extractor(pictures)
     assert torch.equal(extractor.train()(pictures), expected)
+
+
+def test_timm_features_count_the_hidden_layer_of_a_head() -> None:
+    assert TimmFeatures("mobilenetv3_small_050", pretrained=False).num_features == 1024
