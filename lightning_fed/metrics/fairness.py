@@ -49,7 +49,7 @@ class FairnessDecomposition(Float64Sums):
             predictions: classes, int64 ``[B]``.
             clients: client of each sample, int64 ``[B]``.
         """
-        cells = torch.zeros_like(groups)
+        cells = torch.zeros_like(groups, dtype=torch.int64)
         for name, values, count in zip(
             ("groups", "predictions", "clients"), (groups, predictions, clients), self.shape
         ):

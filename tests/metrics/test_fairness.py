@@ -65,3 +65,8 @@ def test_values_out_of_range_are_refused() -> None:
         metric.update(2 * ones, ones, ones)
     with pytest.raises(ValueError, match=r"predictions must be integers in 0 \.\. 2"):
         metric.update(ones, ones.float(), ones)
+
+
+def test_small_integer_types_do_not_overflow() -> None:
+    index = torch.arange(200, dtype=torch.uint8)
+    assert float(FairnessDecomposition(2, 2, 100)(index % 2, index % 2, index // 2)["global"]) == pytest.approx(1)
