@@ -66,7 +66,7 @@ class ModeCoverage(GeneratorMetric, Float64Sums):
     * ``coverage``: the fraction of modes that are covered;
     * ``total_variation``: ``sum_m |share of generated samples - expected share| / 2`` over the modes, where samples in
       no mode count as generated: 0 if every mode has its expected share;
-    * ``inside``: fraction of generated samples that are in a mode; always 1 with a classifier.
+    * ``inside``: fraction of generated samples that are in a mode; 1 with a classifier, unless logits are NaN.
 
     The state takes ``16 M`` bytes; samples are not stored.
 
@@ -111,7 +111,8 @@ class ModeCoverage(GeneratorMetric, Float64Sums):
             real: whether they are real, or generated.
         """
         found = self.assign.eval()(samples)
-        modes = found.argmax(dim=1) if found.is_floating_point() and found.ndim == 2 else found
+        are_logits = found.is_floating_point() and found.ndim == 2
+        modes = found.argmax(dim=1).masked_fill(found.isnan().any(dim=1), -1) if are_logits else found
         if modes.shape != (len(samples),) or modes.is_floating_point():
             raise ValueError(
                 f"assign gives {found.dtype} {list(found.shape)} for {len(samples)} samples, but must give logits "

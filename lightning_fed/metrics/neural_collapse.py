@@ -110,6 +110,7 @@ class NearestCentreAgreement(Float64Sums):
     """NC4: the fraction of samples for which the classifier does not choose the class with the nearest mean.
 
     Needs the class means, so features are seen a second time (or the means of an earlier pass are taken).
+    A sample whose features or logits are NaN counts as a disagreement.
 
     Args:
         means: class means, ``[K, d]``.
@@ -164,7 +165,8 @@ class NearestCentreAgreement(Float64Sums):
         centred, means = features.detach().to(origin.device).double() - origin, self.means - origin
         nearest = (centred @ means.T - means.square().sum(dim=1) / 2).argmax(dim=1)
         chosen = logits.detach().to(origin.device)[:, self.classes].argmax(dim=1)
-        self.differing += (nearest != chosen).sum()
+        is_invalid = ~centred.isfinite().all(dim=1) | logits.isnan().any(dim=1).to(origin.device)
+        self.differing += ((nearest != chosen) | is_invalid).sum()
         self.total += len(features)
 
     def compute(self) -> Tensor:

@@ -50,8 +50,10 @@ class PrecisionRecall(TwoSamples):
         self.k = k
 
     def compute(self) -> dict[str, Tensor]:
-        """``precision``, ``recall``, ``density`` and ``coverage``, float64 scalars."""
+        """``precision``, ``recall``, ``density`` and ``coverage``, float64 scalars; NaN for non-finite samples."""
         real, fake = self.both(least=self.k + 1)
+        if not (real.isfinite().all() and fake.isfinite().all()):
+            return {name: real.new_full((), torch.nan) for name in ("precision", "recall", "density", "coverage")}
         real_radii, fake_radii = (squared_radii(samples, self.k) for samples in (real, fake))
         precise, density = [], real.new_zeros(())
         recalled = torch.zeros(len(real), dtype=torch.bool, device=real.device)

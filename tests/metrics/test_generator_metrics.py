@@ -22,6 +22,7 @@ from lightning_fed.metrics import (
     MaximumMeanDiscrepancy,
     Memorization,
     ModeCoverage,
+    NearestCentreAgreement,
     NearestMode,
     PixelFeatures,
     PrecisionRecall,
@@ -404,3 +405,11 @@ def test_timm_features_ignore_training_mode() -> None:
 
 def test_timm_features_count_the_hidden_layer_of_a_head() -> None:
     assert TimmFeatures("mobilenetv3_small_050", pretrained=False).num_features == 1024
+
+
+def test_nan_samples_give_no_plausible_scores() -> None:
+    invalid, valid = torch.full((1, 5), torch.nan), torch.eye(5)
+    assert NearestCentreAgreement(valid)(invalid, invalid) == 1
+    assert ModeCoverage(torch.nn.Identity(), 5)(invalid, real=False)["inside"] == 0
+    (metric := PrecisionRecall()).update(valid, real=True)
+    assert metric(torch.cat([valid, invalid]), real=False)["recall"].isnan()
