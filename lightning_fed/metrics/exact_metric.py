@@ -63,4 +63,5 @@ class Float64Sums(ExactMetric):
             super()._sync_dist(dist_sync_fn, process_group)
             return
         for name in self._defaults:  # torchmetrics has put copies aside, to which it returns after `compute`
+            setattr(self, name, getattr(self, name).clone())  # the metrics of a MetricCollection share states
             torch.distributed.all_reduce(getattr(self, name), group=process_group or self.process_group)

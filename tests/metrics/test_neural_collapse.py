@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor
+from torchmetrics import MetricCollection
 
 from lightning_fed.metrics import ClassMoments, NearestCentreAgreement, NeuralCollapse, orthogonal_frame_norms
 
@@ -416,3 +417,10 @@ def test_bad_input_of_the_nearest_centres() -> None:
         nearest.update(torch.zeros(5, 3), torch.zeros(5, 4))
     with pytest.raises(ValueError, match="no sample has been seen"):
         nearest.compute()
+
+
+def test_a_collection_sums_shared_states_over_ranks_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.distributed, "all_reduce", lambda state, group: state.mul_(2))
+    collection = MetricCollection({name: ClassMoments(2, 2, distributed_available_fn=lambda: True) for name in "ab"})
+    collection.update(torch.eye(2), torch.arange(2))
+    assert [found.counts.tolist() for found in collection.compute().values()] == [[2, 2], [2, 2]]
