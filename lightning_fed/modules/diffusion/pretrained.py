@@ -281,7 +281,8 @@ def _from_diffusers(source: str, setting: str) -> tuple[nn.Module, dict[str, Any
         raise ValueError(f"{setting}={source!r} is a {parts.get('_class_name')} without a network or a scheduler.")
     scheduler = getattr(diffusers, kind)
     try:
-        known = noise_of(scheduler.from_pretrained(source, subfolder=_subfolder(source, "scheduler", scheduler)))
+        scheduler = scheduler.from_pretrained(source, subfolder=_subfolder(source, "scheduler", scheduler))
+        known = noise_of(scheduler)
     except OSError as error:
         raise ValueError(
             f"{setting}={source!r} cannot be loaded, its scheduler is incomplete: {_one_line(error)}"
@@ -289,6 +290,12 @@ def _from_diffusers(source: str, setting: str) -> tuple[nn.Module, dict[str, Any
     except ValueError as error:
         raise ValueError(f"{setting}={source!r} cannot be used: {error}") from error
     network: Any = _pretrained(source, parts[names[0]][1], setting, names[0])
+    clips = scheduler.config.get("clip_sample") or scheduler.config.get("thresholding")
+    if clips and setting == "network" and known["parametrisation"] == "epsilon":
+        rank_zero_warn(
+            f"The scheduler of {source!r} clips its estimates, but sample() and exported pipelines do not, so images "
+            "can leave [-1, 1] by far. If they do, give the exported pipeline the original scheduler."
+        )
     if SHIFT_KEY in network_config(network):  # the scheduler may be another one by now
         known.setdefault(SHIFT_KEY, {})
     if network_config(network).get(ONE_STEP_KEY) and known.get(BETAS_KEY, [None])[0] == "table":

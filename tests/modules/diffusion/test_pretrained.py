@@ -388,3 +388,13 @@ def test_a_pipeline_of_a_network_that_is_told_more_than_a_text(tmp_path: Path) -
     diffusers.UNet2DConditionModel(**settings, **blocks, **image).save_pretrained(tmp_path / "unet")
     with pytest.raises(ValueError, match=r"addition_embed_type='image', which is not supported"):
         load_denoiser(folder)
+
+
+@pytest.mark.filterwarnings("error:The scheduler of")
+def test_a_scheduler_that_clips_warns(tmp_path: Path) -> None:
+    network = load_denoiser(unet_config()).network
+    diffusers.DDPMPipeline(network, diffusers.DDPMScheduler(clip_sample=False)).save_pretrained(tmp_path)
+    load_denoiser(tmp_path)
+    diffusers.DDPMScheduler().save_pretrained(tmp_path / "scheduler")
+    with pytest.warns(UserWarning, match="clips its estimates"):
+        load_denoiser(tmp_path)

@@ -215,7 +215,7 @@ def bring_back(teacher: EDMDenoiser, source: str) -> None:
             f"can be sampled from, but not trained further. {way_out}"
         )
     try:
-        found = load_denoiser(source, **{name: teacher.settings[name] for name in DEFAULTS})
+        found = load_denoiser(source, **{name: teacher.settings[name] for name in DEFAULTS}, setting="teacher")
         teacher.network.load_state_dict(found.network.state_dict())
     except (ValueError, RuntimeError) as error:
         raise ValueError(f"teacher={source!r} is needed for training (not for sampling): {error} {way_out}") from error
