@@ -14,6 +14,8 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from lightning_fed._lightning import LightningModule
+from lightning_fed._lightning.patches import Patch
+from lightning_fed.federation.plan.randomness import Stream, permutation
 from lightning_fed.strategies.personalized.head import Head, HeadReached
 from lightning_fed.strategies.server.server import ServerStrategy
 
@@ -57,8 +59,13 @@ def measured_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _Bat
     sizes = {client: len(strategy.shards[client]) for client in strategy.contributors.tolist()}
     total = torch.zeros_like(before, dtype=torch.float64)
     mine = exchange.share_of(strategy.contributors).tolist()
-    for client, buffers in zip(mine, strategy.each_client(of_batch, strategy.x, mine, before.clone())):
-        total += sizes[client] * buffers
+    shards: list[Any] = [*strategy.shards]
+    for client in mine if strategy.sampler.work.shuffle else ():  # minibatches of sorted data have too little variance
+        order = permutation(sizes[client], Stream.CLIENT_PASS, strategy.seed, strategy.round, client)
+        shards[client] = torch.as_tensor(shards[client])[order].numpy()
+    with Patch(strategy.federation.data, "shards", shards):
+        for client, buffers in zip(mine, strategy.each_client(of_batch, strategy.x, mine, before.clone())):
+            total += sizes[client] * buffers
     return (exchange.sum(total) / sum(sizes.values())).to(before)
 
 

@@ -1,0 +1,46 @@
+"""Strategies with sorted data, half or mixed dtypes, layers that are not called as usual, and hooks that copy them."""
+
+from copy import deepcopy
+
+import pytest
+import torch
+from federations import silent_trainer
+from lightning.pytorch import LightningModule
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, TensorDataset
+
+import lightning_fed as fed
+from lightning_fed.data import FederatedDataset
+
+Y = torch.arange(3).repeat_interleave(64)
+X = torch.randn(192, 4, generator=torch.Generator().manual_seed(0)) + 4 * torch.eye(4)[Y]
+
+
+class Net(LightningModule):
+    def __init__(self, middle=lambda size: nn.Linear(size, size), call=lambda layer, x: layer(x), lr=0.1):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.middle, self.head = nn.Linear(4, 8), middle(8), nn.Linear(8, 3)
+        self.call, self.lr = call, lr
+
+    def forward(self, x):
+        return self.head(self.call(self.middle, self.first(x)))
+
+    def training_step(self, batch, batch_idx):
+        return functional.cross_entropy(self(batch[0]), batch[1])
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), self.lr)
+
+
+def fit(kind, module, settings=None, **options):
+    data = FederatedDataset(TensorDataset(X, Y), [range(0, 192, 2), range(1, 192, 2)])
+    trainer = silent_trainer(kind(num_clients=2, seed=0, **options), max_epochs=2, **settings or {})
+    trainer.fit(module, DataLoader(data, 32, shuffle=True))
+    return module
+
+
+def test_heterofl_measures_the_variance_between_sorted_classes():
+    net = fit(fed.HeteroFLStrategy, Net(nn.BatchNorm1d))
+    torch.testing.assert_close(net.middle.running_var, net.first(X).var(dim=0), rtol=0.05, atol=0)
