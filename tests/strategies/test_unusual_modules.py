@@ -44,3 +44,23 @@ def fit(kind, module, settings=None, **options):
 def test_heterofl_measures_the_variance_between_sorted_classes():
     net = fit(fed.HeteroFLStrategy, Net(nn.BatchNorm1d))
     torch.testing.assert_close(net.middle.running_var, net.first(X).var(dim=0), rtol=0.05, atol=0)
+
+
+def directly(layer, x):
+    return layer.forward(x)
+
+
+class NormalizedLogits(Net):
+    def __init__(self):
+        super().__init__(nn.BatchNorm1d, directly)
+        self.last = nn.BatchNorm1d(3)
+
+    def forward(self, x):
+        return self.last(super().forward(x))
+
+
+@pytest.mark.parametrize("pools", [False, True])
+def test_heterofl_measures_every_norm(pools):
+    net = fit(fed.HeteroFLStrategy, NormalizedLogits(), pool_statistics=pools).eval()
+    torch.testing.assert_close(net.middle.running_mean, net.first(X).mean(dim=0))
+    torch.testing.assert_close(net.last.running_mean, Net.forward(net, X).mean(dim=0))

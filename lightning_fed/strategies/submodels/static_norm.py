@@ -5,7 +5,8 @@ Shapes: F = elements of float buffers.
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -14,8 +15,9 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from lightning_fed._lightning import LightningModule
-from lightning_fed._lightning.patches import Patch
+from lightning_fed._lightning.patches import Patch, Patches
 from lightning_fed.federation.plan.randomness import Stream, permutation
+from lightning_fed.second_pass import training_loss
 from lightning_fed.strategies.personalized.head import Head, HeadReached
 from lightning_fed.strategies.server.server import ServerStrategy
 
@@ -34,12 +36,38 @@ def updated_norms(strategy: ServerStrategy, buffers: Tensor, norms: dict[str, _B
     return {name: layer for (name, layer), count in zip(norms.items(), counts.tolist()) if count}
 
 
+def read_inputs(
+    module: LightningModule, batch: Any, head: Head, norms: dict[str, _BatchNorm], read: Callable[[str, Tensor], None]
+) -> None:
+    """Pass each layer's name and inputs ``[channels, values]`` to ``read``, also if ``forward`` is called directly."""
+    unread = {*norms}
+
+    def forward(name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        others = unread - {name}
+        unread.clear()  # `read` may end the pass
+        read(name, (*args, *kwargs.values())[0].transpose(0, 1).flatten(1).double())
+        unread.update(others)
+        return original(*args, **kwargs)
+
+    with Patches() as patches:
+        for name, layer in norms.items():
+            patches.wrap(layer, "forward", partial(forward, name))
+        head.read(module, batch)
+        if unread:  # they follow the head, where the step may fail in evaluation mode
+            with (
+                suppress(Exception, HeadReached),
+                torch.no_grad(),
+                module.trainer.precision_plugin.train_step_context(),
+            ):
+                training_loss(module, batch)
+
+
 def measured_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _BatchNorm]) -> Tensor:
     """The server's buffers ``[F]`` with the global model's mean minibatch statistics on the contributors' data."""
 
-    def measure(found: dict[str, Tensor], name: str, layer: Any, args: tuple[Tensor, ...]) -> None:
+    def measure(found: dict[str, Tensor], name: str, x: Tensor) -> None:
         """Record the minibatch's statistics, and normalize with them as in training."""
-        x = args[0].transpose(0, 1).flatten(1).to(found[f"{name}.running_mean"].dtype)
+        layer: Any = norms[name]
         variance, mean = torch.var_mean(x, dim=1, correction=0)
         layer.running_mean.copy_(mean)
         layer.running_var.copy_(variance)
@@ -48,11 +76,7 @@ def measured_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _Bat
 
     def of_batch(module: LightningModule, batch: Any) -> Tensor:
         buffers = strategy.server_buffers.to(module.device, torch.float64, copy=True)
-        with ExitStack() as hooks:
-            for name, layer in norms.items():
-                hook = partial(measure, strategy.buffers_in(buffers), name)
-                hooks.enter_context(layer.register_forward_pre_hook(hook))
-            head.read(module, batch)
+        read_inputs(module, batch, head, norms, partial(measure, strategy.buffers_in(buffers)))
         return buffers
 
     exchange, before = strategy.exchange, strategy.server_buffers
@@ -77,25 +101,23 @@ def pooled_buffers(strategy: ServerStrategy, head: Head, norms: dict[str, _Batch
     buffers, pending = strategy.server_buffers.clone(), dict(norms)
     sums = buffers.new_zeros(3, len(buffers), dtype=torch.float64, device=strategy.root_device)  # of 1, x and x^2
 
-    def measure(into: list[Tensor], layer: Any, args: tuple[Tensor, ...]) -> None:
-        x = args[0].transpose(0, 1).flatten(1).double()
-        for total, value in zip(into, (x.new_tensor(x.shape[1]), x.sum(dim=1), x.square().sum(dim=1))):
+    def measure(name: str, x: Tensor) -> None:
+        for total, value in zip(into[name], (x.new_tensor(x.shape[1]), x.sum(dim=1), x.square().sum(dim=1))):
             total.add_(value)
         raise HeadReached
 
     def of_batch(module: LightningModule, batch: Any) -> float:
-        head.read(module, batch)
+        read_inputs(module, batch, head, pending, measure)
         return 0.0
 
     def entries(matrix: Tensor) -> dict[str, list[Tensor]]:
         rows = [*map(strategy.buffers_in, matrix)]
         return {name: [row[f"{name}.running_mean"] for row in rows] for name in pending}
 
+    into = entries(sums)
     while pending:
-        with ExitStack() as hooks:
-            for name, into in entries(sums.zero_()).items():
-                hooks.enter_context(pending[name].register_forward_pre_hook(partial(measure, into)))
-            strategy.each_client(of_batch, strategy.x, buffers=buffers.clone())
+        sums.zero_()
+        strategy.each_client(of_batch, strategy.x, buffers=buffers.clone())
         totals, named = strategy.exchange.sum(sums.to(buffers.device)), strategy.buffers_in(buffers)
         if not totals[0].any():  # the others do not run
             break
