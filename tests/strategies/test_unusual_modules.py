@@ -64,3 +64,12 @@ def test_heterofl_measures_every_norm(pools):
     net = fit(fed.HeteroFLStrategy, NormalizedLogits(), pool_statistics=pools).eval()
     torch.testing.assert_close(net.middle.running_mean, net.first(X).mean(dim=0))
     torch.testing.assert_close(net.last.running_mean, Net.forward(net, X).mean(dim=0))
+
+
+@pytest.mark.parametrize("precision", ["bf16-true", "bf16-mixed"])
+def test_fedproto_predicts_the_nearest_prototype_in_half_precision(precision):
+    net = fit(fed.FedProtoStrategy, Net(call=lambda _, x: x + 16, lr=0.0), {"precision": precision})
+    strategy, features = net.trainer.strategy, net.first.bfloat16()(X.bfloat16()) + 16
+    named = strategy.parameters_in(strategy.personal_model(0).parameters.bfloat16())
+    found = functional.linear(features, named["head.weight"], named["head.bias"]).argmax(dim=1)
+    assert (found == torch.cdist(features.float(), strategy.G).argmin(dim=1)).float().mean() > 0.98

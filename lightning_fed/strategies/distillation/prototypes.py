@@ -22,6 +22,7 @@ from lightning_fed.strategies.personalized.label_check import check_labels
 from lightning_fed.strategies.personalized.personalized import PersonalizedStrategy
 
 UNKNOWN_CLASS = -1e4  # its logit; finite in half precision
+AUTOCAST = {"16-mixed": torch.float16, "bf16-mixed": torch.bfloat16}
 
 
 class PrototypeStrategy(PersonalizedStrategy):
@@ -92,9 +93,20 @@ class PrototypeStrategy(PersonalizedStrategy):
     def personal_model(self, client: int) -> Model:
         model = super().personal_model(client)
         if self.predict_with == "prototypes" and self.round:  # -||h - G_c||^2 = 2 G_c h - ||G_c||^2 + const
-            bias = torch.where(self.known > 0, -self.G.square().sum(dim=1), UNKNOWN_CLASS)
-            self.head.write(self.parameters_in(model.parameters), 2 * self.G, bias)
+            weight, bias, known = 2 * self.G, -self.G.square().sum(dim=1), self.known > 0
+            dtype = AUTOCAST.get(self.precision_plugin.precision, self.head.linear.weight.dtype)
+            if dtype.itemsize < 4:
+                weight[known], bias[known] = centered_classifier(self.G[known], dtype)
+            self.head.write(self.parameters_in(model.parameters), weight, torch.where(known, bias, UNKNOWN_CLASS))
         return model
+
+
+def centered_classifier(prototypes: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
+    """The weight and bias without the part that all logits share, beside which ``dtype`` rounds their differences."""
+    center = prototypes.mean(dim=0)
+    weight = (2 * (prototypes - center)).to(dtype).to(prototypes)
+    bias = -(weight * (center + weight / 4)).sum(dim=1)
+    return weight, bias - bias.mean()
 
 
 def margin_of(points: Tensor) -> Tensor:
