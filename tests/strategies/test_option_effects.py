@@ -61,6 +61,7 @@ def test_an_asynchronous_server_steps_its_scheduler_once_per_round():
         (fed.FALDStrategy, {}, {"gradient_clip_val": 1.0}, "clips FA-LD's noise"),
         (fed.FedHyperSLStrategy, {}, {"gradient_clip_val": 1.0}, "learned rate"),
         (fed.FedAMDStrategy, {"local_rule": Proximal(0.1, lambda: 0)}, {}, "accumulates the term"),
+        (fed.FedDynStrategy, {}, {"precision": "bf16-true"}, "weights keep drifting"),
         (fed.DADAOStrategy, {}, {"precision": "bf16-true"}, "half precision rounds"),
         (fed.FedAvgStrategy, {"max_update_norm": 0.1}, {"precision": "bf16-true"}, "most of a clipped update"),
         *(

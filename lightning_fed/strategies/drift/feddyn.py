@@ -5,6 +5,7 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
+from lightning_fed._lightning import rank_zero_warn
 from lightning_fed.checks import check_numbers
 from lightning_fed.federation.algorithm import Local
 from lightning_fed.federation.exchange.exchange import Exchange
@@ -46,6 +47,15 @@ class FedDynStrategy(ServerStrategy):
     def setup_algorithm(self, rows: Tensor, exchange: Exchange) -> None:
         super().setup_algorithm(rows, exchange)
         self.client_weights, self._mean_size = Uniform(), 0.0
+
+    def on_train_start(self) -> None:
+        super().on_train_start()
+        if any(each.requires_grad and each.element_size() < 4 for _, each in self.bank.named_parameters()):
+            rank_zero_warn(
+                f"{type(self).__name__} adds the clients' drift to the model in every round, but half precision rounds "
+                "away the small local steps that cancel it, so weights keep drifting. Train float32 parameters, as "
+                "with precision='bf16-mixed'."
+            )
 
     def alpha_i(self, like: Tensor, local: Local) -> Tensor | float:
         """The alpha of the clients that are taking a step, ``[M, 1]``, or one for all."""
