@@ -73,3 +73,15 @@ def test_fedproto_predicts_the_nearest_prototype_in_half_precision(precision):
     named = strategy.parameters_in(strategy.personal_model(0).parameters.bfloat16())
     found = functional.linear(features, named["head.weight"], named["head.bias"]).argmax(dim=1)
     assert (found == torch.cdist(features.float(), strategy.G).argmin(dim=1)).float().mean() > 0.98
+
+
+class Mixed(Net):
+    def forward(self, x):
+        return self.head(self.first(x.to(self.first.weight)).to(self.head.weight))
+
+
+@pytest.mark.parametrize("kind", [fed.FedETFStrategy, fed.FedLoGeStrategy])
+@pytest.mark.parametrize("layer", ["first", "head"])
+def test_an_auxiliary_head_with_several_dtypes(kind, layer):
+    (net := Mixed()).get_submodule(layer).bfloat16()
+    torch.testing.assert_close(fit(kind, net).head.weight.float(), fit(kind, Mixed()).head.weight, rtol=0, atol=0.02)

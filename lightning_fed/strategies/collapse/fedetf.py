@@ -66,7 +66,7 @@ class FedETFStrategy(ClassAwareStrategy, PersonalizedStrategy):
         s, E, prior = self.auxiliary_model["scale"], self.auxiliary_model["prototypes"], context["log_n"]
         is_balanced = self.federation.phases[self.joint_batch.phase].trains is None  # the whole network trains
         E, prior = (E.detach(), prior) if is_balanced else (E, torch.zeros_like(prior))
-        with self.head.tapped(lambda h, p: (s * normalize(p, dim=-1) @ E.T + prior).to(p.dtype)):
+        with self.head.tapped(lambda h, p: (s * normalize(p, dim=-1).to(E) @ E.T + prior).to(p.dtype)):
             return step()
 
     def personal_model(self, client: int) -> Model:

@@ -60,8 +60,8 @@ class FedLoGeStrategy(ClassAwareStrategy, PersonalizedStrategy):
 
     def run_training_step(self, step: Callable[[], Any], batch: Any, context: dict[str, Tensor]) -> Any:
         output, tap, y = self.head.run(step, batch, lambda h, logits: linear(h, self.M.to(h)))
-        h = tap.features.detach()
-        return with_term(output, cross_entropy(self.head.linear(h), y) + cross_entropy(self.auxiliary_model(h), y))
+        h, L = tap.features.detach(), self.auxiliary_model
+        return with_term(output, cross_entropy(self.head.linear(h), y) + cross_entropy(L(h.to(L.weight)), y))
 
     def consensus(self, rows: Tensor, exchange: Exchange) -> Tensor:
         model = super().consensus(rows, exchange).clone()
